@@ -109,12 +109,16 @@ export class Agent implements AsyncDisposable {
     if (handler.constructor.name.includes("Generator")) {
       throw new InvalidArgument(`the handler of ${label} is a generator, which would never run. Use an async function`);
     }
+
+    // Once a worker serves, a second registration is a hot reload. Before that, it is a mistake.
     if (this.#jobs.has(name) && !this.#worker) throw new InvalidArgument(`${label} has a handler already`);
     const { schema, ...rest } = options as HandlerOptions<unknown>;
     const definition = Object.keys(rest).length ? (rest as JobOptions) : undefined;
     checkSchema(schema);
-    if (definition) toJobSpec(name, definition);
-    if (this.#jobs.has(name)) forgetDefinitions();
+    if (definition) toJobSpec(name, definition); // Only validates. The worker deploys the definition.
+
+    const isReload = this.#jobs.has(name);
+    if (isReload) forgetDefinitions();
     this.#jobs.set(name, { handler, schema, definition });
     registered.set(handler, { name, handler, schema, definition });
     this.#worker?.wake();
@@ -137,6 +141,8 @@ export class Agent implements AsyncDisposable {
     if (fn.constructor.name.includes("Generator")) {
       throw new InvalidArgument(`${label} is a generator, which would never run. Use an async function`);
     }
+
+    // Once a worker serves, a second registration is a hot reload. Before that, it is a mistake.
     const known = this.#leaders.get(key);
     if (known && !this.#worker) throw new InvalidArgument(`${label} has a function already`);
     if (known) {
@@ -182,6 +188,8 @@ export class Agent implements AsyncDisposable {
     if (signal?.aborted) stop();
     signal?.addEventListener("abort", stop);
     const afterSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
+
+    // After a hot reload, the new agent finds this one by its identity, and calls `replace`.
     const { info, tenant, addresses } = this.#connection.settings;
     const replace = (): void => {
       worker.replaced = true;
@@ -189,6 +197,7 @@ export class Agent implements AsyncDisposable {
     };
     const identity = JSON.stringify([info.agent, tenant, addresses]);
     const afterServing = startServing({ identity, jobs: this.#jobs, leaders: this.#leaders, replace }, this.#log);
+
     try {
       this.#served = worker.serve(finishMs);
       for (const leader of this.#leaders.values()) worker.addLeader(leader);
@@ -302,6 +311,7 @@ export class Agent implements AsyncDisposable {
       .then(() => stopLeases(this.#connection))
       // If a leader ignores its signal, the forced exit must come before the lease passes on.
       .then(() => this.#connection.close({ releases: !isLeading() }));
+    // This makes `#served` settle, which the chain above waits for.
     this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
     return this.#closed;
   }

@@ -21,6 +21,7 @@ import { Run } from "./run.js";
 
 /** Matches the start of a function without default or rest parameters. */
 const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
+/** Stands for a run or a signal among a call's arguments, because those are new in every attempt. */
 const RUN = { $name: "Run" };
 
 /** The functions that `step` and `effect` have returned. An adapter does not wrap them again. */
@@ -69,6 +70,7 @@ export function step<A extends unknown[], T, This = unknown>(
   checkOptions(options, "step", { key: "any" });
   return wrap("step", name, fn, options, (state, call, { key, values }) => {
     if (key !== undefined) return performNumberedStep(state, call, ["key", key], false);
+    // A bare step has no argument that says which item it is for.
     const isBare = values.every((each) => each === RUN);
     return performNumberedStep(state, call, ["arguments", values], isBare);
   });
@@ -94,6 +96,8 @@ export function effect<A extends unknown[], T, This = unknown>(
     throw wrongValue("approval", "true, false or a function of the effect's arguments", approval);
   }
   const inDoubt = checkInDoubt(options.inDoubt);
+
+  // Each record stores how its key was derived, so a later attempt notices if a deploy has changed that.
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
   const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
   const wrapped = wrap("effect", name, fn, options, (state, call, { key, values, shown, self, args }) => {
@@ -161,16 +165,18 @@ function wrap<A extends unknown[], T, This>(
     };
     const shown = list(values);
     const masked = list(values.map((each, index) => (secrets.has(index) ? MASK : each)));
+
     let key: unknown;
     try {
       key = keyOf?.(self, args);
       if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
       else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
     } catch (error) {
-      state.reject(Symbol(), error);
+      state.reject(Symbol(), error); // The attempt fails even if the handler catches this.
       throw error;
     }
     const description = describeCall(name, masked, key);
+
     // `fn` starts later than the call, and sees the live arguments. An effect may also change them itself.
     const current = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
     const identity = current();
@@ -184,7 +190,9 @@ function wrap<A extends unknown[], T, This>(
       if (current() !== identity) reject("have changed since the call");
     };
     if (state.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
+
     const work = async (): Promise<Awaited<T>> => {
+      // The engine checks an effect itself, while its record can still be ended as not done.
       if (kind === "step") check();
       try {
         return await fn.apply(self, args);
@@ -217,6 +225,7 @@ function wrap<A extends unknown[], T, This>(
         reason: "NO_RUN",
       });
     }
+    // While a handler runs, this is likely one of its callbacks that has lost the async context.
     const active = [...activeRuns].find((each) => each.valid);
     if (active)
       warnOnce(active.log, label, `${label} was called outside a run, so its result is not stored. ${remedy}`);
@@ -249,6 +258,7 @@ function keyFunction<A extends unknown[], This>(label: string, key: KeyOptions<A
   }
   return (self: This, args: A): unknown => {
     const parts = typeof key === "function" ? [key.apply(self, args)] : names.map((each) => Object(args[0])[each]);
+    // A single part is the key itself. Among several, null counts as a value, but a missing property does not.
     if (parts.length === 1 && parts[0] != null) return parts[0];
     if (parts.length > 1 && !parts.includes(undefined)) return parts;
     const remedy = "Pass a function that returns a value, or name properties that the first argument has";

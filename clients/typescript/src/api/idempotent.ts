@@ -64,6 +64,7 @@ export function idempotent<A extends unknown[], T>(
     if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);
     const fingerprint = identify(payload, "pass { payload } to select the arguments to compare");
+
     const session = await connection.session();
     const waitUntil = performance.now() + waitMs;
     for (;;) {
@@ -73,6 +74,7 @@ export function idempotent<A extends unknown[], T>(
       const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true });
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
         const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt });
+        // A handler may still make calls while the agent closes, because the worker waits for it.
         const closed = closing.has(connection) && !currentRun.getStore();
         const work = () => fn.apply(this, args);
         if (!closed && session.remainingMs() > 0) return track(connection, attempt.perform(work, policy));
@@ -80,6 +82,7 @@ export function idempotent<A extends unknown[], T>(
         if (closed) throw new AgentClosed("the agent is being closed", { reason: "CLIENT_CLOSED" });
         throw new SessionLost("the session ended before the function was called", { reason: "SESSION_LOST" });
       }
+      // Another caller is doing the work. Ask again, unless only a few milliseconds of the wait are left.
       const waiting = begun.outcome === BeginOutcome.IN_PROGRESS && waitUntil - performance.now() > 10;
       if (!waiting) return replay(key, begun) as T;
     }

@@ -42,6 +42,7 @@ export async function runStep<I, T>(
     maker: [fn],
     work: () => fn(input),
   } as const;
+  // The callback gets `firstMaker` if an identical call has already returned in this attempt.
   return performStep(state, call, key, (firstMaker) => {
     const firstFunction = firstMaker?.[0];
     if (!firstFunction) return;

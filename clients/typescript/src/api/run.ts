@@ -130,6 +130,7 @@ export class Run<Payload = unknown> {
         const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored`;
         throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });
       }
+
       await this.#state.handOver.beforeSaving();
       try {
         await session.call("checkpointRun", { runId: this.id, token: this.token, state: data });
@@ -137,6 +138,8 @@ export class Run<Payload = unknown> {
         if (!(cause instanceof SessionLost)) throw cause;
         throw new RunEnded(`${label} must stop: ${cause.message}`, { reason: cause.reason, cause });
       }
+
+      // Only a state that differs from the one that the attempt started with counts as progress.
       this.#state.replay.hasNewCheckpoint = Buffer.compare(data, this.#attempt.message.checkpoint) !== 0;
       this.#checkpoint = data;
       this.#account.checkpointed();

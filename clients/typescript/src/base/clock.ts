@@ -27,11 +27,13 @@ let checked = { at: Number.NEGATIVE_INFINITY, wallLead: 0 };
 export function now(): number {
   const at = awake();
   const wallLead = Date.now() - at;
-  if (Math.abs(wallLead - checked.wallLead) > JUMP_MS || at - checked.at > CHECK_EVERY_MS) {
+  const hasWallClockJumped = Math.abs(wallLead - checked.wallLead) > JUMP_MS;
+  if (hasWallClockJumped || at - checked.at > CHECK_EVERY_MS) {
     checked = { at, wallLead };
     const known = Atomics.load(shared.suspendedMs, 0);
     const suspended = Math.ceil(uptimeLead() - shared.lead);
     if (suspended > Number(known) + JUMP_MS) {
+      // Round up by the uptime's resolution. If another thread has just recorded the suspension, its value stays.
       Atomics.compareExchange(shared.suspendedMs, 0, known, BigInt(suspended + UPTIME_STEP_MS));
     }
   }

@@ -72,6 +72,7 @@ function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more 
   }
   if (value instanceof Date) return value.toJSON();
   // Show only the type of any other object, because its text may contain credentials.
+  // Mask more text than is shown, so that a secret which crosses the cut is still recognized.
   const text =
     typeof value === "string" || typeof value === "bigint"
       ? maskText(String(value).slice(0, length + ARGUMENTS_BYTES_MAX))

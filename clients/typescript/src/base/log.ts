@@ -17,6 +17,7 @@ const warned = new WeakMap<Logger, Set<string>>();
 
 export function warnOnce(log: Logger, topic: string, message: string): void {
   const topics = warned.get(log) ?? new Set();
+  // Deleting and adding the topic moves it to the end, so the least recently used one is dropped.
   const hasWarned = topics.delete(topic);
   if (!hasWarned) log.warn(message);
   topics.add(topic);

@@ -3,6 +3,9 @@
  *
  * Reservations within the allowance need no call. Reports state totals, so a repeated one counts nothing twice.
  * An unconfirmed amount counts as spent, but may not have been billed.
+ *
+ * The *allowance* is what the run may spend without asking. The protocol calls it a share. `#total` is the spent
+ * amount plus the open reservations. A *unit* is dollars (in millionths) or model tokens.
  */
 
 import { setTimeout as sleep } from "node:timers/promises";
@@ -183,6 +186,8 @@ export class Account implements Costs {
       for (const unit of UNITS) if (amount[unit] !== undefined) this.#statedUnits.add(unit);
       const needed = this.#total(amount);
       if (this.#fits(needed)) break;
+
+      // Only one request is sent at a time, and the answer to this one may already raise the allowance.
       if (this.#inFlight) {
         await unlessAborted(this.#inFlight, signals);
         continue;
@@ -191,6 +196,8 @@ export class Account implements Costs {
       // If the cluster grants the larger allowance, the next round finds that the amount fits.
       const answer = await unlessAborted(this.#request(needed, true), signals);
       if (!answer.refusedBy) continue;
+
+      // A reservation usually ends below its amount, so waiting helps if reservations are what fills the budget.
       const mayBecomeFree = hasOpenCalls || answer.heldByOthers;
       if (!mayBecomeFree || performance.now() + pauseMs > until) {
         throw this.#overBudget(answer, needed);
@@ -215,7 +222,8 @@ export class Account implements Costs {
       const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
       this.#open[unit] -= reserved[unit] ?? 0;
       this.#spent[unit] += cost;
-      if (known[unit] !== undefined || ANSWERED.includes(cause)) this.#answered[unit] += cost;
+      const wasAnswered = known[unit] !== undefined || ANSWERED.includes(cause);
+      if (wasAnswered) this.#answered[unit] += cost;
       entry.charge(unit, cost);
       if (known[unit] === undefined) this.#inDoubt[unit] += cost;
       else this.#statedUnits.add(unit);
@@ -242,6 +250,7 @@ export class Account implements Costs {
       // Concurrent steps see each other's costs, so the sum is limited to the total.
       this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + (cost?.[unit] ?? 0), this.#answered[unit]));
     };
+    // This try supersedes an earlier one that failed, so the next attempt will not repeat that one.
     save(this.#failedTries.get(key));
     this.#failedTries.delete(key);
     const before = { ...this.#answered };
@@ -263,6 +272,7 @@ export class Account implements Costs {
     this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
     this.#unsubscribe();
     clearTimeout(this.#timer);
+
     const total = this.#total();
     const inDoubt = perUnit((unit) => this.#inDoubt[unit] + this.#open[unit]);
     if (UNITS.some((unit) => this.#open[unit])) this.#countCause("unsettled");
@@ -278,6 +288,7 @@ export class Account implements Costs {
     const { message, log } = this.#context;
     const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
     for (const unit of UNITS) {
+      // The largest candidate, so that the cost is not understated. It is infinite if no budget limits the unit.
       const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
       if (this.#statedUnits.has(unit) || assumed === 0 || assumed === Infinity) continue;
       total[unit] = assumed;
@@ -294,7 +305,9 @@ export class Account implements Costs {
     const request = { runId: message.runId, sessionId: session.id, ...this.finish() };
     // Like a hand-over, the loss only splits the work, and must not add another estimate.
     if (this.hasReplayed) request.spent ??= create(CostSchema);
-    if (!request.spent || !(message.share || this.#allowance.version)) return;
+    const hadAllowance = message.share || this.#allowance.version;
+    if (!request.spent || !hadAllowance) return;
+
     for (const pauseMs of SETTLE_AFTER_MS) {
       if (pauseMs) await sleep(pauseMs, undefined, { ref: false });
       try {
@@ -303,6 +316,7 @@ export class Account implements Costs {
       } catch (error) {
         log.info(`the cost of the lost run ${message.runId} of ${message.job} is not settled: ${error}`);
         if (error instanceof AgentClosed) return;
+        // An older sidecar does not know unconfirmed amounts.
         if (isUnknownField(error)) request.inDoubt = undefined;
       }
     }
@@ -341,6 +355,7 @@ export class Account implements Costs {
   #overBudget(answer: ExtendShareResponse, total: Amount): OverBudget {
     // A call may have ended since the request, below its reservation.
     const more = perUnit((unit) => Math.max(total[unit] - this.#spent[unit], 0));
+    // The next attempt needs that much, and again the cost of the answered calls whose results are not stored.
     const needed = toMessage(perUnit((unit) => more[unit] + this.#answered[unit] - this.#saved[unit]));
     const facts = {
       budget: answer.refusedBy,
@@ -376,6 +391,7 @@ export class Account implements Costs {
     const { version, reserved } = this.#allowance;
     // In a unit that the handler has not reported, all that the cluster has reserved counts as in use.
     const inUse = perUnit((unit) => (this.#statedUnits.has(unit) ? total[unit] : fromMessage(reserved)[unit]));
+    // Naming the version lets the cluster take back the unused part of an allowance that it has withdrawn.
     const acknowledgement = version ? { shareVersion: version, inUse: toMessage(inUse) } : {};
     const request = {
       runId: message.runId,
@@ -432,11 +448,13 @@ export class Account implements Costs {
       const needed = perUnit((unit) => total[unit] + (overdrawn && total[unit] ? 1 : 0));
       try {
         const answer = await this.#request(needed, overdrawn);
+        // A budget that only other runs' reservations fill is not exhausted, so `spend` must not throw for it.
         if (answer.refusedBy) this.#rejection = answer.heldByOthers ? undefined : { answer, total };
       } catch (error) {
         // `#reporting` stays set, because the cluster would reject every further report.
         if ([RunEnded, SessionLost, AgentClosed].some((kind) => error instanceof kind)) return;
-        if (!(error instanceof Unavailable || error instanceof Indefinite)) {
+        const isUnanswered = error instanceof Unavailable || error instanceof Indefinite;
+        if (!isUnanswered) {
           log.info(`the cost report of ${run} was rejected: ${error}`);
           pauseMs = REJECTED_PAUSE_MS;
         } else if (overdrawn && !this.#warned) {

@@ -62,6 +62,7 @@ export class Approvals {
   /** Returns whether a new effect must not start in this attempt. One that has begun may finish, with all its parts. */
   async mustWait(site: Site, approval: Approval | undefined, isAfterRequest: boolean): Promise<boolean> {
     if (approval && (await this.#ask(site, approval))) return true;
+    // The call needs no decision itself. It may still have to wait if another call has asked for one before it.
     if (!isAfterRequest) return false;
     const isInEffect = site.inside.some((id) => this.#isActing(id));
     return decideBesideRequests({ hasRequests: this.requests.size > 0, isInEffect }).action === "wait";
@@ -123,6 +124,7 @@ export class Approvals {
     const answer = await approval.isNeeded();
     if (typeof answer !== "boolean") throw wrongValue("the result of the approval function", "true or false", answer);
     const isNeeded = needsApproval(site.key, decisions, { isRequired: answer });
+
     let described: Described;
     try {
       described = describe(site, approval);
@@ -131,6 +133,7 @@ export class Approvals {
       if (isNeeded) throw error;
       return false;
     }
+
     const verdict = this.#findVerdict(described);
     const { action } = decideApproval(verdict, { isNeeded });
     if (verdict && action === "replay") throw rejection(site.name, verdict);
@@ -186,6 +189,7 @@ function describe({ name, key }: Site, { values, shown, self }: Approval): Descr
   const data = publicData(self);
   const argumentsKey = digest([key, exact]);
   const fieldsKey = digest([argumentsKey, Object.keys(data ?? {}).sort()]);
+  // The object's data is shown as "this" beside the arguments, which must be named and not use that name.
   const named = isPlainObject(shown) && !("this" in shown) ? shown : { arguments: shown };
   const action = {
     // A method's key starts with `fieldsKey`, so that `#checkMayAsk` finds the verdicts about other field values.

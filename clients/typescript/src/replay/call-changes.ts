@@ -1,6 +1,9 @@
 /**
  * What one call inside a tool changes in its loop's state. That is stored with the call's outcome, and includes the
  * changes of the calls inside it. If it cannot be stored or restored, only a later attempt is held.
+ *
+ * A *slice* is a stretch in which only one call's code runs (changes/slices.ts). Comparing the state with a snapshot
+ * after each slice gives a *patch*. An object is *shared* if other runs use it too, and is then never restored.
  */
 
 import { callId } from "../base/codec/keys.js";
@@ -86,9 +89,11 @@ export class Recording implements ChangingCall {
    */
   encode(measure: (text: string) => number): string {
     const { context, restorer, replay } = this.state;
+    // The changes of the replayed calls inside this one count as its own, so they are applied first.
     const [conflict] = restorer.settle((call) => call.lineage.includes(this));
     if (conflict) this.whyLost ||= `those of ${show(conflict.call.about)} were not restored`;
     if (!this.#patches.length && !this.whyLost && !this.#hasChangedShared) return "";
+
     const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
     const text = JSON.stringify({
       ...origin,
@@ -97,6 +102,7 @@ export class Recording implements ChangingCall {
     } satisfies Changes);
     if (measure(text) > VALUE_BYTES_MAX) this.whyLost ||= "they are too large";
     if (!this.whyLost) return text;
+
     const why = `the changes of ${show(this.about)} to its context are not stored (${this.whyLost})`;
     context.log.warn(`a later attempt repeats a step, or is held at an effect: ${quoted(why)}. Keep plain data there`);
     replay.noteUnreplayable(why);
@@ -132,8 +138,10 @@ export class Recording implements ChangingCall {
   async giveUp(token: number, cause: string): Promise<void> {
     const { state } = this;
     this.notice();
-    if (token === state.restorer.token || state.facts.isCleared(BigInt(token))) return;
+    const isFromThisRun = token === state.restorer.token;
+    if (isFromThisRun || state.facts.isCleared(BigInt(token))) return;
     const why = `the changes of ${show(this.about)} to its context cannot be restored (${cause})`;
+    // A cluster without the journal cannot hold a path, so the call fails instead.
     if (!state.replay.isOn) throw new ResultNotKept(why, { reason: "RESULT_NOT_KEPT" });
     throw await holdPath(state, this.about, `${why}. Accept the new path to continue without them`);
   }
@@ -165,6 +173,7 @@ export class Recording implements ChangingCall {
     }
     const isUpToDate = this.#snapshot?.listChanged().length === 0;
     if (isUpToDate) return;
+
     this.#snapshot = new Snapshot(loop.roots);
     restorer.claim([...this.#snapshot.visits.values()].map((each) => each.container));
     if (!this.#snapshot.isPartial) return;

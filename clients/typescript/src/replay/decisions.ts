@@ -52,6 +52,8 @@
  * - Half-done item. It has skipped both an effect and the call before which an earlier attempt was handed over. A live
  *   work list may have dropped an item between its two effects.
  * - Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.
+ *
+ * facts.ts defines key, id and token. *Decorated* means made by `effect()` or an agent loop, and not by `run.once`.
  */
 
 import { type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
@@ -127,6 +129,7 @@ function mustTryAgain(facts: Facts, entry: Entry, call: FailedCall): boolean {
 /** Returns whether an operator has settled the recorded error since, or has retried the success that had it. */
 export function isOutdated(facts: Facts, entry: Entry, call: { isOvercome: boolean }): boolean {
   const wasRetried = entry.failed_token <= facts.run.succeededToken;
+  // Callers have ruled out an open doubt, so `doubt` means one that has been settled.
   return entry.doubt || (wasRetried && !call.isOvercome);
 }
 
@@ -203,6 +206,7 @@ export function decideBesideRequests(given: { hasRequests: boolean; isInEffect: 
 export function decideEffect(facts: Facts, call: EffectCall, given: { mayWait: boolean }): Decision {
   if (facts.hasAnswer(call.key)) return REPLAY;
   if (!facts.hasPath || !facts.effects.size) return RUN;
+  // Waiting effects poll this, so only the first record is computed until a hold needs them all.
   const unreached = iterateUnreached(facts, call);
   const first = unreached.next();
   if (first.done) return RUN;
@@ -248,14 +252,19 @@ export function decideLostTurn(facts: Facts, turn: Named, loopId: string, lostMs
 /** Returns the holds for a handler that has returned. Without any, the attempt may succeed. */
 export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   const skipped = listSkipped(facts);
+  // The rules Owed effects and Loss.
   for (const record of skipped) {
     if (facts.owes(record) >= Owed.CALL) return [holdMissing(record, AFTER_RETRY)];
     if (followsLoss(facts, record)) return [holdMissing(record, explainLoss(facts, record))];
   }
+
+  // The rule Half-done item.
   for (const handOver of handOvers) {
     const before = skipped.findLast((each) => each.runToken <= handOver.token);
     if (before) return [holdHalfDone(before, handOver)];
   }
+
+  // The rule Abandoned try. A record with a fingerprint belongs to an idempotent function, and is left alone.
   const abandoned = skipped.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
   return abandoned.map(holdAbandoned);
 }
@@ -277,6 +286,7 @@ function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
     facts.blockers.set(kind, blockers);
   }
   if (!blockers.size) return;
+
   const callId = facts.idOf(call.key);
   const lastTry = facts.effects.get(call.key);
   for (const record of blockers) {
@@ -285,13 +295,15 @@ function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
       continue;
     }
     if (lastTry && isAfterTry(facts, record, lastTry)) continue;
-    if (!enclosingIds(record).includes(callId)) yield record;
+    const isInsideCall = enclosingIds(record).includes(callId);
+    if (!isInsideCall) yield record;
   }
 }
 
 /** Returns whether the attempt has called the effect, replayed a call around it, or loaded a later checkpoint. */
 function isReached(facts: Facts, record: Record): boolean {
   if (facts.reached.has(record.key)) return true;
+  // Its enclosing call has since succeeded without it, so replaying that call does not cover it.
   if (facts.leftOut.size && facts.leftOut.has(facts.idOf(record.key))) return false;
   if (enclosingIds(record).some((id) => facts.replayed.has(id))) return true;
   const hasEnded = record.state !== RecordState.IN_PROGRESS;
@@ -300,6 +312,7 @@ function isReached(facts: Facts, record: Record): boolean {
 
 /** Returns whether `call` need not wait for the record, by the rules Owed effects and Keys. */
 function isExcused(facts: Facts, record: Record, call: EffectCall): boolean {
+  // A retried task does not wait for the calls that only ran beside its error either.
   const owedMin = call.isRetry ? Owed.BESIDE : Owed.CALL;
   if (facts.owes(record) >= owedMin && !followsLoss(facts, record)) return true;
   return isKnownByKey(facts, record, call);

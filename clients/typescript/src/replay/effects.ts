@@ -1,4 +1,10 @@
-/** Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md. */
+/**
+ * Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md.
+ *
+ * To *begin* an effect's record asks the cluster for the right to perform it, and returns any earlier outcome instead.
+ * A *hold* puts the record in doubt without calling the function. It *stands for* the earlier effect that it may
+ * repeat. `Attempt` is here one try of the effect, not of the run.
+ */
 
 import { isMap, isSet } from "node:util/types";
 import { invalid } from "../base/arguments.js";
@@ -126,6 +132,7 @@ class Effect<T> {
     await this.#compareArguments();
     const elsewhere = await this.#findInJob();
     if (elsewhere) return this.#replay(elsewhere);
+
     this.#throwIfStopped();
     if (this.#isNewWork) await handOver.admit(this.call, this.turn);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
@@ -134,10 +141,12 @@ class Effect<T> {
       const waits = await this.#mustAwaitApproval({ isAfterRequest: true });
       if (waits) await this.#awaitApproval();
     }
+
     // An effect that has come this far before a request may continue.
     const isAfterRequest = approvals.requests.size > 0;
     const admission = rules.admission ?? (await path.admit(this.#effect));
     const begin = () => this.#beginAndEnd(admission, isAfterRequest);
+    // A completed effect is only read, so a shutdown or a hand-over need not wait for it.
     if (facts.effects.get(key)?.state === RecordState.COMPLETED) return begin();
     if (!admission.hold && this.turn.changes) await this.turn.changes.catchUp();
     // The replica may have begun to stop since. A hold may then be about a call that only waits for the hand-over.
@@ -164,6 +173,7 @@ class Effect<T> {
     const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin({ standsFor }));
     if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
+
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
     if (hold) return this.#hold(attempt, hold);
     attempt.attach = (result) => this.turn.changes?.attachTo(result) ?? result;
@@ -230,6 +240,7 @@ class Effect<T> {
     const request = {
       key,
       peek,
+      // A hold must end in doubt even if this process dies, whatever the effect's own policy is.
       ownerLoss: this.rules.policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
       waitMs: BigInt(WAIT_MS),
       ...(supports(message, "effectNames") && this.call.description),
@@ -277,11 +288,14 @@ class Effect<T> {
       await attempt.fail("the caller gave up before it began", "notDone");
       throw error;
     };
-    if (message.hasEffects && attempt.id.attempt === 1 && !facts.hasPath) {
+    const isNewInLaterAttempt = message.hasEffects && attempt.id.attempt === 1;
+    if (isNewInLaterAttempt && !facts.hasPath) {
       const risk = `run.once(${quoted(call.name)}) is new in a later attempt, and repeats an effect if the code has changed`;
       warnOnce(context.log, `new ${call.name}`, `${risk}. A function wrapped in effect() is held in that case`);
     }
     state.arguments.set(key, rules.arguments);
+
+    // After a restore from a backup, even an effect with a new record may have happened.
     const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
     const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
     const { action } = decideLookup(facts, this.#effect, classifyLookup(found), attempt.id.attempt);
@@ -292,8 +306,10 @@ class Effect<T> {
       this.turn.changes?.notice(); // What the earlier try had changed is unknown.
       return attempt.keep(found as T, rules.policy);
     }
+
     // No earlier try can have happened, or the lookup has ruled that out.
     attempt.untried = supports(message, "paths") && (!mayHaveHappened || rules.lookup !== undefined);
+    // The earlier check has skipped an effect that may have happened. Its next try needs the approval too.
     const waits = await this.#mustAwaitApproval({ isAfterRequest }).catch(giveUp);
     try {
       call.check?.();
@@ -357,6 +373,8 @@ class Effect<T> {
       throw error;
     }
     this.#compareWithFirstCall(begun);
+
+    // `resolved` means that an operator has settled the record.
     const parent = this.#effect.inside.at(-1);
     if (parent && begun.record?.resolved) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
@@ -370,6 +388,8 @@ class Effect<T> {
     const { state, call, key, rules } = this;
     const recorded = rules.hasJobScope && begun.record?.placement?.arguments;
     if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
+
+    // Within this attempt, a second call with other arguments is a conflict, and an identical one is merged.
     const first = state.arguments.get(key);
     if (first === undefined) state.arguments.set(key, rules.arguments);
     else if (first !== rules.arguments) {

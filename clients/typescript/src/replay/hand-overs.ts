@@ -62,6 +62,7 @@ export class HandOver {
     // Tenure's own steps are no place to stop, and an effect that has begun must finish with all its parts.
     if (!shown || isWrapper || context.effects.encloses(inside)) return;
     const ids = [...inside, turn.entry.call];
+    // The first call to arrive starts the decision, and later ones wait for the same one.
     if (context.valid && (this.#deciding || this.#isPossible())) {
       this.#waiting.push({ turn, description, inside });
       this.#deciding ??= this.#decide();
@@ -76,7 +77,8 @@ export class HandOver {
   /** Delays a checkpoint, or the result of the step with `key`. The handler may have given up a call that waits here. */
   async beforeSaving(key?: string): Promise<void> {
     const { context, scope } = this.state;
-    if (this.before && !key) context.throwIfEnded();
+    const isCheckpointAfterHandOver = this.before && !key;
+    if (isCheckpointAfterHandOver) context.throwIfEnded();
     if (!this.#deciding || context.effects.encloses(scope.inside)) return;
     const own = key ? [callId(key)] : [];
     // A checkpoint has no id, and so encloses every call.
@@ -96,6 +98,7 @@ export class HandOver {
     const { context, replay, approvals, facts, hasStoppedEffects } = this.state;
     if (!context.shouldHandOver || !(this.isExpected || context.message.hasPath)) return false;
     if (replay.whyUnreplayable || this.hasUnstoredChanges) return false;
+    // Such an attempt must end with its own report: a hold, or a request for approval.
     if (facts.doubts.size || hasStoppedEffects || approvals.requests.size) return false;
     return this.#canReplayErrors();
   }
@@ -107,6 +110,7 @@ export class HandOver {
     // A model request's error is not stored, so it is harmless only if a retry has succeeded.
     const isReplayed = (each: Entry) =>
       each.request ? overcome.has(each) : decodeError(each.error, this.state, (part) => new Error(part));
+    // A call that has thrown stays "open" if the journal does not keep its error.
     const hasUnrecorded = context.valid && [...replay.thrown.values()].flat().some((each) => each.outcome === "open");
     return !hasUnrecorded && replay.journal.listOwn().filter(hasFailed).every(isReplayed);
   }
@@ -117,6 +121,8 @@ export class HandOver {
     const { journal } = replay;
     const isBusy = () => context.effects.size > 0 || calls.hasCommand;
     await path.waitUntilQuiet(journal.isConcurrent ? OTHER_TASKS_MS : TOGETHER_MS, isBusy);
+
+    // "stopped" is this process's own shutdown, after which the run can still be reported.
     const isStillOurs = context.valid || context.cause === "stopped";
     const canStop = isStillOurs && this.#isPossible() && !this.unfinished.size;
     if (canStop && (await this.#record())) {

@@ -5,6 +5,9 @@
  * An outcome waits for the recorded events before it, and a new outcome for all of them. The start of a call after a
  * plain `await` is such an event, so a timeout that has won a race wins it again. The code or the work list may have
  * changed, so a recorded call may never come. Only one that followed a plain `await` gets a whole quiet period.
+ *
+ * A *position* sorts outcomes: by rank, then newest attempt first, then by that attempt's events. The *quiet period*
+ * (path.ts) is how long nothing may move before a call is given up. An entry with `late_ms` followed a plain `await`.
  */
 
 import { setTimeout as delay, setImmediate as turn } from "node:timers/promises";
@@ -71,6 +74,7 @@ export class Order {
       if (!isNewWork(entry)) this.#expected.push({ entry, position: positionOf(entry), isStart: false });
     }
     this.#expected.sort((a, b) => compare(b.position, a.position));
+    // A call that never finished has equal counts, so this finds one that has ended and is now tried again.
     const retried = entries.find((each) => isNewWork(each) && each.ended > each.started);
     if (retried) this.#firstRetry = positionOf(retried);
   }
@@ -127,6 +131,7 @@ export class Order {
         this.#quietMs = 0;
         next.release();
       } else {
+        // Only a whole poll without a wake-up counts as quiet time.
         const woken = new Promise<number>((resolve) => (this.#wake = () => resolve(0)));
         const waitedMs = await Promise.race([woken, delay(POLL_MS, POLL_MS)]);
         this.#quietMs += waitedMs;
@@ -139,10 +144,12 @@ export class Order {
   /** Returns the waiter whose turn has come, and gives up the calls that are overdue. */
   #choose(): Waiter | undefined {
     const first = this.#queue[0];
+    // Once the run must stop, the order no longer matters.
     if (!first || !this.context.valid) return first;
     const [rank] = first.position;
     const mayFollowARead = rank !== Rank.NEW || this.journal.recorded.size > 0;
     if (this.#reads.size && mayFollowARead) return undefined;
+
     // Go through the events that are expected before `first`, and drop those that have come or are overdue.
     for (; ; this.#expected.pop()) {
       const next = this.#expected.at(-1);
@@ -150,8 +157,11 @@ export class Order {
       const { entry, isStart } = next;
       const hasCome = isStart && !this.journal.isUnclaimed(entry);
       if (hasCome || this.#forgotten.has(entry)) continue;
+      // The wait must leave the run time for its work.
       const patienceMs = Math.min(this.#patienceMs(entry), this.context.remainingMs() / 3);
       if (this.#quietMs < patienceMs) return undefined;
+
+      // The call is overdue. A similar call that waits for its entry may now take it.
       this.#hasMissed = true;
       const guess = this.#queue.find((each) => each.wants === entry);
       if (guess) return guess;
@@ -164,12 +174,15 @@ export class Order {
   /** Returns how long the later outcomes wait for a recorded call while nothing moves. */
   #patienceMs(entry: Entry): number {
     const { quietMs } = this.path;
+    // The earliest call that has to start before the entry can come, which may be the entry itself.
     const missing = this.#listMissing(entry).at(-1);
     // The call has come, and runs again because its result is lost.
     if (!missing) return this.path.isWorking() ? quietMs : 0;
     const previous = this.journal.entries.get(missing.task);
     // The call that has to start before it was given up, so it cannot come.
     if (previous && this.journal.isUnclaimed(previous)) return 0;
+
+    // A call after a retried one may depend on that new outcome, which is queued here, so it gets only a moment.
     const momentMs = Math.min(TOGETHER_MS, quietMs / 2);
     const followsRetry = compare(positionOf(missing, "started"), this.#firstRetry) > 0;
     if (missing.late_ms && !followsRetry) return missing.late_ms + quietMs;

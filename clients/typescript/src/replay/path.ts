@@ -2,6 +2,8 @@
  * The driver of the recorded path: lists the earlier effects, and does the waiting that decisions.ts asks for.
  *
  * A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay.
+ *
+ * The *recorded path* is the effects of earlier attempts. This attempt *reaches* one by calling or replaying it.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
@@ -136,6 +138,7 @@ export class Path {
     const remainingMs = this.context.remainingMs();
     return this.#wait({
       ids,
+      // Keep time for the report, but no more than half of what is left.
       mostMs: Math.max(remainingMs / 2, remainingMs - REPORT_MS),
       isBusy: isActing,
       isOver: (quietMs) => quietMs >= (this.isWorking() ? this.quietMs : TOGETHER_MS),
@@ -200,6 +203,7 @@ export class Path {
 async function listEffects(context: RunContext): Promise<Record[]> {
   const { connection, message } = context;
   const sequence = message.origin === OccurrenceOrigin.TRIGGER ? message.sequence : 0n;
+  // The prefix can also match the keys of other occurrences.
   const isOwn = (each: Record): boolean =>
     each.job === message.job && each.dueWallMs === message.dueWallMs && each.sequence === sequence;
   const records: Record[] = [];

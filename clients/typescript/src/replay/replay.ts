@@ -79,6 +79,8 @@ export class Replay {
     const needsEffects = pages.length > 0 || hasPath;
     const happened = needsEffects ? await path.listHappened() : new Map();
     journal.restore(pages, happened);
+
+    // Several tries of a call share its id, and the highest `Owed` applies.
     for (const { call, owed } of journal.recorded.keys()) {
       if (owed) facts.owed.set(call, Math.max(owed, facts.owed.get(call) ?? Owed.NO));
     }
@@ -100,6 +102,7 @@ export class Replay {
       this.context.log.warn(`caught errors and the order of calls are not stored, so a replay may be held: ${error}`);
       this.#isFull = true;
       this.noteUnreplayable("caught errors and the order of calls are not stored");
+      // As after a step that is not stored, later attempts must reach all the effects that follow.
       this.path.stepNotStored = true;
     }
   }

@@ -1,4 +1,8 @@
-/** What one attempt knows about its own steps and effects: how they nest, who has made them, and which were rejected. */
+/**
+ * What one attempt knows about its own steps and effects: how they nest, who has made them, and which were rejected.
+ *
+ * A call is *rejected* if Tenure has made it throw, and not the user's function. The attempt then cannot succeed.
+ */
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { isDeepStrictEqual } from "node:util";
@@ -162,6 +166,7 @@ export class RunState {
       return await this.observer.saving(key, () => work(own));
     };
     const start = () => this.path.during(key, () => (turn ? turn.run(key, perform) : perform()));
+
     this.forget(key);
     try {
       return await (shown ? this.context.callLog.record({ kind, key, ...description, ...shown }, start) : start());
@@ -169,6 +174,7 @@ export class RunState {
       // A stored failure is the call's answer, and a handler may catch its own errors with the methods of a run.
       const isAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
       const answered = errors.has(error) || isAnswer || (!decorated && error instanceof InvalidArgument);
+      // If the run has ended, any error may be due to the abort, so the end itself is recorded as the rejection.
       try {
         this.context.throwIfEnded();
         if (!answered) this.reject(key, error);

@@ -1,4 +1,9 @@
-/** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/reference/steps-and-effects.md. */
+/**
+ * Steps: work that is expensive but safe to repeat, and whose result later attempts reuse.
+ * See docs/reference/steps-and-effects.md.
+ *
+ * A `Turn` is the call's passage through the journal (turns.ts). Identical calls are of one *kind*, and are numbered.
+ */
 
 import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
@@ -81,11 +86,14 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
 
   /** Calls the step's function once it may start. `isNew` is false if it only replaces a lost result. */
   async function perform(own: Own, isNew: boolean): Promise<T> {
+    // After an outdated error, the attempt only finds out which calls follow it (decisions.ts), so no step runs.
     if (replay.outdated.size) state.throwIfStopped(name);
+    // The journal must say whose step this is before its result is stored.
     if (turn?.mayBeConfused) await replay.save();
     if (!call.isWrapper) await turn?.changes?.catchUp();
     if (turn) await handOver.admit(call, turn);
     context.throwIfEnded();
+
     const started = performance.now();
     const hasChanged = call.given && watchArguments(call.given);
     const invoke = () => (turn ? turn.invoke(call.work) : state.enter(key, call.work));
@@ -94,6 +102,7 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
       state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...call.description, key });
       handOver.hasUnstoredChanges = true;
     }
+
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (call.keeps?.(value) === false) return value;
@@ -123,6 +132,8 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
       replay.hasNewStep ||= !whyNot && isNew;
       if (!whyNot) return remember(stored.value);
     }
+
+    // Save the step without a result, so that a later attempt knows of the loss.
     const notStored = shorten(whyNot, NOT_STORED_BYTES_MAX);
     path.stepNotStored = true;
     replay.noteUnreplayable(`the result of ${show(call.description)} is not stored (${notStored})`);

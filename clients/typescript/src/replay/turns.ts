@@ -1,4 +1,9 @@
-/** Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome. */
+/**
+ * Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome.
+ *
+ * journal/journal.ts defines entry, group, claim, bound and owed. A *position* is when the handler gets the outcome
+ * (order.ts). Identical steps are told apart by a *number*, which is part of their keys.
+ */
 
 import { now } from "../base/clock.js";
 import { decodeError, encodeError, type Rebuilt } from "../base/codec/exceptions.js";
@@ -71,12 +76,14 @@ export class Turn implements OpenCall {
       throw error;
     });
     if (this.state.context.valid) journal.reachStop(this.#group);
+
     const exact = journal.find(this.#group, this.trail);
     // Another task may have a better claim to the entry of an identical step.
     if (!exact && numbering && journal.isConcurrent && journal.guess(this.#group, this.trail)) {
       const turn = this.#replay.order.turn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
       await this.state.path.blocked(this.#scope.inside, turn);
     }
+
     this.#claim(exact ?? journal.guess(this.#group, this.trail));
     this.#open();
     if (hasFailed(this.entry)) this.#decideAboutError();
@@ -117,10 +124,13 @@ export class Turn implements OpenCall {
       if (this.#ancestors.some((each) => each.entry === other)) continue;
       overlapMs = Math.ceil(now() - startedAt);
       this.#journal.isConcurrent = true;
-      break;
+      break; // The oldest comes first.
     }
     this.#journal.needsSaving ||= this.#journal.isConcurrent;
     this.#replay.open.set(entry, now());
+
+    // A replay is faster than the first attempt, so a recorded delay stays. It is at least 1, because 0 means "not
+    // late".
     if (!trail.isLate) entry.late_ms = 0;
     else if (!entry.late_ms) entry.late_ms = overlapMs || 1;
     entry.inside = this.#scope.inside.join("/");
@@ -139,6 +149,7 @@ export class Turn implements OpenCall {
       isOvercome: this.#replay.overcome.has(entry),
       isInEffect: state.approvals.hasBegun(this.#scope.inside),
     });
+    // For "hold", `#rebuilt` stays unset, and `#failAgain` holds the occurrence.
     if (action === "replay") this.#rebuilt = rebuilt;
     if (action === "run") this.#tryAgain();
   }
@@ -168,7 +179,8 @@ export class Turn implements OpenCall {
   #takeNumber(taken: Set<number>): void {
     const { entry } = this;
     const isFree = (number: number) => !taken.has(number) && !this.#journal.isReserved(this.#group, number);
-    if (!this.#ownsNumber || taken.has(entry.number)) {
+    const keepsRecordedNumber = this.#ownsNumber && !taken.has(entry.number);
+    if (!keepsRecordedNumber) {
       entry.number = 0;
       while (!isFree(entry.number)) entry.number++;
     }
@@ -192,12 +204,16 @@ export class Turn implements OpenCall {
     const { loop } = this.#scope;
     const [parent] = this.#ancestors;
     this.changes = loop && new Recording(state, { ...this.call.description, key }, loop, parent?.changes);
+
+    // Get the outcome, but keep it from the caller for now.
     const failsAgain = hasFailed(entry) && !this.#isStillInDoubt;
     const working = failsAgain ? this.#failAgain() : work();
     const ending: Ending<T> = await working.then(
       (value) => ({ value }),
       (error) => ({ error }),
     );
+
+    // Encoding an error can wait for I/O, so it precedes the call's turn, in which nothing may be awaited.
     const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
     const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
     let encoded = "";
@@ -205,11 +221,13 @@ export class Turn implements OpenCall {
       encoded = await encodeError(ending.error);
       entry.patches = this.changes?.encode((text) => Buffer.byteLength(encoded + text)) ?? "";
     }
+
     if (!this.#replaysError) {
       // The recorded calls inside this one can no longer come, so no outcome may wait for them.
       for (const child of this.#journal.listChildren(entry)) order.forget(child);
     }
     await state.path.blocked([...this.#scope.inside, entry.call], order.turn(this.#position));
+
     // A recorded outcome stays if this attempt was cut short.
     if (!this.#isRecorded || outcome !== "open") this.#record(ending, outcome, encoded);
     order.forget(entry);
@@ -255,6 +273,7 @@ export class Turn implements OpenCall {
       const why = `an earlier attempt caught an error of ${show(about)} and continued, and that error cannot be rebuilt`;
       throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
     }
+
     if (this.changes) await this.changes.load(entry.patches);
     this.#passChildren();
     this.#replaysError = true;
@@ -312,8 +331,10 @@ export class Turn implements OpenCall {
   /** Lets this call's error stand for those that have ended its function, so that they are tried again with it. */
   #absorbInnerErrors(error: unknown): void {
     for (const inner of listCauses(error).flatMap((each) => this.#replay.thrown.get(each) ?? [])) {
+      // No further call has started inside this one after the error, so no fallback rests on it.
       const isLast = inner.inside.includes(this.entry.call) && inner.ended > this.#lastInnerStart;
-      if (hasFailed(inner) && isLast && inner.started > this.#started) this.#journal.discardError(inner);
+      const isOfThisTry = inner.started > this.#started;
+      if (hasFailed(inner) && isLast && isOfThisTry) this.#journal.discardError(inner);
     }
   }
 }

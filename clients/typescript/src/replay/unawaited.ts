@@ -72,6 +72,8 @@ export class Calls {
     );
     this.running.add(call);
     void this.attempt.track(settled.then(() => this.running.delete(call)));
+
+    // Each call counts as unawaited until its `then` is called. `onUse` is set only now, to ignore the `then` above.
     this.unawaited.add(call);
     const isEffectAfterReturn = this.#returned && kind === "effect";
     if (!isEffectAfterReturn) watched.onUse = () => void this.unawaited.delete(call);

@@ -122,8 +122,10 @@ export class Attempt implements RunContext {
     const { remainingMs, deadlineMs } = this.message;
     // How long ago the sidecar may have computed `remainingMs`.
     const age = now() + Number(remainingMs) - this.#deadline;
+    // The floor keeps a run with a short timeout from always needing a confirmation.
     const toleratedMs = Math.max(Number(remainingMs) * FRESH_FRACTION, FRESH_MS / 10);
     if (age <= Math.min(toleratedMs, FRESH_MS)) return;
+
     for (let tries = 1; !this.signal.aborted; tries++) {
       const sentAt = now();
       const answered = await this.#fetch(this.signal);
@@ -143,6 +145,7 @@ export class Attempt implements RunContext {
   interrupt(cause: string, reason: string, graceMs: bigint, deadlineMs: bigint): void {
     if (this.#over || this.interrupted) return;
     this.interrupted = true;
+    // The message may be old, so this is only an upper bound. Without cluster time, no grace is assumed until `#fetch`.
     const latest = now() + Number(graceMs);
     const local = this.#toLocal(deadlineMs);
     this.#deadline = Math.min(latest, local ?? now());
@@ -175,6 +178,7 @@ export class Attempt implements RunContext {
   /** Resumes a cancellation or a shutdown that has waited for the last protected effect. */
   #onEffectEnd(): void {
     if (this.effects.hasProtected) return;
+    // Aborting again now reaches the handler's own signal.
     if (this.cause !== undefined) this.abort(this.cause);
     else if (this.isOverdue) setTimeout(() => this.stopAfterEffects(), AFTER_EFFECTS_MS).unref();
   }

@@ -50,10 +50,14 @@ export async function closeJournal(
   const { replay } = state;
   const { journal } = replay;
   if (!replay.isOn || state.context.remainingMs() <= 0) return false;
+
+  // A rehearsal (rehearsals.ts) must meet the same errors, so none is released before it.
   let isUncounted = needsRehearsal(state);
   if (failure && !isUncounted) isUncounted = releaseErrors(state, failure.error, providers);
   journal.isUncounted = isUncounted;
   releaseInsideDoubts(state);
+
+  // A stored journal is brought up to date, even if this attempt alone would not have needed one.
   journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
   // Only a later attempt reads the journal. An operator can also retry a success that has caught errors.
   const mayContinue = failure || state.approvals.requests.size > 0 || [...journal.entries.values()].some(hasFailed);
@@ -191,6 +195,7 @@ function hasProgressed(replay: Replay): boolean {
   if (replay.hasNewEffect || replay.hasNewCheckpoint) return true;
   // A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
   const lastRun = replay.journal.lastPage?.token;
+  // An entry that this attempt has reached has this attempt's token.
   const hasSkippedACall = replay.expected.some((each) => each.token === lastRun && !isNewWork(each));
   return replay.hasNewStep && !hasSkippedACall;
 }

@@ -52,6 +52,7 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
   const { costs } = parts;
   const report = new Report(attempt, costs);
   const state = new RunState(attempt, new Calls(attempt), costs);
+  // There is no outcome if the handler was not called.
   const outcome = served && (await callHandler(attempt, parts, state, served));
   if (!outcome) costs.noteNotStarted();
   const failure = outcome && "error" in outcome ? outcome : undefined;
@@ -59,11 +60,14 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
     // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
     await once(attempt.signal, "abort");
   }
+
   const requests = attempt.interrupted ? [] : chooseRequests(state);
   const closing = outcome ? closeJournal(state, failure, attempt.providers) : undefined;
   attempt.end(); // A task that the handler has left behind must not start a call during that save.
   const isUncounted = await closing;
   if (failure) attempt.callLog.blame(failure.error, attempt.isSuspended);
+
+  // An approval request or a hand-over is reported whatever the handler made of its error, unless it was interrupted.
   if (attempt.lost) {
     attempt.log.warn(`${attempt.label} ${describeLostRun(outcome)}; it had already been lost: ${attempt.cause}`);
     void costs.settleLost();
@@ -72,6 +76,7 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
   } else if (attempt.interrupted) {
     await reportOutcome(report, outcome);
   } else if (state.approvals.requests.size) {
+    // `requests` is empty if they are withheld until a replay has come to the same ones (rehearsals.ts).
     if (requests.length) await report.waiting(requests);
     else if (isUncounted) await report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
     else await report.withheld(explainWithheld(state));
@@ -114,8 +119,10 @@ async function callHandler(
     costs.noteNotStarted();
     return { error };
   }
+
   await attempt.confirm();
   if (!attempt.valid || attempt.shouldHandOver) return undefined;
+
   const run = createRun(state, payload);
   const work = async (): Promise<unknown> => {
     let value: unknown;
@@ -136,6 +143,7 @@ async function callHandler(
     await checkSuccess(state);
     return value;
   };
+
   attempt.working = true;
   activeRuns.add(attempt);
   const due = new Date(Number(message.dueWallMs));
@@ -177,6 +185,7 @@ function checkUnawaited({ log, label }: Attempt, calls: Calls): void {
 async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<void> {
   const reservedMs = Math.min(REPORT_MS, attempt.remainingMs() / 2);
   while (attempt.pending.size) {
+    // This process has aborted the run, as in a shutdown, so there is no grace period to use.
     const stopping = attempt.cause !== undefined && !attempt.interrupted;
     if (isFinal() && !attempt.lost && (stopping || attempt.remainingMs() <= reservedMs)) {
       attempt.log.warn(`${attempt.label} has ended and left steps or effects running`);

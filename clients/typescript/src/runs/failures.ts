@@ -16,6 +16,8 @@ export function unwrap(error: unknown, providers: ProviderErrors, costs?: Costs,
   if ([Retry, NotNow, Permanent, TenureError].some((kind) => error instanceof kind)) return [error];
   const rejection = providers.findOwnError(error, costs);
   if (rejection) return [rejection];
+
+  // Among the causes of any other error, only the end of the run or a deferral decides the outcome.
   let inner = error;
   for (let level = 0; level < WRAPPERS_MAX && inner instanceof Error; level++) {
     // The AI SDK keeps the error of its last try in `lastError`.

@@ -28,6 +28,7 @@ export const leadingIn = new AsyncLocalStorage<Connection>();
 /** Returns the normalized name. It must be valid for a job too, because a switch could not name it otherwise. */
 export function leaderName(given: unknown): string {
   const name = text(given, "name").normalize();
+  // The pattern finds what `allowed` below rules out. `(?! )` permits plain spaces inside the name.
   if (name && Buffer.byteLength(name) <= NAME_BYTES_MAX && !/^ |[ *]$|(?! )[/\p{C}\p{Z}]/u.test(name)) return name;
   const allowed = `1 to ${NAME_BYTES_MAX} bytes of printable text without "/", outer spaces, or "*" at the end`;
   throw wrongValue("name", allowed, given);

@@ -15,6 +15,7 @@ export function chooseRequests({ approvals, replay }: RunState): Action[] {
   const { journal } = replay;
   const requests = [...approvals.requests.values()];
   if (!requests.length || !replay.whyUnreplayable || !replay.isOn) return requests;
+  // The requests that the last attempt has withheld, and that this one has made again.
   const rehearsed = requests.filter((each) => journal.lastPage?.withheld?.includes(callId(each.key)));
   if (!rehearsed.length) {
     journal.withheld = requests.map((each) => callId(each.key));

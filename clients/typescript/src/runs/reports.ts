@@ -91,6 +91,7 @@ export class Report {
   async failure(error: unknown): Promise<void> {
     const { attempt } = this;
     if (attempt.interrupted) return this.#acknowledge(describe(error));
+
     const found = unwrap(error, attempt.providers, this.costs);
     const blameless = found.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
     // Such an attempt does not count: a shutdown has aborted it, or the cluster did not answer while it had time left.
@@ -99,11 +100,13 @@ export class Report {
     const delays = found.filter((each) => each instanceof Retry || each instanceof NotNow);
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
     const retryAfterMs = BigInt(Math.min(longest?.afterMs ?? 0, RETRY_AFTER_MAX_MS));
+
     if (permanent) return this.#fail(permanent.message || "the handler failed for good", { retryable: false });
     if (found.every(isDeferral)) return this.#defer(found, { retryAfterMs, workerStopped });
     if (longest) {
       return this.#fail(longest.message || "the handler asked for another attempt", { retryAfterMs, workerStopped });
     }
+    // The error of a handler that had to stop is expected, so its stack is not logged.
     if (!attempt.signal.aborted && !found.every((each) => each instanceof RunEnded)) {
       attempt.log.error(`the handler of ${attempt.label} failed: ${withStack(error)}`);
     }
@@ -156,7 +159,9 @@ export class Report {
     const deferrals = found.filter((each) => each instanceof NotNow).sort((a, b) => a.afterMs - b.afterMs);
     let delaySource = DelaySource.UNSPECIFIED;
     // Limits are held first, so that no other run takes the place of this one.
+    // The longest delay is last, so its source is the one that is reported.
     for (const deferral of deferrals) delaySource = await this.#hold(deferral);
+
     const budgets = found.filter((each) => each instanceof OverBudget);
     const most = (fact: string): bigint => BigInt(Math.max(...budgets.map((each) => Number(each.facts[fact]) || 0)));
     const needed = budgets.length ? { usdMicros: most("needed_usd_micros"), tokens: most("needed_tokens") } : undefined;
@@ -171,6 +176,7 @@ export class Report {
   async #hold(deferral: NotNow): Promise<DelaySource> {
     const { connection, message, log, providers } = this.attempt;
     const provider = providers.deferralOf(deferral);
+    // A `limit` of null means "hold none". Only an unset one is derived from the provider's name.
     const implied = deferral.limit === undefined && !provider?.held ? provider?.findLimit(message.limits) : undefined;
     const limit = deferral.limit ?? implied;
     // A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
@@ -181,6 +187,7 @@ export class Report {
         log.warn(`could not hold the limit ${JSON.stringify(limit)}: ${describe(error)}`);
       });
     }
+
     if (!provider) return DelaySource.HANDLER;
     const guessed = provider.guessed && deferral.afterMs <= provider.afterMs + CLOCK_TOLERANCE_MS;
     return guessed ? DelaySource.GUESS : DelaySource.PROVIDER;
@@ -224,8 +231,10 @@ export class Report {
           void this.costs.settleLost();
           return;
         }
+        // `success` then reports again, without the result.
         if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;
         if (isUnknownField(error) && !downgraded) {
+          // The session has moved to an older sidecar.
           request = withoutDetails(request);
           downgraded = true;
         } else if (error instanceof Indefinite) uncertain = true;

@@ -127,6 +127,7 @@ export class Worker {
         await this.#announce(await this.connection.session({ signal }));
       } catch (error) {
         if (signal.aborted || error instanceof AgentClosed) return;
+        // A lost session is replaced, unless the client's own thread has failed.
         const lost = error instanceof SessionLost && error.reason !== "CLIENT_FAILED";
         if (!(lost || error instanceof Unavailable || error instanceof Indefinite)) throw error;
         if (performance.now() - warnedAt >= WARN_AGAIN_MS) {
@@ -145,8 +146,11 @@ export class Worker {
     // Otherwise the next attempt could come here, and meet a doubt that this agent is about to settle.
     if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
     const over = (): boolean => signal.aborted || session.signal.aborted;
+    // The cluster counts its own runs against the slots, but not the lost ones whose handlers still run here.
     const free = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
+    // An agent that has only leaders announces nothing until it gets a job.
     if (!this.jobs.size) await this.#until(() => over() || this.jobs.size > 0);
+
     let deployed = new Set<Job>();
     while (!over()) {
       const jobs = [...this.jobs];
@@ -156,12 +160,14 @@ export class Worker {
       }
       if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
       if (over()) return;
+
       const names = jobs.map(([name]) => name);
       const slots = free();
       const followsPaths = this.#followsPaths;
       await session.call("serveJobs", { jobs: names, slots, plainKeys: true, followsPaths }, { signal });
       this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
       for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
+
       deployed = new Set(jobs.map(([, job]) => job));
       const changed = (): boolean => [...this.jobs.values()].some((job) => !deployed.has(job));
       await this.#until(() => over() || changed() || free() !== slots || this.#followsPaths !== followsPaths);
@@ -241,6 +247,7 @@ export class Worker {
     this.#runs.add(attempt);
     this.#byId.set(runId, attempt);
     if (this.#handsOver) attempt.handOver();
+    // `execute` returns an aborted run to the cluster without calling its handler.
     if (this.#aborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
     for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());
     void execute(attempt, this.#find(job), this.wiring)
@@ -248,6 +255,7 @@ export class Worker {
       .finally(() => {
         attempt.end();
         this.#runs.delete(attempt);
+        // A run of a later session may have the same id.
         if (this.#byId.get(runId) === attempt) this.#byId.delete(runId);
         this.wake();
       });
@@ -275,6 +283,7 @@ export class Worker {
         `stopping: active runs (${this.#runs.size}) have ${finishMs / 1000} s to finish or to be handed over; a second signal aborts them`,
       );
     }
+
     // A run that was assigned before this request has arrived by the time of its answer.
     let withdrawn = false;
     void this.#withdraw().then(() => {
@@ -282,13 +291,17 @@ export class Worker {
       this.wake();
     });
     await this.#until(() => this.#aborted || (withdrawn && idle()), finishMs);
+
     this.#isOverdue = true;
     if (explicitMs === undefined && !this.#aborted) await this.#stopAfterEffects();
     for (const attempt of this.#runs) attempt.abort("stopped");
     await this.#until(() => !this.working, this.#cleanUpMs);
     for (const attempt of this.#runs) attempt.warnIfStuck();
+
     // Wait for the reports, until only the runs with stuck handlers are left.
     await this.#until(() => withdrawn && [...this.#runs].every((attempt) => attempt.working), FLUSH_MS);
+
+    // The outcomes of effects from lost sessions always get a moment, and then the rest of the time unless aborted.
     const late = this.connection.lateOutcomes?.ended();
     if (!late) return;
     await this.#untilSettled(late, () => false, FLUSH_MS);

@@ -43,10 +43,12 @@ export async function listApprovals(
       connection.unary(ApprovalService.method.listApprovals, { tenant, ...which, pageToken }, options);
     const all = [];
     for await (const page of pages(fetch)) all.push(page);
+    // A sidecar without paging returns one page, whose total can exceed its content.
     const more = all.length === 1 && all[0] ? Number(all[0].total) - all[0].approvals.length : 0;
     if (more > 0) log.warn(`${more} more approvals are pending, which this sidecar is too old to list`);
     return all.flatMap((page) => page.approvals);
   };
+
   const found: Approval[] = [];
   for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
     try {

@@ -65,7 +65,8 @@ export async function applyJob(
   entries(options, "the options of applyJob");
   const { expectedRevision, actor, signal, ...define } = options;
   checkOptions({ actor, signal }, "applyJob", CHANGE_OPTIONS);
-  if (define.after != null || define.schedule instanceof Date) define.removeWhenOver ??= true;
+  const runsOnce = define.after != null || define.schedule instanceof Date;
+  if (runsOnce) define.removeWhenOver ??= true;
   const job = {
     tenant: connection.tenant,
     name: jobName(name, connection.tenant),

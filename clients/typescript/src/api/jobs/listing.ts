@@ -129,7 +129,9 @@ function toJobInfo(message: pb.Job): JobInfo {
 function matches(name: string, pattern: string): boolean {
   const [first = "", ...parts] = pattern.split("*");
   const last = parts.pop();
-  if (last === undefined || !name.startsWith(first)) return name === pattern;
+  const hasWildcard = last !== undefined;
+  if (!hasWildcard) return name === pattern;
+  if (!name.startsWith(first)) return false;
   let position = first.length;
   for (const part of parts) {
     const found = name.indexOf(part, position);
@@ -162,11 +164,14 @@ export async function* occurrences(
   checkOptions(filter, "occurrences", { state: "any", since: "any", heldOnly: "boolean", signal: "signal" });
   const own = jobName(job, connection.tenant);
   const states = [filter.state ?? []].flat().map((state) => {
+    // The index is the enum's value, and 0 is "unspecified".
     if (STATES.indexOf(state) < 1) throw wrongValue("state", `one of ${STATES.slice(1).join(", ")}`, state);
     return STATES.indexOf(state);
   });
   const since = filter.since ?? new Date(0);
   const sinceMs = since instanceof Date ? time(since, "since") : Date.now() - toMs(since, "since");
+
+  // A request can select only a prefix and one state. The filters below do the rest.
   const jobs = own.includes("*") ? { jobPrefix: own.split("*")[0] } : { job: own };
   const request = {
     ...jobs,

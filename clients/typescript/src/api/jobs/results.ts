@@ -68,6 +68,7 @@ export async function waitForResult(
       .unary(JobService.method.getOccurrence, { ...request, waitMs: BigInt(waitMs) }, limits)
       .catch((error) => {
         if (!(error instanceof Unavailable)) throw error;
+        // The wait continues through an outage. If it times out, this is its explanation.
         return { occurrence: undefined, explanation: `its state could not be read: ${error.message}` };
       });
     if (response.occurrence && !["pending", "running", "retrying"].includes(toOccurrence(response.occurrence).state)) {

@@ -36,6 +36,7 @@ export function forgetClasses(): void {
 /** Returns the prototypes of a value's class and base classes, without `Object`. */
 export function listClasses(value: object): object[] {
   const prototypes: object[] = [];
+  // `Object.prototype` is recognized by having no prototype, which also works in another realm.
   for (let each = value; each && Object.getPrototypeOf(each); each = Object.getPrototypeOf(each)) {
     if (isClass(each)) prototypes.push(each);
   }
@@ -54,16 +55,20 @@ export function findClasses(lineage: Lineage, attempt: object): object[] {
   const id = String(lineage);
   const hasSource = (each: object) => String(lineageOf(each)) === id;
   const hasNames = (each: object) => namesOf(lineageOf(each)) === namesOf(lineage);
+
+  // Avoid the search for a built-in class, and for a stable one, which two attempts have both found.
   const last = found.get(id);
   const stable = last?.isStable ? last.prototype : undefined;
   const known = FIXED.find(hasSource) ?? stable?.deref();
   if (known) return [known];
+
   const loaded = searches.get(attempt) ?? search();
   searches.set(attempt, loaded);
   const all = new Set([...loaded, stored.get(id)].flatMap((each) => each?.deref() ?? []));
   const named = [...all].filter(hasNames);
   // A deploy may have changed the source. The names alone decide then.
   const classes = named.some(hasSource) ? named.filter(hasSource) : named;
+
   const [only] = classes;
   if (only && classes.length === 1) {
     const isStable = last?.prototype.deref() === only && last.attempt.deref() !== attempt;

@@ -46,6 +46,7 @@ export interface Rebuilt {
 /** Returns the stored form of a thrown value, or "" if it has none. */
 export async function encodeError(error: unknown): Promise<string> {
   try {
+    // The encoder is synchronous, so a response's body is read beforehand.
     const response = isResponse(error) ? error : get(error, "response");
     const bodies = new Map<Response, string | null>();
     if (isResponse(response)) bodies.set(response, await readBody(response));
@@ -80,7 +81,7 @@ async function readBody(response: Response): Promise<string | null> {
   let body = Buffer.alloc(0);
   while (body.length < LENGTH_MAX / 2) {
     const chunk = await Promise.race([reader.read().catch(() => {}), timeout]);
-    if (!chunk) break;
+    if (!chunk) break; // The read has failed or timed out.
     if (chunk.done) return maskText(body.toString());
     body = Buffer.concat([body, chunk.value]);
   }
@@ -114,6 +115,7 @@ class Encoder {
   /** Encodes an object by its type. Of a request or a socket, only a few harmless fields are kept. */
   #encodeObject(value: object): Stored {
     const items = (all: unknown) => [...(all as Iterable<unknown>)].map((each) => this.encode(each));
+    // The class's name, which recognizes the types of other libraries without importing them.
     const kind = isPlainObject(value) ? "" : (Reflect.get(value, Symbol.toStringTag) ?? value.constructor?.name);
     if (value instanceof Error || isNativeError(value)) return ["error", this.#fields(value), describeClass(value)];
     if (Array.isArray(value)) return ["list", items(maskPairs(value, isCredentialName))];
@@ -133,6 +135,7 @@ class Encoder {
     // Only the configuration of an axios request has `transformRequest`.
     if (value instanceof EventEmitter || kind === "Request" || "transformRequest" in value) {
       const { method, url, statusCode, body, headers } = value as Record<string, unknown>;
+      // Only a response has a status. The headers and the body of a request may hold credentials.
       return ["object", this.#fields(statusCode ? { statusCode, body, headers } : { method, url })];
     }
     const isThrownValue = this.#open.size === 1;
@@ -168,6 +171,7 @@ function storedName(key: string | symbol): string | undefined {
 function listLostMembers(value: object): string[] {
   const keepsClass = value instanceof Error || isNativeError(value);
   const members = listClasses(value).flatMap((each) => Object.entries(Object.getOwnPropertyDescriptors(each)));
+  // Matches `this.#name`, and the helpers to which compilers translate that.
   const readsPrivateField = (method: unknown) => /\.#|[pP]rivate(Field)?Get/.test(String(method));
   const isLost = (method: unknown) => typeof method === "function" && (!keepsClass || readsPrivateField(method));
   return members.filter(([, member]) => member.get || isLost(member.value)).map(([name]) => name);
@@ -238,6 +242,7 @@ class Decoder {
 
   /** Rebuilds a response. If its body was not stored, reading it calls a stub. */
   #response(init: ResponseInit & { url?: string }, text: string | null): Response {
+    // With no buffer, the stream calls the stub only when the handler reads it.
     const body = text ?? new ReadableStream({ pull: this.#stub("the response's body") }, { highWaterMark: 0 });
     return Object.defineProperty(new Response(body || null, init), "url", { value: init.url });
   }

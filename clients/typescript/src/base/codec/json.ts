@@ -32,6 +32,7 @@ export function typeName(value: unknown): string {
 
 /** Writes `root`, or throws an `InvalidArgument` that names the part without a JSON form. `what` names the root. */
 export function writeJson(root: unknown, what: string, dialect: Dialect): string {
+  // The containers around the value that is being written.
   const open = new Set<unknown>();
   let count = 0;
   const reject = (path: string, problem: string): never => {
@@ -76,6 +77,7 @@ export function writeJson(root: unknown, what: string, dialect: Dialect): string
 /** Parses JSON. An integer that a number cannot hold safely becomes a bigint. */
 export function readJson(text: string): unknown {
   const value: unknown = JSON.parse(text);
+  // Every integer with fewer than 16 digits is safe.
   if (!/\d{16}/.test(text)) return value;
   // Node 20 does not give a reviver the source text, so large integers pass through the parser as marked strings.
   const mark = randomUUID();
@@ -107,6 +109,7 @@ function compareCodePoints(left: string, right: string): number {
   for (let index = 0; ; index++) {
     const one = left.codePointAt(index) ?? -1;
     const other = right.codePointAt(index) ?? -1;
-    if (one !== other || one < 0) return one - other;
+    const hasEnded = one < 0;
+    if (one !== other || hasEnded) return one - other;
   }
 }

@@ -127,6 +127,7 @@ function comparable(value: unknown): unknown {
   writeJson(value, "input", { replace: (item) => (isCollection(item) ? [...item] : comparable(item)) });
   const members = [...value];
   if (isSet(value)) return { $set: members.map(hex).sort() };
+  // A map becomes an object. A key that is not text is replaced with its hash.
   return Object.fromEntries(
     (members as [unknown, unknown][]).map(([key, item]) => [typeof key === "string" ? key : `$${hex(key)}`, item]),
   );

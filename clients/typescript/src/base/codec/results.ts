@@ -29,6 +29,7 @@ type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined
 export function storeResult<T>(value: T, kind: "step" | "effect", instances = false): Stored<T> {
   try {
     if (kind === "effect" && isResponse(value)) {
+      // Only the status is stored, in the form that the Python client uses for a response.
       const tree = ["instance", 0, "object", ["list"], { status_code: value.status, content: null }];
       return { value, bytes: Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], tree])) };
     }
@@ -65,6 +66,7 @@ function writeResult(value: unknown, { ascii = false, instances = false, mayBePl
     plain = false;
     return node;
   };
+  // Writing the tagged tree also finds out whether any part needs a tag.
   const tree = writeJson(value, "result", { replace });
   return plain ? writeJson(value, "result", { ascii, replace: flatten }) : `${PREFIX}[[],${tree}]`;
 }
@@ -74,6 +76,7 @@ export function asData(value: unknown): unknown {
   if (typeof value !== "object" || value === null || isPlainObject(value)) return value;
   if (isBoxedPrimitive(value)) return value.valueOf();
   const data: Record<string, unknown> = {};
+  // Go through the class and its base classes, without `Object`. Any member but a getter counts as a method.
   for (
     let each = Object.getPrototypeOf(value);
     each && Object.getPrototypeOf(each);
@@ -156,12 +159,14 @@ function decode(node: unknown, classes: string[][]): unknown {
   if (!Array.isArray(node)) return node;
   const [tag, ...parts] = node as [string, ...unknown[]];
   if (tag === "datetime") {
+    // Without an offset, the datetime has no time zone, and `build` rejects it.
     const utcOffset = parts[9];
     if (Array.isArray(utcOffset)) return toDate(parts as number[], utcOffset);
   }
   const items = parts.map((part) => decode(part, classes));
   if (tag !== "instance") return build(tag, items);
   const [index, base, content, state] = items as [number, string, unknown[], Record<string, unknown>];
+  // An instance of a subclass of a built-in type, such as a named tuple, becomes that type.
   if (base !== "object") return build(base, content);
   if (classes[index]?.[0] === RESPONSE_CLASS[0]) return toResponse(Number(state.status_code), state.content);
   // A pydantic model, a dataclass or another Python object becomes a plain object with its fields.

@@ -53,12 +53,13 @@ function listParameters(source: string): string[] {
   const code = source.replace(COMMENT_OR_STRING, "");
   const list = BARE_ARROW_PARAMETER.exec(code)?.[1] ?? code.slice(code.indexOf("(") + 1);
   let depth = 0;
+  // The text outside nested brackets, in which every comma separates two parameters.
   let outermost = "";
   for (const character of list) {
     if ("([{".includes(character)) depth++;
     else if (")]}".includes(character)) depth--;
     else if (depth === 0) outermost += character;
-    if (depth < 0) break;
+    if (depth < 0) break; // This parenthesis closes the list.
   }
   return outermost.split(",").map((each) => each.replace(/=.*/s, ""));
 }

@@ -76,11 +76,14 @@ async function supervise(
   await once(child, "spawn");
   const chunks = [child.stdout, child.stderr].map((stream) => stream?.toArray().catch(() => []));
   child.stdin?.on("error", () => {}).end(bytes); // The command need not read its input.
+
+  // Returns false if the run ends before the condition holds.
   const until = async (condition: () => boolean): Promise<boolean> => {
     while (!condition() && !signal.aborted && attempt.working) await sleep(POLL_MS);
     return condition();
   };
   const exited = await until(() => child.exitCode !== null || child.signalCode !== null);
+  // Even a command that has exited may have left children behind.
   await stopGroup(attempt, Number(child.pid));
   // A process that has left the group can keep the pipes open.
   const isDrained = exited && (await until(() => !child.stdout?.readable && !child.stderr?.readable));
@@ -88,6 +91,7 @@ async function supervise(
     for (const stream of child.stdio) stream?.destroy();
     attempt.throwIfEnded();
   }
+
   const [stdout = "", stderr = ""] = (await Promise.all(chunks)).map((each) => Buffer.concat(each ?? []).toString());
   const result: CommandResult = { status: child.exitCode, signal: child.signalCode, stdout, stderr };
   if (!check || result.status === 0) return result;
@@ -107,6 +111,7 @@ async function stopGroup(attempt: Attempt, group: number): Promise<void> {
   let killAt = Number.POSITIVE_INFINITY;
   let isAlive = send("SIGTERM");
   while (isAlive && now() < killAt + KILLED_MS) {
+    // A lost run may already continue elsewhere, so its command gets no grace period.
     const ownMs = attempt.lost ? 0 : Math.min(OWN_GRACE_MS, attempt.session.remainingMs());
     const graceMs = attempt.interrupted ? attempt.remainingMs() : ownMs;
     // An interrupt or a lost session can shorten the grace period during this wait.

@@ -24,6 +24,7 @@ export function plainValues(data: unknown, depth = DEPTH_MAX): unknown {
   const counts = (name: string, value: unknown): boolean => {
     if (name.startsWith("_") && name !== "_id") return false;
     if (isData) return true;
+    // This is an instance of a class. Its lists tend to change, like the calls that a fake has received.
     if (Array.isArray(value)) return false;
     return !isNested || NAMES.test(name);
   };

@@ -4,6 +4,8 @@
  * A model call is a step, identified by its loop and its turn. A turn that is asked again starts a new branch, so the
  * later turns of the old one are not replayed. A kill, a deferral, a doubt or any other error of Tenure stops the loop:
  * every later call throws it too, and the run cannot succeed.
+ *
+ * A *turn* is one model call. The loop's *place* (numbering.ts) is the recorded or new loop whose keys it uses.
  */
 
 import { digest, identify, runKey } from "../../base/codec/keys.js";
@@ -50,6 +52,8 @@ export class Loop {
   ) {
     this.#scope = run.state.scope;
     run.state.handOver.isExpected = true;
+
+    // The loops of one identity inside one call share a `Numbering`, which gives each its place.
     const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
     const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
@@ -78,6 +82,7 @@ export class Loop {
     if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
     this.#holdsPlace = false;
     if (!failure) return;
+    // Under the place's key, so that `turn` drops this rejection if the loop is tried again.
     state.resume(this.#scope, () => state.reject(this.#place?.key ?? Symbol(), this.#stop ?? failure.error));
   }
 
@@ -94,6 +99,7 @@ export class Loop {
         return [String(context.message.token), await ask()];
       };
       const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
+
       // Holds the occurrence if effects followed a lost response. Once a turn was asked anew, no later one can be lost.
       const onMissing = async (lostMs: bigint): Promise<void> => {
         if (place.unstored.has(key) || this.#hasAsked) return;
@@ -103,6 +109,8 @@ export class Loop {
         if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
         this.#hasAsked = true;
       };
+
+      // The loop is running, so the failure that `fail` has noted for an earlier try no longer stands.
       state.forget(place.key);
       const step = {
         ...call,
@@ -111,7 +119,9 @@ export class Loop {
         shown: { kind: CallKind.MODEL },
       };
       const recorded = await this.#tryTurn(performStep(state, step, key));
-      if (!state.steps.get(key)?.first) place.unstored.set(key, recorded);
+
+      const isStored = state.steps.get(key)?.first !== undefined;
+      if (!isStored) place.unstored.set(key, recorded);
       const [branch, response] = recorded;
       this.#turn += 1;
       this.#branch = branch;
@@ -138,14 +148,17 @@ export class Loop {
     const { state } = this.run;
     return this.#enter("effect", systemPrompt, async ({ key }) => {
       toolContexts.set(call.context, key);
+      // The objects whose changes are recorded: this tool's context, and those of the tools around its loop.
       const roots = [...(this.#scope.loop?.roots ?? [])];
       if (typeof call.state === "object" && call.state && !isRun(call.state)) roots.push(call.state);
       const scope = { ...state.scope, loop: roots.length ? { key, roots } : undefined };
+
       const which = digest([key, this.#turn, call.index, call.name, call.input]);
       this.#openTools++;
       const result = await state.resume(scope, () => performTool(state, which, call));
       // A tool that has thrown stays open, because its loop has stopped.
       this.#openTools--;
+      // After the last of the parallel tools, no replayed change has anything left to wait for.
       if (this.#openTools === 0) await settleChanges(state, (each) => each.loop.key === key);
       return result;
     });
@@ -155,6 +168,7 @@ export class Loop {
   async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (place: Place) => Promise<T>): Promise<T> {
     const { state } = this.run;
     const inLoop = async (): Promise<T> => {
+      // A key alone identifies the loop, so its prompt is not compared.
       this.#taking ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
       const place = await this.#taking;
       this.#place = place;
@@ -164,6 +178,7 @@ export class Loop {
     };
     this.check();
     try {
+      // The framework may call from any async context, so return to the run and the scope that started the loop.
       const start = () => state.calls.start(`the loop of ${this.agent}`, inLoop, kind);
       return await currentRun.run(this.run, () => state.resume(this.#scope, start));
     } catch (error) {

@@ -7,6 +7,11 @@
  *   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
  *   * Any other loop is new, and *replaces* a recorded one. decisions.ts keeps it from repeating that loop's effects. If a
  *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
+ *
+ * Terms
+ * - A *place* is one numbered loop of the identity, recorded or new. The keys of its turns derive from its key.
+ * - The *sole loop* is the only one that its caller has: there is no other place, prompt or identity.
+ * - A `prompt` that is a string is the digest of a system prompt. `own` is that of the loop which is starting.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
@@ -61,16 +66,21 @@ export class Numbering {
   async take(prompt: Prompt): Promise<Place> {
     this.#loaded ??= this.#load();
     await this.#loaded;
+
+    // A loop that an older release has recorded has no input, and another digest of the same prompt.
     const older = digestForOlderKey(prompt);
     const hasOlderKey = this.#places.some((each) => !each.input && each.prompt === older);
     const own = hasOlderKey ? older : digestForKey(prompt);
     const digests = digestParts(prompt);
+
     const standsFor = await this.#match(own, digests);
     const free = this.#listFree().filter((each) => each.prompt === standsFor);
+    // The digest omits dates, so prefer the place that was recorded for the same ones.
     const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
     const place = recorded ?? this.#add(standsFor);
     place.isTaken = true;
     if (!recorded) await this.#saveNew(place, digests);
+
     const { key, input } = place;
     if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
     const hasOtherDates = input && input.dates !== digests.dates;
@@ -81,7 +91,7 @@ export class Numbering {
     return place;
   }
 
-  /** Records that the handler gets the loop's result. Only a first loop can be the sole one. */
+  /** Records that the handler gets the loop's result. Only a sole loop's end matters, and that has number 0. */
   async finish(place: Place): Promise<void> {
     if (place.number === 0 && place.input && !place.isFinished) await this.#save(factOf(place, "end"), true);
     place.isFinished = true;
@@ -125,18 +135,24 @@ export class Numbering {
   /** Returns the recorded loop that a loop continues although its prompt differs. */
   #findContinued(own: string, digests: PromptDigests): Place | undefined {
     const unclaimed = this.#listUnclaimed();
-    if (!unclaimed.length || unclaimed.some((each) => each.prompt === own)) return undefined;
+    const hasExactMatch = unclaimed.some((each) => each.prompt === own);
+    if (!unclaimed.length || hasExactMatch) return undefined;
+
+    // The first match wins: the same text at another time, the same input, a person's word, the sole loop.
     const isOnlyPrompt = [...this.#prompts.keys(), ...this.#waiting].every((each) => each === own);
     const alike = unclaimed.filter((each) => hasSameInput(each, digests));
     const atOtherTime = alike.find((each) => digests.whole && each.input?.whole === digests.whole);
     if (atOtherTime) return atOtherTime;
+
     // Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
     const isUnambiguous = new Set(alike.map((each) => each.prompt)).size === 1;
     if (isUnambiguous && (isOnlyPrompt || digests.built)) return alike[0];
+
     const confirmed = this.#findConfirmed(own, unclaimed);
     if (confirmed) return confirmed;
-    const isOnlyLoop = this.isAlone() && isOnlyPrompt && this.#places.length === 1;
-    return isOnlyLoop ? unclaimed.find((each) => !each.isFinished) : undefined;
+
+    const isSoleLoop = this.isAlone() && isOnlyPrompt && this.#places.length === 1;
+    return isSoleLoop ? unclaimed.find((each) => !each.isFinished) : undefined;
   }
 
   /** Returns a recorded loop whose replacement was withdrawn, preferably a replacement with this prompt. */
@@ -162,20 +178,24 @@ export class Numbering {
       place.input = { ...digests, token: Number(this.state.context.message.token), replaces };
       await this.#save(factOf(place, "input"), place.input);
     }
+    // This step makes the place exist for `#load`, so it is saved last.
     await this.#save(place.number, place.prompt);
   }
 
-  /** Rebuilds the recorded places from their steps. Only the first can be a sole loop, so only its end is read. */
+  /** Rebuilds the recorded places from their steps, up to the first number that has none. */
   async #load(): Promise<void> {
     const { path, replay } = this.state;
     await replay.load();
-    for (;;) {
-      const start = await this.#read<string>(this.#places.length);
+    for (let number = 0; ; number++) {
+      // The step that is named by a place's number holds its prompt.
+      const start = await this.#read<string>(number);
       if (!start.value) return;
       const place = this.#add(start.value);
       place.input = (await this.#read<Input>(factOf(place, "input"))).value;
       place.isWithdrawn = place.input?.replaces !== undefined && path.facts.isSameWorkConfirmed(place.input.token);
-      if (place.number > 0) continue;
+
+      // Whether a loop has finished matters only for a sole loop, which has number 0.
+      if (number > 0) continue;
       // After another effect, the handler has moved on, even if the loop has failed or has no record of its end.
       const hasMovedOn = path.facts.hasEffectOutside(callId(place.key), start.savedMs);
       place.isFinished = hasMovedOn || (await this.#read(factOf(place, "end"))).savedMs > 0n;

@@ -74,8 +74,10 @@ export function performTool(state: RunState, which: string, { name, input, kind,
   /** Throws if a call inside the tool was rejected, is in doubt or still runs, except an effect around this check. */
   function throwIfStopped(): void {
     state.throwIfRejected(key);
+    const enclosesCaller = (effectKey: string) => state.scope.inside.includes(callId(effectKey));
     for (const [other, { error, inside }] of state.doubts) {
-      if (!inside.includes(callId(key)) || state.scope.inside.includes(callId(other))) continue;
+      const isInsideTool = inside.includes(callId(key));
+      if (!isInsideTool || enclosesCaller(other)) continue;
       const message = `the tool ${quoted(name)} may have acted, so its loop stops: ${errorText(error)}`;
       throw findStop(error) ?? new RecordUnknown(message, { reason: "RECORD_UNKNOWN", cause: error });
     }
@@ -88,6 +90,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     state.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
     const stop = findStop(error);
     if (stop) throw stop;
+    // The model may now try the work again, so a task that this tool has left behind must start no effect.
     state.abandoned.add(callId(key));
     if (error instanceof Error) return { $told: { name: error.name, message: error.message } };
     return { $told: { name: "Error", message: describe(error) } };
@@ -100,6 +103,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     return kind === "wrapped" ? value : storable(value);
   }
 
+  /** Replaces the missing result of an effect that an operator has settled as done with a text for the model. */
   function fillIfSettled(value: unknown): unknown {
     const isSettled = kind !== "step" && state.aroundSettled.has(callId(key));
     return isSettled && value == null ? SETTLED : value;

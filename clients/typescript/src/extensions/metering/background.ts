@@ -34,6 +34,8 @@ export function awaitUsage({ account, context }: MeteredRun, key: string, settle
       "reservation counts as an unconfirmed cost. The real cost can be higher, and counts when a run retrieves the response";
     warnOnce(context.log, text, text);
   };
+
+  // One listener serves all of the run's reservations.
   if (!waiting.has(account)) account.finished.addEventListener("abort", giveUp);
   counted.delete(key);
   own.set(key, settle);
@@ -54,6 +56,8 @@ export function countFinished(key: string, reader: ResponseReader, charge?: (isK
     remember(counted, key, true);
     return;
   }
+
+  // No reservation is open: its run has ended, or another process has started the response.
   const isKnown = counted.has(key);
   const isBackground = isKnown || reader.backgroundId !== undefined;
   if (!isBackground) return;

@@ -5,6 +5,8 @@
  * a failure asks for that limit, so a healthy model costs no call to the cluster.
  *
  * A withheld request gets a 503 and no error of Tenure, so that a fallback to another model still works.
+ *
+ * A *probe* is the one request that is sent after a pause, to see whether the model answers again.
  */
 
 import { createHash } from "node:crypto";
@@ -60,6 +62,7 @@ export class Try {
       }
     }
     if (!this.#context.valid) this.skip();
+    // `skip` has unset this if another replica backs off, or if the run has ended meanwhile.
     return this.#probed !== undefined;
   }
 

@@ -148,11 +148,14 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     const storedId = storedResponseId(method, path);
     const run = currentMeteredRun();
     const pricing = { seller: options.provider ?? endpoint, price, models };
+
+    // First, the requests that get no reservation: they are passed on, or rejected.
     if (storedId) {
       const response = await send(input, init);
       return response.ok ? observeStored(run, `${url.host} ${storedId}`, response, pricing) : response;
     }
     if (kind === "unknown") {
+      // Without its IDs, each endpoint gives only one warning.
       const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
       meter.warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
     }
@@ -170,6 +173,8 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       lastFailures.set(run.account, error);
       return deliver(error, headers);
     }
+
+    // Reserve the highest cost.
     const { account, context } = run;
     const given = init?.body ?? original?.body;
     const content = typeof given === "string" ? given : Buffer.from(await new Response(given).arrayBuffer());
@@ -187,6 +192,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       return deliver(error, headers);
     }
 
+    // Withhold the request if its model is backing off.
     const thisTry = new Try(run, endpoint, request.model, content);
     if (!(await thisTry.isAdmitted())) {
       account.release(reserved, nothingOf(reserved));
@@ -216,6 +222,8 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       end(error);
       throw error;
     }
+
+    // The usage is in the body, so the reservation is settled while the caller reads that.
     if (response.ok) {
       const reader = new ResponseReader(request.choices, bodyWithUsage !== undefined);
       reader.reported = reportedCost({ cost: response.headers.get("x-litellm-response-cost") });
@@ -238,18 +246,23 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     }
 
     const { status } = response;
+    // A clear rejection and the provider's own 500 are not billed. After a gateway's error, the cost is unconfirmed.
     const isOwn = isOwnError(status, response.headers);
     const isRejected = outcomeOfStatus(status) === "notDone";
     account.release(reserved, isOwn || isRejected ? nothingOf(reserved) : {}, {}, entry, `http_${status}`);
     if (isRejected) thisTry.skip();
     else thisTry.fail({ needsPause: !isOwn });
     end(`HTTP ${status} ${response.statusText}`.trim());
+
     const text = await peek(response);
     if (bodyWithUsage && [400, 422].includes(status) && /stream_options|include_usage/.test(text)) {
       // The server has rejected only the field that was added to the caller's request.
       if (rejectsStreamOptions.size < NOTES_MAX) rejectsStreamOptions.add(endpoint);
+      // If the set is full, another try would add the field again.
       if (rejectsStreamOptions.has(endpoint)) return metered(input, { ...init, body: content });
     }
+
+    // The headers of a fetched response cannot be changed, but those of a copy can.
     const failed = withBody(response, response.body);
     if (limit) failed.headers.set(LIMIT_HEADER, "own");
     const failure = { status, headers: failed.headers, responseBody: text, url: endpoint };
@@ -322,6 +335,7 @@ function observe(
         if (done || reader.final) finish(done);
         if (bytes.length) controller.enqueue(new Uint8Array(bytes));
         if (done) controller.close();
+        // The reader withholds a partial event. Keep reading then, because a pull without a chunk is not repeated.
         if (done || bytes.length) return;
       }
     },

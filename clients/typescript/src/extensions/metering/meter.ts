@@ -1,4 +1,8 @@
-/** Turns the responses of one metered `fetch` into costs, and learns from them what later requests must reserve. */
+/**
+ * Turns the responses of one metered `fetch` into costs, and learns from them what later requests must reserve.
+ *
+ * A *surcharge* is what a call has cost beyond the highest price of its model tokens, such as the fees of searches.
+ */
 
 import { type Amount, roundUp } from "../../base/amounts.js";
 import { standardError } from "../../base/log.js";
@@ -45,9 +49,12 @@ export class Meter {
       const problem = `the usage of a response cannot be read, so its reservation counts: ${fields(error).message}`;
       this.warnOnce(run, problem);
     }
+
+    // A reported charge of 0 is believed only beside a real usage.
     const isReportedFree = reported === 0 && Boolean(cost.tokens);
     // The reported charge also counts if the usage is unreadable or filled with zeros.
     if (reported || isReportedFree) cost.micros = Math.max(cost.micros ?? 0, roundUp(reported ?? 0));
+    // A reported charge would include the parts that have no price here.
     if (reported === undefined && run.account.capsDollars) {
       for (const name of unpriced) this.warnOnce(run, unpricedWarning(name));
     }
@@ -63,13 +70,17 @@ export class Meter {
     const tokens = calls.reduce((sum, call) => sum + call.input + call.output + call.unexplained, 0);
     // One call without a price makes the sum NaN.
     const micros = calls.reduce((sum, call) => sum + (costOf(call, model, pricing, unpriced) ?? Number.NaN), 0);
+
     unpriced.push(...unpricedInResponse(answer));
+    // `costOf` checks only a tier that the response states.
     if (request && !isPlain(request.tier) && !calls[0]?.context.service_tier) {
       unpriced.push(`service_tier ${JSON.stringify(request.tier)}`);
     }
     if (Number.isNaN(micros)) unpriced.push(`the model ${model}`);
+
     if (complete) {
       this.#rememberSize(answer.id, tokens);
+      // No usage is reported for a single item, so the whole output is its bound.
       const itemTokens = calls[0]?.output || tokens;
       for (const item of entries(answer.output)) this.#rememberSize(item.id, itemTokens);
     }

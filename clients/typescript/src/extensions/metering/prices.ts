@@ -2,6 +2,9 @@
  * Prices model calls, by a given price or by the data inside @pydantic/genai-prices. Nothing here uses the network.
  *
  * Costs are millionths of a dollar, so a price per million tokens is also the cost of one token.
+ *
+ * A *listing* is a model's entry in that data. A *helper* is a second model that works for the requested one. The
+ * data's keys end in "_mtok" for a price per million tokens, and in "_kcount" for one per thousand uses.
  */
 
 import type * as Library from "@pydantic/genai-prices";
@@ -104,6 +107,8 @@ export function costOf(usage: Usage, requested: string, pricing: Pricing, unpric
   const listing = own ?? lookUp(fallback, pricing);
   // The given price is that of the requested model, and a helper is usually dearer.
   const price = helper && listing ? undefined : pricing.price;
+
+  // Name what the price may not cover: an unlisted helper, a router's variant, and a tier, speed or region.
   if (helper && !own) unpriced.push(`the ${helper} model ${usage.model ?? "(unnamed)"}, priced as ${fallback},`);
   const variant = VARIANT.exec(requested)?.[0];
   if (variant && ![":free", ":latest"].includes(variant)) unpriced.push(`the model variant ${variant}`);
@@ -114,6 +119,7 @@ export function costOf(usage: Usage, requested: string, pricing: Pricing, unpric
     const isListed = variants.some(({ when }) => when[key] === value) || (key === "inference_geo" && isUs);
     if (!isListed && !isPlain(value)) unpriced.push(`${key} ${JSON.stringify(value)}`);
   }
+
   const fees = feesOf(usage, listed?.model_price ?? {}, unpriced);
   const factor = isUs ? US_FACTOR : 1;
   if (price) return givenCost(usage, price) * factor + fees;
@@ -139,6 +145,7 @@ function givenCost(usage: Usage, price: Required<Price>): number {
   const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
   const cache =
     cacheRead * price.cacheRead + (cacheWrite - longWrite) * price.cacheWrite + longWrite * price.cacheWrite1h;
+  // Tokens that only the total contains may be input or output, so the higher price applies.
   const rest = unexplained * Math.max(price.input, price.output);
   return (input - cacheRead - cacheWrite) * price.input + output * price.output + cache + rest;
 }
@@ -181,6 +188,7 @@ function unlistedLongWrite(prices: Library.ModelPrice, input: number): number {
 
 /** Returns the cost of a request if each of its tokens is of the most expensive kind. */
 function dearest(prices: Library.ModelPrice, input: number, output: number): number {
+  // `input` is only a bound, so both the base price and that of its tier can apply.
   const rates = (isOutput: boolean) =>
     Object.keys(prices)
       .filter((key) => key.endsWith("_mtok") && key.startsWith("output") === isOutput)

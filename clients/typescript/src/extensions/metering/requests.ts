@@ -79,19 +79,23 @@ export function readRequest(
   const hosted = hostedTools(body.tools);
   const unpriced = unpricedInRequest(path, body);
   const named = { model, hosted, unpriced, tier: String(body.service_tier ?? ""), imageModel: imageModelOf(body) };
+
   const { size, images, stored, unseen } = measureInput(body, Buffer.byteLength(content), assumed, sizes);
   const isMini = (models?.get(model) ?? model).includes("gpt-4o-mini");
   let input = size + stored + unseen + images * (isMini ? MINI_IMAGE_TOKENS : IMAGE_TOKENS);
+  // Ordinary text has about four bytes in a model token.
   const typical = Math.floor(size / 4) + stored + images * TYPICAL_IMAGE_TOKENS;
   if (path.endsWith("/embeddings")) return { ...named, input, output: 0, typical, choices: 0 };
 
   input += TEMPLATE_TOKENS + (body.tools || body.functions ? TOOLS_TOKENS : 0);
   const prompts = countPrompts(body.prompt);
+  // The number of billed answers. With `best_of`, that exceeds the number that is returned.
   const generated = Math.min((largest(body.n, body.best_of) || 1) * prompts, NUMBER_MAX);
   const stated = largest(body.max_completion_tokens, body.max_output_tokens, body.max_tokens);
   // Rejected tokens of a predicted output are billed as output.
   const predicted = Buffer.byteLength(JSON.stringify(body.prediction) ?? "");
   const output = generated * ((stated || assumed.output) + predicted);
+
   const options = fields(body.stream_options);
   const lacksUsage = path.endsWith("/completions") && body.stream === true && !options.include_usage;
   const bodyWithUsage = lacksUsage
@@ -128,12 +132,14 @@ function measureInput(
     else stored += known;
   };
   if (body.previous_response_id) refer(body.previous_response_id, assumed.input);
+
   const pending = [body];
   while (pending.length) {
     const part = fields(pending.pop());
     const type = typeof part.type === "string" ? part.type : "";
     const isText = ["text", "content"].includes(fields(part.source).type as string);
-    if (type === "item_reference" || (type === "reasoning" && !part.encrypted_content)) {
+    const refersToStoredItem = type === "item_reference" || (type === "reasoning" && !part.encrypted_content);
+    if (refersToStoredItem) {
       refer(part.id, assumed.output);
     } else if (IMAGE_TYPE.test(type) || (FILE_TYPE.test(type) && !isText)) {
       // Images and files are not billed by their bytes, so a fixed number of tokens replaces their size.
@@ -141,6 +147,7 @@ function measureInput(
       if (IMAGE_TYPE.test(type)) images++;
       else unseen += assumed.input;
     } else if (type !== "tool_use") {
+      // A tool's arguments and schemas are not entered, because a "type" there is the caller's own data.
       for (const [key, value] of Object.entries(part)) {
         if (typeof value === "object" && !SCHEMA_KEYS.includes(key)) pending.push(fields(value));
       }

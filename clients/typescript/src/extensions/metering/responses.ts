@@ -62,6 +62,8 @@ export class ResponseReader {
     this.#format ??= detectFormat(added);
     if (!this.#format) return chunk;
     this.#text += added;
+
+    // A blank line ends an event. A partial one stays in `#text`, and so does a JSON document until its end.
     let passed = "";
     if (this.#format === "events" && /[\r\n]/.test(added)) {
       const events = this.#text.split(/(?<=\n\n|\r\r|\r\n\r\n)/);
@@ -97,7 +99,9 @@ export class ResponseReader {
     this.failed ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
     this.closed ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
     this.ended ||= this.closed;
+
     if (data.trim() === "[DONE]") {
+      // The last usage of a chat covers everything, unless an error has cut the stream short.
       this.complete = this.answer !== undefined && (this.complete || !this.failed);
       this.final = this.complete;
     } else if (event.type === "message_start") {
@@ -129,6 +133,7 @@ export class ResponseReader {
     const hasUsage = this.#noteAnswer(chunk);
     if (!hasUsage) return true;
     const onlyUsage = !choices.length && !chunk.error;
+    // OpenAI sends the final usage in a chunk whose list of choices is empty.
     this.complete = this.#unfinished <= 0 || (onlyUsage && "choices" in chunk);
     return !(onlyUsage && this.#hidesUsage);
   }
@@ -137,6 +142,7 @@ export class ResponseReader {
   #noteAnswer(answer: Fields): boolean {
     const hasFailedChoice = entries(answer.choices).some((choice) => choice.finish_reason === "error");
     this.status = hasFailedChoice ? "failed" : (answer.status ?? this.status);
+    // Whether the provider keeps working after this request. Every stream starts as unfinished, so that shows nothing.
     const outlives = answer.background === true || (this.#format === "json" && UNFINISHED.includes(answer.status));
     if (outlives && !this.backgroundId && typeof answer.id === "string" && answer.id.length <= ID_MAX) {
       this.backgroundId = answer.id;

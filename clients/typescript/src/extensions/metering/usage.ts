@@ -32,6 +32,8 @@ export interface Usage {
 export function readUsage(answer: Fields, imageModel?: string): Usage[] {
   const usage = fields(answer.usage);
   const whole = readCall(usage, answer);
+
+  // Searches have fees. The provider's own count applies, or else the number of searches in the output.
   const items = entries(answer.output);
   const searches = items.filter((item) => item.type === "web_search_call").map((item) => fields(item.action).type);
   const web = searches.filter((action) => !action || action === "search").length; // opening a page is free
@@ -39,6 +41,7 @@ export function readUsage(answer: Fields, imageModel?: string): Usage[] {
   const billable = fields(usage.server_tool_use).web_search_requests ?? fields(tools.web_search).num_requests;
   whole.units.web_searches = count(billable) || web;
   whole.units.storage_searches = items.filter((item) => item.type === "file_search_call").length;
+
   // Anthropic bills a compaction and an advisor beside the counts of the message.
   const iterations = "input_tokens" in usage ? entries(usage.iterations) : [];
   const beside = iterations.filter(({ type }) => type !== "message" && type !== "fallback_message");
@@ -86,6 +89,7 @@ function readCall(usage: Fields, answer: Fields): Usage {
   const cacheWrite = count(inputs.cache_write_tokens || inputs.cache_creation_tokens || written);
   const retention = fields(usage.cache_creation ?? inputs.cache_write_tokens_details);
   const { ephemeral_1h_input_tokens: hour, ephemeral_12h_input_tokens: half, ttl_12h_tokens: ttl } = retention;
+
   // Anthropic's input count leaves the cache out.
   let input = count(usage.prompt_tokens ?? usage.input_tokens) + (details ? 0 : read + written);
   let output = count(usage.completion_tokens ?? usage.output_tokens);
@@ -113,6 +117,7 @@ type Counts = Record<"input" | "output" | "total" | "cached", number>;
 /** Returns whether the output count leaves the reasoning out. */
 function isReasoningBeside({ input, output, total, cached }: Counts, reasoning: number): boolean {
   const missing = total - input - output;
+  // A part cannot exceed its whole. Otherwise the gap in the total decides.
   if (reasoning > output || reasoning === missing) return true;
   const isExplainedByCache = missing === cached;
   return reasoning < missing && !isExplainedByCache;
@@ -123,6 +128,7 @@ function countCacheBeside({ input, output, total, cached }: Counts, cacheWrite: 
   const missing = total - input - output;
   const isExplainedByCache = missing > 0 && [cached, cacheWrite].includes(missing);
   if (isExplainedByCache && cached <= input + missing) return missing;
+  // The total shows nothing, but a cache that exceeds the input cannot be a part of it.
   return cached > input ? cached : 0;
 }
 

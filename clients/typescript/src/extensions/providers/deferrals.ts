@@ -80,15 +80,20 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
   const known = deferralOf(cause);
   const deferral =
     known && new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: known.held ? null : limit });
-  if (known && !known.failed) return deferral;
+  const isThrottling = known && !known.failed;
+  if (isThrottling) return deferral;
+
   // This is no throttling, but it may be an outage, unless the run's own request has caused it.
   const account = currentMeteredRun()?.account;
+  // One flag for each metered request whose last try has failed: whether it is at fault (outages.ts).
   const failed = [...(account?.requests.failed.values() ?? [])];
   const isRequestAtFault = failed.includes(true);
   if (isRequestAtFault) return undefined;
   // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
   if (!failed.length && account?.hasPaidForFailure) return undefined;
   if (deferral) return asOutage(deferral);
+
+  // With several errors, waiting helps only if it helps for each.
   const errors: unknown[] = cause instanceof AggregateError ? cause.errors : [cause];
   const reasons = errors.map((each) => deferralOf(each)?.reason ?? describeUnanswered(each, failed.length > 0));
   if (!reasons.length || !reasons.every(Boolean)) return undefined;
@@ -99,6 +104,7 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
 function describeUnanswered(error: unknown, isMetered: boolean): string | undefined {
   const chain = readChain(error);
   if (chain.some((each) => each.headers.has(BACKOFF_HEADER))) return WITHHELD_REASON;
+  // The innermost cause that says how the request has ended.
   const last = chain.findLast((each) => each.status || each.isUnanswered);
   if (!isMetered || !last?.isUnanswered || chain.some((each) => each.isPermanent)) return undefined;
   return `the model has not answered: ${last.status ? `HTTP ${last.status}` : last.text.slice(0, 300)}`;
@@ -148,6 +154,7 @@ function classify(error: unknown, depth: number): Deferral | undefined {
   const delays = chain.flatMap(
     ({ status, headers, text }) => readDelay(status, status ? headers : new Map(), text) ?? [],
   );
+  // Prefer a delay that the provider has asked for, and then that of the innermost cause.
   const delay = delays.findLast((each) => !each.guessed) ?? delays.at(-1);
   // Name only the host, because the full URL could contain an API key.
   const host = chain.findLast((each) => each.url)?.url?.hostname ?? "";
@@ -174,6 +181,7 @@ function classifyAll(errors: unknown[], depth: number): Deferral | undefined {
 
 /** Reads an error of the OpenAI, Anthropic or AI SDK, one that has a `response`, or a response itself. */
 function readError(error: object) {
+  // Each library has its own names for the status, the headers, the body and the URL.
   const own = fields(error);
   const response = fields(fields(error).response);
   const status = [own.status, own.statusCode, response.status, response.statusCode].find(
@@ -188,14 +196,17 @@ function readError(error: object) {
   if (status) codes.push(...codesIn({ code: own.code, type: own.type }, 1));
   const address = String(own.url ?? fields(own.request).url ?? response.url);
   const sdk = findSdkClass(error);
+
   const isOverload = [String(status), ...codes].some((code) => OVERLOAD_CODE.test(code));
   const forbidden = status === 402 || status === 413 || headers.get("x-should-retry") === "false";
   const isPermanent = forbidden || codes.some((code) => PERMANENT_CODE.test(code)) || PERMANENT_MESSAGE.test(text);
+
   const url = URL.canParse(address) ? new URL(address) : undefined;
   const servesModels = sdk !== "" || MODEL_PATH.test(url?.pathname ?? "");
   const isOfModel = servesModels || own.name === "AI_APICallError";
   const isServerError = status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code));
   const isModelFailure = isOfModel && isServerError;
+
   const signs = [own.name, error.constructor?.name, own.code];
   if (own.name === "TypeError") signs.push(own.message); // Only the message tells a failed `fetch` from a bug.
   const isUnanswered = status

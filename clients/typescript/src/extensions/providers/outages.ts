@@ -83,6 +83,7 @@ export class Model {
     const failed = this.#failed.get(request) ?? { balance: this.#balance, runId, faults: 0, unconfirmed: 0 };
     remember(this.#failed, request, failed);
     // A higher balance means that the model has mostly answered since this request last failed.
+    // Only failures in different runs count, so an SDK's quick retries add no faults.
     if (failed.runId !== runId && this.#balance > failed.balance) failed.faults++;
     this.#balance--;
     failed.balance = this.#balance;
@@ -98,8 +99,10 @@ export class Model {
       if (failed.unconfirmed >= FAILURES_MAX) failed.backoff ??= new Backoff(now);
     }
     const ownPause = failed?.backoff?.pause(now) ?? 0;
+
     // A request can time out long after the model has recovered.
     if (this.answers > answersBefore) return 0;
+    // The whole model backs off only once enough different requests have failed.
     if (!this.#backoff) {
       this.#unanswered.add(request);
       if (this.#unanswered.size < FAILURES_MAX) return ownPause;

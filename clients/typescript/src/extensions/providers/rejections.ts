@@ -32,6 +32,7 @@ export function* causesOf(
 export function rejectionIn(error: unknown, account?: Costs): TenureError | undefined {
   for (const each of causesOf(error, account)) {
     const found = rejections.get(each) ?? rejections.get(fields(fields(each).headers));
+    // Any other error of Tenure decides the outcome itself, so its causes are not searched.
     if (found || each instanceof TenureError) return found;
   }
   return undefined;
@@ -46,7 +47,9 @@ export function rejectionIn(error: unknown, account?: Costs): TenureError | unde
 export function deliver(error: unknown, requestHeaders: Headers): Response {
   if (!(error instanceof TenureError)) throw error;
   rejections.set(error, error);
-  if (!requestHeaders.has("x-stainless-retry-count") && !requestHeaders.has("x-stainless-lang")) throw error;
+  // Stainless generates both SDKs.
+  const isStainlessSdk = requestHeaders.has("x-stainless-retry-count") || requestHeaders.has("x-stainless-lang");
+  if (!isStainlessSdk) throw error;
   const init = { status: 402, headers: { "x-should-retry": "false" } };
   const response = Response.json({ error: { message: error.message } }, init);
   rejections.set(response.headers, error);

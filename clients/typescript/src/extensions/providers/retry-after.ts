@@ -16,6 +16,7 @@ interface Delay {
 
 /** Returns the delay that the provider asks for in a header or in its message, or else a guess for a 429. */
 export function readDelay(status: number | undefined, headers: Map<string, string>, text: string): Delay | undefined {
+  // Dates are compared with the server's own clock, because this one may differ.
   const now = Date.parse(headers.get("date") ?? "") || Date.now();
   const asked =
     toDelay(headers.get("retry-after-ms"), now, 1) ??
@@ -43,6 +44,7 @@ function toDelay(text: string | undefined, now: number, unitMs = 1_000): number 
   if (!text) return undefined;
   const number = Number(text);
   if (number < 0 || number === Infinity) return undefined; // some providers send -1 for "unknown"
+  // A larger number is a timestamp: 1e9 seconds, like 1e12 milliseconds, is in the year 2001.
   if (number <= 1e9) return number * unitMs;
   const isDuration = text.replace(PART, "") === "";
   if (isDuration) {

@@ -116,7 +116,8 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
   if (!run) return start();
   let loop: Loop | undefined;
   const result = start((settings, call = settings, constant = undefined) => {
-    if ("schema" in settings || typeof get(settings, "output") === "string") {
+    const generatesObject = "schema" in settings || typeof get(settings, "output") === "string";
+    if (generatesObject) {
       throw invalid(
         "output",
         "durable does not support generateObject or streamObject. Pass Output.object() to generateText or streamText",
@@ -125,6 +126,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
     loop = startLoop(run, options, settings, call);
     return recordCalls(loop, settings, constant);
   });
+
   // A stream is returned before it ends. Its last turn or its stop condition finishes the loop.
   if (!(result instanceof Promise)) return result;
   const fail = (error: unknown): never => {
@@ -132,12 +134,15 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
     throw error;
   };
   const finish = async (value: unknown): Promise<unknown> => {
+    // `loop` is unset or has not started if the SDK has ignored the callback that does so.
     if (!loop) throw missingFeature("the setting prepareCall");
-    if ("textStream" in Object(value)) return value;
+    const isStream = "textStream" in Object(value);
+    if (isStream) return value;
     if (!loop.hasStarted) throw missingFeature("the setting prepareStep");
     await loop.finish();
     return value;
   };
+  // The SDK turns a tool's error into text, so the error that has stopped the loop is thrown here.
   return result.then(finish, fail).finally(() => loop?.check());
 }
 

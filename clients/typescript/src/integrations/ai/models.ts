@@ -50,6 +50,7 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
     const stored = await record(request, async () => {
       live = await model.doGenerate(request);
       const { id, timestamp, modelId } = live.response ?? {};
+      // The raw request and response are not stored. Only the live call returns them.
       return { ...live, request: undefined, response: { id, timestamp, modelId } };
     });
     return live ?? stored;
@@ -66,6 +67,7 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
     const emit = (part: Part): void => void writer.write(part).catch(() => {});
     // The parts of a live stream that wait until the turn is stored. In a replay, this stays undefined.
     let held: Part[] | undefined;
+    // A live turn resolves this as soon as its stream starts. The later `resolve` and `reject` then do nothing.
     return new Promise((resolve, reject) => {
       const ask = async (): Promise<Turn> => {
         const live = await model.doStream(request);
@@ -115,6 +117,8 @@ async function assemble(stream: ReadableStream<Part>, emit: (part: Part) => void
     const canStartTool = part.type === "finish" || (part.type === "tool-call" && !part.providerExecuted);
     if (held.length || canStartTool) held.push(part);
     else emit(part);
+
+    // Add the part to the turn. The deltas of each text or reasoning are joined into one item.
     const { type, id, delta = "", ...rest } = part as { type: string; id?: string; delta?: string };
     const [, kind, phase] = TEXT_PART.exec(type) ?? [];
     if (kind) {

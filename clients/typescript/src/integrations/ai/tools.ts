@@ -30,6 +30,7 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
         // Two tool objects may share a wrapped function, and must not count as two makers of its call.
         const result: unknown = own?.call(kind === "wrapped" ? undefined : tool, input, context);
         if (!(Symbol.asyncIterator in Object(result))) return await result;
+        // A generator yields preliminary results, and its last value is the final one.
         let last: unknown;
         for await (last of result as AsyncIterable<unknown>) emit?.(last);
         return last;
@@ -47,6 +48,7 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
       state: get(context, "context") ?? get(context, "experimental_context"),
     });
     if (context.abortSignal?.aborted) loop.fail(); // The SDK ends a stream without a further call.
+    // The SDK passes a thrown error on to the model.
     if (isTold(value)) throw Object.assign(new Error(), value.$told);
     return value;
   }
@@ -71,7 +73,8 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
     try {
       return await (tool as Required<Tool>).toModelOutput(result);
     } catch (error) {
-      if (Object(result.output) === result.output) throw error;
+      const isObject = Object(result.output) === result.output;
+      if (isObject) throw error;
       return { type: "json", value: result.output ?? null };
     }
   };

@@ -129,6 +129,7 @@ async function runAttempts<Payload>(
   const { attempts = 1, approve = true, schema = registered.get(handler)?.schema } = options;
   const cluster = new MemoryCluster(history, options);
   const approvalRequests: [string, unknown][] = [];
+  // Attempts that ask for an approval or only replay errors do not count against `attempts`.
   let uncounted = 0;
   let failures = 0;
   while (uncounted <= UNCOUNTED_MAX) {
@@ -143,6 +144,7 @@ async function runAttempts<Payload>(
       }
     };
     const { end, outcome } = await serve(cluster, { handler: watched, schema }, options.logger);
+
     const actions = outcome === "asked" && end.case === "failRun" ? end.value.actions : [];
     for (const action of actions) {
       const request: [string, unknown] = [action.function, readJson(action.arguments)];
@@ -150,6 +152,7 @@ async function runAttempts<Payload>(
       const isApproved = typeof approve === "function" ? Boolean(await approve(...request)) : approve;
       history.decide(action, isApproved);
     }
+
     if (outcome === "asked" || outcome === "replayed") uncounted++;
     if (outcome === "retrying") failures++;
     const hasAttemptsLeft = history.run.attempt - uncounted < attempts && failures < failuresMax;

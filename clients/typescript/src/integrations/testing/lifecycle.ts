@@ -40,7 +40,9 @@ export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
     return "crashed";
   }
   if (end.case === "completeRun") return inDoubt ? "held" : "succeeded";
+
   const failure = end.value;
+  // A model's outage defers a run only if repeating that run is safe.
   if (failure.providerFailed && (inDoubt || atMostOnce)) return inDoubt ? "held" : "failed";
   // A deferral or a stopped worker uses up no attempt. A deferral at the job's own cap is a failure.
   const isDisturbed = failure.notNow ? !overCap : failure.workerStopped;
@@ -51,6 +53,7 @@ export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
     if (capIsSpent) return inDoubt ? "held" : "failed";
     return failure.notNow ? "deferred" : "stopped";
   }
+
   if (inDoubt) return "held";
   if (failure.replayedErrors && attempt.mayRestart && !timedOut) return "replayed";
   if (atMostOnce || capIsSpent) return "failed";

@@ -55,10 +55,12 @@ export class MemoryCluster {
     };
     this.crash = crash;
     const close = async (): Promise<void> => ended.abort(new SessionLost("the test's session has ended"));
+
     const call = async (name: OperationName, value: unknown): Promise<unknown> => {
       const { body } = create(OperationSchema, { body: { case: name, value } as Body });
       if (body.case === "serveJobs") {
         const assigned = { case: "runAssigned", value: create(RunAssignedSchema, { run }) } as const;
+        // A worker announces 0 slots when it stops.
         if (body.value.slots) for (const listener of listeners) listener(assigned);
         return {};
       }
@@ -72,6 +74,7 @@ export class MemoryCluster {
       crash();
       return new Promise(() => {});
     };
+
     const session: Session = {
       id: run.sessionId,
       signal: ended.signal,

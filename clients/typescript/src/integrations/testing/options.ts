@@ -35,6 +35,7 @@ export function checkCanTrigger(spec: JobSpec, earlier: readonly History[]): voi
 /** Rejects another attempt after deferrals for which a cluster would miss a scheduled occurrence. */
 export function checkStartingDeadline({ spec, run, deferredMs }: History): void {
   const repeats = spec.schedule?.kind.case === "cron" || spec.schedule?.kind.case === "interval";
+  // Only a triggered occurrence has a sequence number here.
   if (repeats && !run.sequence && spec.startingDeadlineMs && deferredMs >= spec.startingDeadlineMs) {
     throw unsupported("deferrals beyond the job's startingDeadline, which miss the occurrence");
   }

@@ -33,6 +33,7 @@ const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {
   [RecordState.UNKNOWN]: BeginOutcome.UNKNOWN,
 };
 
+/** If several occurrences have a record of one effect, the first of these states answers. */
 const PRECEDENCE = [RecordState.COMPLETED, RecordState.UNKNOWN, RecordState.IN_PROGRESS, RecordState.FAILED];
 
 /** An occurrence is identified by its idempotency key. */
@@ -57,9 +58,12 @@ export class Store {
     const { effects } = this.of(run.idempotencyKey);
     const known = effects.get(key);
     if (known && known.state !== RecordState.RETRYABLE) {
+      // An unsettled record names the last run that has met it.
       if (known.state === RecordState.IN_PROGRESS || known.state === RecordState.UNKNOWN) known.runToken = run.token;
       return answerWith(known);
     }
+
+    // With job scope, another occurrence's record can answer. `peek` asks only for that, and begins nothing.
     const others = placement?.jobScope ? this.#listInJob(run, key) : [];
     const [other] = PRECEDENCE.flatMap((state) => others.filter((each) => each.state === state));
     if (other?.state === RecordState.UNKNOWN) {
@@ -68,6 +72,7 @@ export class Store {
     }
     if (other) return answerWith(other);
     if (peek) throw new NotFound("no occurrence of the job has made this effect", { reason: "RECORD_NOT_FOUND" });
+
     // The numbers continue after another occurrence's try that may have happened, so that the client calls its lookup.
     const unclear = others.filter((each) => each.ownerLoss !== OwnerLossPolicy.UNKNOWN && !each.rejected);
     const record = create(RecordSchema, {
@@ -123,6 +128,7 @@ export class Store {
     const { standsFor = "", wholePath = false } = record.placement ?? {};
     record.rejected = false;
     record.resolved = true;
+    // `cleared` means that the operator accepts the new path, so earlier effects need not be reached.
     if (wholePath) record.cleared = state !== RecordState.FAILED;
     else if (standsFor && state === RecordState.RETRYABLE) record.cleared = given.newPath ?? false;
     // A hold that is completed without a result gets the result of the effect that it stands for.
@@ -156,6 +162,7 @@ export class Store {
     }
     const before = steps.get(key);
     if (before?.result) return;
+    // A step that was saved without its result keeps its position when it gets one.
     const position = before?.position ?? BigInt(steps.size);
     steps.set(key, { result: notStored ? undefined : result, savedMs: ++this.#revision, position });
   }
@@ -204,9 +211,10 @@ function requireEffectsAfter({ effects, steps }: Progress, lostMs: bigint): void
 function requireOnPath(record: RecordMessage, afterLoss: boolean): void {
   record.placement ??= create(PlacementSchema);
   const { placement } = record;
-  if (placement.wholePath) return;
+  if (placement.wholePath) return; // A hold of the path is no effect, and no call can reach it.
   placement.decorated = true;
   placement.keyDefinition = "";
   placement.afterLoss ||= afterLoss;
+  // A hold that was settled as completed now counts as an effect of its own.
   if (record.state === RecordState.COMPLETED) placement.standsFor = "";
 }

@@ -12,6 +12,7 @@ export function watchArguments(given: readonly unknown[]): (result: unknown, roo
   return (result, roots = []) => {
     const changed = before.listChanged().filter(hasPublicChange);
     if (!changed.length) return false;
+    // A replay brings back the step's result, and the loop's state in `roots`.
     const restored = new Snapshot([...roots, [result]]);
     return changed.some((each) => !restored.visits.has(each.container));
   };
@@ -19,7 +20,7 @@ export function watchArguments(given: readonly unknown[]): (result: unknown, roo
 
 /** Returns whether a changed container differs in more than its private fields, credentials and clients. */
 function hasPublicChange({ container, content }: Visit): boolean {
-  if (!content) return true;
+  if (!content) return true; // It was too large to copy, and its size has changed.
   const before = publicParts(container, content, true);
   const after = publicParts(container, readContent(container), true);
   const hasLostPart = sizeOf(container) < content.size && after.size < before.size;

@@ -1,4 +1,8 @@
-/** Describes how containers differ from a snapshot. Throws if a new value cannot be stored. */
+/**
+ * Describes how containers differ from a snapshot. Throws if a new value cannot be stored.
+ *
+ * A *visit* is the snapshot's copy of one container. patches.ts defines the edits.
+ */
 
 import { isDate, isMap, isSet } from "node:util/types";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
@@ -25,7 +29,9 @@ export class Differences {
   list({ container, content, parent }: Visit, present = container): Edit[] {
     if (!content) throw new Error("a collection is too large to compare");
     const now = readContent(present);
-    if (!content.keys) return this.#splice(content.values, now.values);
+    const isSequence = !content.keys;
+    if (isSequence) return this.#splice(content.values, now.values);
+
     const before = publicParts(container, content, !parent);
     const after = publicParts(present, now, !parent);
     const kept = new Set(now.keys);
@@ -58,6 +64,7 @@ export class Differences {
     if (typeof old === "string" && typeof value === "string" && old.length >= LONG_TEXT && value.startsWith(old)) {
       return { op: "extend", key, old: markOf([old]), text: value.slice(old.length) };
     }
+    // Code such as `state.items = [...state.items, item]` replaces a collection with an edited copy.
     const visit = this.snapshot.visits.get(old);
     const isNew = !this.snapshot.visits.has(value) && !this.#ids.has(value);
     if (visit?.content && isNew && isCollection(value) && isSuccessor(visit, value)) {
@@ -81,6 +88,8 @@ export class Differences {
       const parts = [...publicParts(value as object, readContent(data))].flat();
       return [isMap(data) ? "map" : "object", this.#assignId(value), parts.map((each) => this.#encode(each))];
     }
+
+    // Anything else, such as a date, a bigint or undefined, is stored like a step's result.
     const { bytes } = storeResult(value, "step");
     if (!bytes) throw new Error(`a new value (${typeName(value)}) is not plain data, or is too large`);
     return ["result", Buffer.from(bytes).toString()];

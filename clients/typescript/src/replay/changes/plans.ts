@@ -1,4 +1,9 @@
-/** Applies the edits of a patch in place: all of them, or none. */
+/**
+ * Applies the edits of a patch in place: all of them, or none.
+ *
+ * A *path* is the index of a root, followed by keys. An edit's `old` is a digest of the value that it had replaced. A
+ * sequence is *shifted* once items were appended at other positions than recorded, so its indexes cannot be trusted.
+ */
 
 import { isDate, isMap, isSet } from "node:util/types";
 import { readResult } from "../../base/codec/results.js";
@@ -101,6 +106,7 @@ export class Plan {
     const made = kind === "again" ? this.#made.get(id) : createEmpty(kind);
     if (!made) throw new Conflict();
     if (kind === "again") return made;
+    // Registered before its parts are decoded, because they may refer back to it.
     this.#made.set(id, made);
     const parts = stored.map((each) => this.#decode(each));
     if (isSequence(made)) fill(made, parts);

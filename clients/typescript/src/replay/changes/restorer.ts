@@ -8,6 +8,9 @@
  *   * It waits instead if that value came from an unfinished call, which may run again. Once nothing is left to wait for,
  *     it may still append. Any other difference is a conflict, because `= 2` and `+= 1` look alike.
  *   * An object that other runs share is left alone.
+ *
+ * A *stamp* says when a patch was made: by which run, and in which slice (slices.ts). A *route* lists the containers
+ * from a root down to the edited one. An edit *overlaps* if it has replaced an unfinished call's value.
  */
 
 import type { Edit, Patch } from "./patches.js";
@@ -107,6 +110,7 @@ export class Restorer {
   /** Gives the waiting patches of the chosen, returned calls their last chance. Returns those that still conflict. */
   settle(isChosen: (call: ChangingCall) => boolean): Backlog[] {
     const list = () => this.#inOrder().filter(({ call }) => call.hasReturned && isChosen(call));
+    // Each patch that is forced in may let others fit in the ordinary way.
     while (list().some((each) => this.#applyNext(each, true))) this.#drain(false);
     return list();
   }
@@ -145,6 +149,8 @@ export class Restorer {
     const { call, token, patches } = backlog;
     const patch = patches[0] as Patch;
     const stamp = String(stampOf(backlog));
+
+    // Check all edits before any is written, so that a conflict leaves the state as it is.
     const plan = new Plan(call.loop.roots, (each) => this.#historyOf(each).shiftedToken >= token);
     const touched: object[] = [];
     try {
@@ -169,9 +175,11 @@ export class Restorer {
       if (error instanceof Conflict) return false;
       throw error;
     }
+
     // The enclosing calls are running, and store these changes as theirs.
     inSlice(call.parent, () => {
       plan.apply();
+      // `noteEdits` reads this when the slice ends, which is before `inSlice` returns.
       this.#applying = patch;
     });
     this.#applying = undefined;

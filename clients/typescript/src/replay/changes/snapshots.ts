@@ -30,6 +30,7 @@ export class Snapshot {
     let queue: Visit[] = roots.map((container, key) => ({ container, key }));
     while (queue.length) {
       const later: Visit[] = [];
+      // This loop also visits the parts that it appends to `queue`.
       for (const visit of queue) {
         const { container } = visit;
         if (this.visits.has(container)) continue;

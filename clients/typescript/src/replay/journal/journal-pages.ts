@@ -23,7 +23,7 @@ export class JournalPages {
     for (;;) {
       const request = { runId: message.runId, key: this.#key(pages.length + 1) };
       const { result } = await persistInRun(this.context, () => session.call("getStep", request));
-      if (!result) return pages;
+      if (!result) return pages; // Pages are numbered from 1, without gaps.
       pages.push(decode(result));
       this.count = pages.length;
     }

@@ -5,6 +5,14 @@
  * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
  * error is thrown again. To *release* it lets its call be tried again. The calls that followed it are then *owed*.
  * Each attempt records its own order, and the entries that it has not reached stay behind. This file has no clock or I/O.
+ *
+ * Terms
+ * - An *entry* records one call, and its *label* names it. Identical calls form a *group*. A *page* is one saved batch
+ *   of changes. A *token* stands for one attempt, and later ones are higher.
+ * - A call *claims* the recorded entry that it continues. It finds that by its *place* (trails.ts): `after` is the call
+ *   whose outcome it followed, `task` the call that its context started last, and `site` its line of code.
+ * - An *item* is one element of the handler's work list. A *bare* step has no argument that names its item.
+ * - A *stop* is a call before which an attempt was handed over.
  */
 
 import { type Entry, hasFailed, holdsNumber, isNewWork, newEntry, Owed, type Page, type Stop } from "./entries.js";
@@ -46,8 +54,12 @@ export class Journal {
       // A worker that keeps no journal may have performed the call since.
       if (!happened.has(group)) this.stops.set(group, stop);
     }
+
+    // A later page replaces the entries that have the same labels.
     const latest = new Map(pages.flatMap((page) => page.entries).map((entry) => [entry.label, entry]));
     for (const entry of inOrder(latest.values(), "ended")) this.entries.set(entry.label, entry);
+
+    // Binding comes first, because every error that stays unbound is then dropped or marked for a retry.
     this.#bindRecorded(pages, this.lastPage.token, happened);
     this.#dropUnboundTries();
     for (const entry of this.entries.values()) {
@@ -56,6 +68,8 @@ export class Journal {
       this.recorded.set(entry, { ...entry });
       this.#unsaved.add(entry);
     }
+
+    // Index the entries, so that this attempt's calls can claim them. `#collectLeftOut` uses the index too.
     // A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
     for (const entry of [...this.entries.values()].sort(compareLabels)) {
       for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#listUnclaimed(index).add(entry));
@@ -75,6 +89,7 @@ export class Journal {
   /** Binds the errors that an effect has followed. `writer` saved its last page before it knew that effect's outcome. */
   #bindRecorded(pages: Page[], writer: number, happened: Map<string, number>): void {
     const writersPages = pages.filter((page) => page.token === writer);
+    // For each effect, the count of events at which the last run came to it.
     const reachedAt = new Map(writersPages.flatMap((page) => Object.entries(page.effects)));
     const effects = [...reachedAt].map(([call, at]) => ({ call, at })).filter(({ call }) => happened.has(call));
     // The last effect decides. An error in doubt is not bound by its own effect, so it may need the one before.
@@ -97,6 +112,7 @@ export class Journal {
     const heirs = new Map<string, string>();
     for (const [entry, success] of this.findOvercome()) {
       if (entry.bound) continue;
+      // The success takes the failed try's place, so that the handler's first call finds it.
       success.after = entry.after;
       success.task = entry.task;
       success.site = entry.site;
@@ -154,6 +170,7 @@ export class Journal {
 
   /** Returns whether the call may be new work after a released error, which must not take the result of a later item. */
   #isOwedToAnItem(entry: Entry, trail: Trail): boolean {
+    // This is the released call itself, at its recorded place.
     if (entry.outcome === "retry" && entry.after === trail.after) return false;
     const owedMin = trail.isRetry ? Owed.BESIDE : Owed.CALL;
     return this.#shared.has(entry.group) && entry.owed >= owedMin;
@@ -188,6 +205,7 @@ export class Journal {
     for (const { entry: now } of trail.walkBack()) {
       if (!then || then.group !== now?.group) return false;
       if (then.number !== now.number && then.outcome === "result") return true;
+      // The first call inside another one has that call's label after ">".
       const before = this.entries.get(then.after.replace(">", ""));
       then = before && this.recorded.get(before);
     }
@@ -206,6 +224,7 @@ export class Journal {
     entry.task = trail.task;
     entry.site = trail.site;
     if (!isNewWork(entry)) return ++this.events;
+    // `end` gives new work a provisional rank in this attempt, and queues it for saving.
     entry.outcome = "open";
     this.end(entry);
     return entry.started;
@@ -219,6 +238,7 @@ export class Journal {
     entry.owed = Owed.NO;
     this.#unsaved.add(entry);
     if (hasFailed(entry) && !entry.bound) this.#unbound.add(entry);
+    // Without concurrency or identical steps, the keys alone lead a replay to its results.
     this.needsSaving ||= this.isConcurrent || entry.number > 0;
   }
 
@@ -238,6 +258,7 @@ export class Journal {
 
   /** Records that the attempt has come to an effect. */
   noteEffect(call: string): void {
+    // The time of an effect matters only for binding the errors before it.
     if (!this.#unbound.size) return;
     this.#unsavedEffects[call] = ++this.events;
     this.needsSaving = true;
@@ -260,7 +281,7 @@ export class Journal {
   /** Binds the errors that the handler got before this count of events. */
   bind(before: number): void {
     for (const entry of this.#unbound) {
-      if (entry.ended >= before) return;
+      if (entry.ended >= before) return; // The set is in the order of the calls' ends.
       entry.bound = true;
       this.#unbound.delete(entry);
       this.#unsaved.add(entry);
@@ -279,6 +300,7 @@ export class Journal {
     const nextTries = new Map<string, Entry>();
     // Going backwards lets each failed try inherit the success of the try after it.
     for (const entry of inOrder(this.entries.values(), "ended").reverse()) {
+      // The identical call that directly followed this one, or else the next identical one anywhere.
       const later = nextTries.get(byPlace(entry.group, entry.label)) ?? nextTries.get(entry.group);
       nextTries.set(entry.group, entry);
       nextTries.set(byPlace(entry.group, entry.after), entry);
@@ -290,7 +312,8 @@ export class Journal {
 
   /** Returns whether the identical call `later` retries `entry`, and is not concurrent or for another item. */
   #isNextTry(entry: Entry, later: Entry): boolean {
-    if (later.token === entry.token && later.started < entry.ended) return false;
+    const overlaps = later.token === entry.token && later.started < entry.ended;
+    if (overlaps) return false;
     if (later.after === entry.label) return true;
     if (!entry.bare) return true;
     // Without arguments, only the call before a step shows whether it is for the same item.
@@ -312,6 +335,7 @@ export class Journal {
       } else if (withOtherArguments?.has(entry.call)) {
         nowOwed = Math.min(owed, Owed.CALL); // Its arguments differ already, so the retry is not the cause.
       }
+      // `Owed` is ordered by strictness, and an earlier release may have demanded more.
       entry.owed = Math.max(entry.owed, nowOwed);
       this.#unsaved.add(entry);
     }

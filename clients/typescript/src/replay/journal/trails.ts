@@ -4,6 +4,8 @@
  * JavaScript has no tasks, so two facts stand for one. Each outcome has a turn of the event loop to itself, and is the
  * *cause* of the calls that start in it. A plain `await`, such as of a timer, ends that turn. So each call also leaves
  * itself in its caller's async context, where the next call finds it. A place only breaks ties, and is no part of a key.
+ *
+ * A *moment* is one such turn. Calls in the same moment were started together, as by `Promise.all`.
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";

@@ -199,6 +199,7 @@ export class CallLog {
 
   /** Queues the present state of a call. */
   publish(entry: Entry): void {
+    // The handler's own entry has no number until `blame` gives it one.
     if (!this.#isOn || !entry.number) return;
     const { name, detail = "", key = "" } = entry.shown;
     const size = Buffer.byteLength(name + detail + key + Object.values(entry.failure).join("")) + CALL_OVERHEAD_BYTES;
@@ -236,7 +237,8 @@ export class CallLog {
 
   /** Remembers for `blame` that this call has thrown `error`, unless a call inside it did so first. */
   noteError(entry: Entry, error: unknown): void {
-    if (Object(error) !== error && this.#primitive.value !== error) this.#primitive = { value: error };
+    const isNewPrimitive = Object(error) !== error && this.#primitive.value !== error;
+    if (isNewPrimitive) this.#primitive = { value: error };
     if (!this.#thrower(error)?.isInside(entry)) this.#thrown.set(this.#keyOf(error), entry);
   }
 

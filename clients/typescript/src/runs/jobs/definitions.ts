@@ -54,6 +54,7 @@ export async function applyDefinition(
     const applied = response.jobs[0] as AppliedJob;
     for (const warning of applied.warnings) {
       if (others.some(({ name }) => warning.endsWith(`: there is no job ${name} yet`))) continue;
+      // A warning starts with the path of a field, which the user knows by its option's name.
       const message = `job ${JSON.stringify(job.name)}: ${warning.replace(/^[\w.]+(?=: )/, inOptionTerms)}`;
       warnOnce(log, `${job.tenant} ${message}`, message);
     }
@@ -90,6 +91,7 @@ export async function deployJobs(
       tenant: connection.tenant,
       name: jobName(name, connection.tenant),
       spec: toJobSpec(name, options),
+      // Without an expected revision, the definition also overwrites what others have changed.
       expectedRevision: options.replace ? undefined : 0n,
     };
     try {

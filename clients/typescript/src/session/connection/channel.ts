@@ -111,6 +111,8 @@ export async function openChannel(
   const channel = client.getChannel();
   const close = () => client.close();
   signal.addEventListener("abort", close);
+
+  // The argument `true` makes an idle channel connect. `late` is set when a wait for the next state times out.
   let state = channel.getConnectivityState(true);
   let late = false;
   while (!signal.aborted && (state === connectivityState.IDLE || state === connectivityState.CONNECTING)) {

@@ -47,6 +47,7 @@ export class SidecarConnection implements Connection, SessionHost {
 
   async session(options: CallOptions = {}): Promise<Session> {
     const expiresAt = now() + timeoutOf(options, this.settings);
+    // Usually two rounds: one opens the session, and the next returns it if it is still valid.
     for (let left = options; ; left = { ...options, timeoutMs: expiresAt - now() }) {
       options.signal?.throwIfAborted();
       if (this.closing) throw closed();
@@ -99,6 +100,7 @@ export class SidecarConnection implements Connection, SessionHost {
   sendLate(): void {
     if (this.closing) this.lateOutcomes.giveUp(closed().message);
     if (!this.lateOutcomes.size) return;
+    // If a session is still being opened, `attached` calls this again.
     if (this.current?.remainingMs()) this.lateOutcomes.sendIn(this.current, this.current.switches);
     else if (this.current?.signal.aborted) this.current = new ThreadSession(this);
   }

@@ -1,4 +1,9 @@
-/** Numbers a session's operations, and repeats them while that is safe (requirements 4, 5, 13 and 15). */
+/**
+ * Numbers a session's operations, and repeats them while that is safe (requirements 4, 5, 13 and 15).
+ *
+ * A *call* is one request of the main thread, and has a number. An *operation* is one try of it, and has an id, by
+ * which the sidecar recognizes a repeat. A call is *abandoned* once its caller has stopped waiting.
+ */
 
 import { create, fromBinary } from "@bufbuild/protobuf";
 import { now } from "../../base/clock.js";
@@ -98,6 +103,7 @@ export class Operations {
 
   /** Queues every operation without an answer for a new stream. */
   resend(): void {
+    // An abandoned call is sent again only if what it may have obtained has to be undone.
     for (const call of this.pending.values()) if (call.abandoned && !needsUndo(call)) this.pending.delete(call.id);
     this.repeats = new Set(this.pending.values());
   }
@@ -116,9 +122,11 @@ export class Operations {
       }
       const timeoutMs = BigInt(call.abandoned ? UNDO_TIMEOUT_MS : Math.max(Math.floor(call.expiresAt - now()), 1));
       if (call.body.case === "acquireLease" && call.body.value.waitMs) {
+        // Only the rest of the wait, but not 0, which would mean "do not queue".
         call.body.value.waitMs = BigInt(Math.max(Math.ceil(call.waitsUntil - now()), 1));
       }
       message.operations.push(create(OperationSchema, { id: call.id, timeoutMs, body: call.body }));
+      // Its cancellation may have been lost with an earlier stream.
       if (call.abandoned && call.body.case === "acquireLease") this.cancelled.add(call.id);
       call.sent += 1;
       size += call.size;
@@ -146,9 +154,11 @@ export class Operations {
 
   /** Handles an error result: sends the call again after a delay if that can help, and otherwise fails it. */
   private rejected(call: Call, failure: Failure): void {
-    if (failure.kind === "Unavailable" && call.sent > 1 && !isReadOnly(String(call.body.case))) {
+    const isRepeatedWrite = call.sent > 1 && !isReadOnly(String(call.body.case));
+    if (failure.kind === "Unavailable" && isRepeatedWrite) {
       failure = { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };
     }
+
     call.rejections += 1;
     const mayHaveHappened = failure.kind === "Indefinite";
     const delayMs = Math.max(retryDelayMs(failure, call.rejections), mayHaveHappened ? REPEAT_MS : 0);
@@ -156,6 +166,7 @@ export class Operations {
     // A repeat keeps the operation's id, so that it takes effect only once. A retry is a new operation.
     const repeat = mayHaveHappened && (inTime || needsUndo(call));
     const retry = failure.kind === "Unavailable" && inTime;
+
     if (!repeat) this.forget(call);
     if (repeat || retry) {
       const sent = call.sent;

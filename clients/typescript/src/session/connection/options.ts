@@ -119,18 +119,22 @@ function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; k
 export function toSettings(name: string, options: ConnectionOptions) {
   const addresses = parseAddresses(options.address ?? (process.env.TENURE_ADDRESS || DEFAULT_ADDRESS));
   const usesTcp = addresses.some((address) => "host" in address);
+  // A Unix socket needs no TLS, so the environment's files are read only for TCP.
   const tls = options.tls !== false && (usesTcp || options.tls) ? readTls(options.tls) : undefined;
   const token = (options.token ?? process.env.TENURE_TOKEN ?? "").trim();
   if (!/^[!-~]*$/.test(token)) throw wrong("token", "must be the output of `tenure auth token create`");
+  // An address on another machine that would be reached in plain text.
   const exposed = tls ? undefined : addresses.find(isRemote);
   if (exposed && (token || options.tls !== false)) {
     const remedy = token ? "a token is never sent there in plain text" : "or pass tls: false for plain text";
     throw wrong("address", `${exposed.text} is not on this machine: set tls or TENURE_TLS_CA; ${remedy}`);
   }
+
   const ttlMs = toMs(options.ttl ?? 15_000, "ttl");
   if (ttlMs < 500 || ttlMs > 3_600_000) throw wrong("ttl", `must be from 500 ms to 1 hour, not ${ttlMs} ms`);
   const timeoutMs = toMs(options.timeout ?? 10_000, "timeout");
   if (!timeoutMs) throw wrong("timeout", "must be above 0");
+
   const labels = entries(options.labels ?? {}, "labels").map(([key, value]) => [key, text(value, `labels.${key}`)]);
   // Operators tell the replicas on one host apart by this label. It goes first, so that the user's own replaces it.
   if (labels.length < LABELS_MAX) labels.unshift(["pid", String(process.pid)]);

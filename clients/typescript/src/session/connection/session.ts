@@ -121,12 +121,16 @@ export class ThreadSession implements Session {
     if (!this.remainingMs()) throw this.signal.reason;
     const init = { body: { case: name, value: request } } as MessageInitShape<typeof OperationSchema>;
     const operation = encodeRequest(name, OperationSchema, init);
+
+    // The cluster returns names in NFC, so leases are tracked in that form.
     const { name: lease = "", token } = request as { name?: string; token?: bigint };
     if (name === "releaseLease") this.leases.disown(lease.normalize("NFC"), token);
     const timeoutMs = timeoutOf(options, this.host.settings);
     const call = ++this.lastCall;
     this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs });
     const caller = { name, lease: name === "acquireLease" ? lease.normalize("NFC") : undefined };
+
+    // Track the records whose work may never start. With `lostSessionId`, a record is that of an earlier session.
     const record = request as { key: string; attempt?: number; lostSessionId?: string };
     if (options.startsWork) this.begins.sent(call, record.key);
     const response = await this.wait(call, caller, options.signal);
@@ -202,6 +206,7 @@ export class ThreadSession implements Session {
         this.deliver(message);
         break;
       case "failure":
+        // After these two, the record may have been begun all the same.
         if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.rejected(message.call);
         this.take(message.call)?.reject(toError(message.failure));
         this.leases.sweep();
@@ -234,6 +239,7 @@ export class ThreadSession implements Session {
     this.begins.answered(call, outcome, caller !== undefined);
     if (outcome.case === "acquireLease") {
       if (caller) this.leases.own(lease.normalize("NFC"), outcome.value.token);
+      // This releases the lease unless it has an owner.
       this.leases.add(lease.normalize("NFC"), outcome.value.token);
     } else if (outcome.case === "beginRecord" && !caller && outcome.value.outcome === BeginOutcome.NEW) {
       const { key, attempt, placement } = outcome.value.record ?? {};
@@ -263,6 +269,7 @@ export class ThreadSession implements Session {
   private end(error: TenureError, retire: boolean): void {
     if (this.closing) return;
     const closed = error instanceof AgentClosed;
+    // Deferred, so that the abort below reaches the holders first.
     this.closing = Promise.resolve().then(async () => {
       // Without a sidecar, `close` does not wait for one. The session then expires.
       const isLeftToExpire = closed && this.problem !== undefined;
@@ -270,6 +277,7 @@ export class ThreadSession implements Session {
       if (closed) await retiring;
       await this.thread.terminate();
     });
+
     this.ending.abort(error);
     for (const { name, reject } of this.callers.values()) {
       const certain = name === "open" || isReadOnly(name) || ENDS_WITH_SESSION.includes(name);
@@ -279,7 +287,9 @@ export class ThreadSession implements Session {
     this.callers.clear();
     this.listeners.clear();
     this.port.close();
-    if (!this.id || closed) return;
+
+    const isLost = this.id && !closed;
+    if (!isLost) return;
     this.host.log.warn(`${error.message}; its leases and runs are lost`);
     this.reportNeverStarted();
     this.host.sendLate();

@@ -3,6 +3,9 @@
  *
  * A stream that breaks is replaced at once. A stream that stalls or drains stays open until its successor has attached,
  * because closing it could cut the session to its grace period.
+ *
+ * To *attach* binds the session to a stream, and the *link* is the stream that carries it now. Each attach has a higher
+ * *generation*. A sidecar that sees a stream end may *cut* the session: shorten it from its TTL to a grace period.
  */
 
 import { randomUUID } from "node:crypto";
@@ -106,14 +109,17 @@ class Keeper {
   /** Sends what is due, and returns the time at which to look again. */
   private send(link: Link): number {
     const stalled = now() >= this.stallsAt(link);
+    // A stalled stream gets keepalives more often, so that its recovery is noticed soon.
     const periodMs = stalled ? stallMs / 2 : keepAliveMs;
     if (now() >= link.keptAliveAt + periodMs) {
       link.keptAliveAt = now();
       this.keepAliveId += 1n;
       link.unanswered.set(this.keepAliveId, link.keptAliveAt);
+      // Only the latest ones are remembered.
       link.unanswered.delete(this.keepAliveId - BigInt(UNANSWERED_MAX));
       link.stream.write({ keepAlive: { id: this.keepAliveId }, acknowledgedId: this.operations.acknowledgedId() });
     }
+
     for (;;) {
       const message = this.operations.nextMessage();
       if (!message.operations.length && !message.cancelledIds.length) break;
@@ -127,6 +133,7 @@ class Keeper {
   private async reattach(): Promise<void> {
     this.dialing = true;
     for (let tries = 0; this.checkAlive() && this.needsStream(); tries++) {
+      // Skip the sidecar whose stream is stalled or draining.
       if (this.nextIndex === this.link?.index) this.nextIndex = (this.nextIndex + 1) % addresses.length;
       const failure = await this.dial(this.nextIndex);
       if (!failure) break;
@@ -146,10 +153,12 @@ class Keeper {
     } else if (failure.reason === "SESSION_TAKEN_OVER") {
       this.lose("another process has taken it over", false);
     } else if (!proven && !this.sessionId && /^(InvalidArgument|PermissionDenied|NotFound)$/.test(failure.kind)) {
+      // This connection has never had a session, so its options are wrong.
       this.end(failure, false);
     } else if (!this.link) {
       this.operations.problem = failure;
       post({ type: "detached", failure });
+      // Warn once for each outage, and only if there is a session to lose.
       if (!this.sessionId || this.lostAt !== undefined) return;
       this.lostAt = now();
       const left = this.validity.describeRemaining(this.lostAt);
@@ -167,16 +176,20 @@ class Keeper {
     const client = await openChannel(address, settings, this.ended.signal, patient);
     if (!(client instanceof Client)) {
       const { broken } = this;
+      // Nothing listens where the stream has just broken. That sidecar has exited, and cannot have cut the session.
       if (client.refused && broken?.index === index && now() - broken.at <= EXIT_NOTICED_MS) {
         this.validity.sidecarExited(broken.at);
       }
       return client;
     }
+
     const stream = new Stream(client, metadataOf(settings));
     const open = this.sessionId ? undefined : { tenant, requestId: this.openingId, info, ttlMs: BigInt(ttlMs) };
     const sentAt = now();
     this.generation += 1n;
     stream.write({ attach: { tenant, sessionId: this.sessionId, generation: this.generation, socketId: id, open } });
+
+    // The first message answers the attach. All later ones go to `receive`.
     return new Promise((resolve) => {
       const fail = (failure: Failure) => {
         clearInterval(timer);
@@ -215,6 +228,7 @@ class Keeper {
     this.sessionId = session.sessionId;
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
     this.operations.resend();
+
     if (this.lostAt !== undefined) {
       const after = ((now() - this.lostAt) / 1_000).toFixed(1);
       post({ type: "log", level: "info", message: `sidecar ${attached.nodeId} answers after ${after} s` });
@@ -222,6 +236,8 @@ class Keeper {
     this.broken = undefined;
     this.lostAt = undefined;
     this.operations.problem = undefined;
+
+    // The deadline minus the TTL is the cluster time of the session's renewal.
     post({ type: "clock", sentAt, clusterMs: session.deadlineMs - session.ttlMs });
     // The event goes first, so that the switches are known before anybody can use the session.
     post({ type: "event", event: { case: "attached", value: attached } });
@@ -240,6 +256,7 @@ class Keeper {
     for (const ack of keepAliveAcks) {
       const sentAt = link.unanswered.get(ack.id);
       if (sentAt === undefined || this.ended.signal.aborted) continue;
+      // An answer also covers all earlier keepalives.
       for (const id of link.unanswered.keys()) if (id <= ack.id) link.unanswered.delete(id);
       this.validity.renewed(sentAt, Math.min(Number(ack.ttlMs), ttlMs));
       post({ type: "clock", sentAt, clusterMs: ack.clusterMs });
@@ -261,8 +278,10 @@ class Keeper {
     else if (takenOver) this.assumeCut();
     else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") this.lose(failure.message, true);
     else if (link.rule !== DisconnectRule.TTL) {
+      // An older sidecar states no rule, and may cut the session too.
       const at = this.assumeCut();
       if (link.rule === DisconnectRule.GRACE) this.broken = { index: link.index, at };
+      // Dial the same sidecar first. A refusal then shows that it has exited.
       if (!this.dialing) this.nextIndex = link.index;
     }
     this.wake();

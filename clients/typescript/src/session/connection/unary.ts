@@ -50,6 +50,8 @@ export class UnaryCalls {
     if (method.input.field.tenant) filled.tenant ||= this.settings.tenant;
     if (method.input.field.requestId) filled.requestId ||= randomUUID();
     const bytes = Buffer.from(encodeRequest(method.localName, method.input, filled as MessageInitShape<I>));
+
+    // The timeout, the caller's signal and `close` all end the tries through `stop`.
     const timeoutMs = timeoutOf(options, this.settings);
     const expiresAt = now() + timeoutMs;
     const stop = new AbortController();
@@ -57,6 +59,7 @@ export class UnaryCalls {
     const timer = setTimeout(abort, timeoutMs);
     options.signal?.addEventListener("abort", abort);
     this.running.add(stop);
+
     let inDoubt = false;
     let cause: Failure | undefined;
     try {
@@ -67,6 +70,7 @@ export class UnaryCalls {
         if (stop.signal.aborted) break;
         if (answer.kind !== "Indefinite" && answer.kind !== "Unavailable") throw toError(answer);
         cause = answer;
+        // The delay grows only after each round through all addresses.
         const delayMs = retryDelayMs(answer, Math.floor(tries / this.settings.addresses.length));
         if (now() + delayMs >= expiresAt) break;
         await sleep(delayMs, undefined, { signal: stop.signal }).catch(() => {});
@@ -76,6 +80,8 @@ export class UnaryCalls {
       options.signal?.removeEventListener("abort", abort);
       this.running.delete(stop);
     }
+
+    // No try has succeeded. If any may have taken effect, the client's own error must say so.
     options.signal?.throwIfAborted();
     if (stop.signal.reason instanceof AgentClosed) {
       const message = `the agent was closed during ${method.localName}; it may have happened`;
@@ -102,7 +108,9 @@ export class UnaryCalls {
     } else {
       answer = opened;
     }
+
     const failed = !Buffer.isBuffer(answer) && (answer.kind === "Unavailable" || answer.kind === "Indefinite");
+    // If the index has changed, a concurrent call has already moved on.
     if (failed && index === this.index) this.moveTo((index + 1) % settings.addresses.length);
     return answer;
   }

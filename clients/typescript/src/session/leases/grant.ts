@@ -30,6 +30,7 @@ export async function requestLease(
       lease?.lose(isKilled ? "killed" : "lost");
     }
   });
+
   try {
     let grant = await session.call("acquireLease", request, options);
     // The session may be releasing a lease that it held without a handle, so only a new grant is safe.

@@ -76,6 +76,7 @@ export class HeldLease implements Lease {
   /** Polls the session's remaining time, and stops the holder a margin before the TTL or a grace period ends. */
   #watchExpiry(): void {
     const remainingMs = this.#session.remainingMs();
+    // The end of the TTL. A disconnect lowers `remainingMs` to the grace period, which gets a smaller margin.
     this.#renewedUntil = Math.max(this.#renewedUntil, now() + remainingMs);
     const beforeCutMs = remainingMs - Math.min(this.#marginMs, MARGIN_AFTER_CUT_MS);
     const leftMs = Math.min(this.#renewedUntil - this.#marginMs - now(), beforeCutMs);

@@ -88,6 +88,7 @@ export async function acquireLease(
     lockDelayMs: BigInt(toMs(options.lockDelay ?? 0, "lockDelay")),
     metadata: options.metadata,
   };
+
   const waitMs = options.wait === Infinity ? Infinity : toMs(options.wait ?? 0, "wait");
   const deadline = now() + waitMs;
   const { waits, isStopping } = stateOf(connection);
@@ -128,6 +129,7 @@ async function acquire(connection: Connection, wanted: Wanted, log: Logger | und
       return await acquireIn(await connection.session({ signal }), stateOf(connection), wanted);
     } catch (error) {
       signal.throwIfAborted();
+      // These errors may be over by the next try.
       const canPass = isOutage(error) || error instanceof LeaseHeld || error instanceof LeaseLost;
       if (!canPass || !waitLeftMs(wanted)) throw error;
       if (error instanceof Unavailable && now() - warnedAt >= WARN_AGAIN_MS) {
@@ -182,6 +184,8 @@ async function acquireIn(session: Session, state: State, wanted: Wanted): Promis
     }
     throw error;
   }
+
+  // The lease may have been lost, or the caller may have left, while the grant was on its way.
   if (lease.valid && !signal.aborted) return lease;
   await lease[Symbol.asyncDispose]();
   throw lease.signal.reason;

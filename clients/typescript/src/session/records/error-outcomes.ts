@@ -48,6 +48,7 @@ export function classifyError(error: unknown, strict = false): ErrorOutcome | un
 /** A proxy can send a 503 after it has forwarded the request. So with `headers`, a 503 needs Retry-After. */
 export function outcomeOfStatus(status: number, headers?: unknown): ErrorOutcome {
   if (status === 503 && headers && !headerNames(headers).some((name) => /^retry-after$/i.test(name))) return "inDoubt";
+  // 408 and 499 report a timeout or a closed connection, after which the server may still have acted.
   const rejected = status >= 400 && status < 500 && status !== 408 && status !== 499;
   return rejected || [307, 308, 501, 503, 505, 529].includes(status) ? "notDone" : "inDoubt";
 }
@@ -119,24 +120,30 @@ function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (get(error, "request", "_redirectable", "_redirectCount") || get(error, "request", "_redirectCount")) {
     return "inDoubt"; // axios has followed a redirect, so a server answered an earlier request
   }
+  // Its members are classified one by one.
   if (named(/^AggregateError$/)) return undefined;
   if (failedToConnect(error)) return "notDone";
-  if (typeof get(error, "details") === "string" && get(error, "metadata")) return classifyGrpc(error);
-  if (text(error, "command") && /^E[A-Z]+$/.test(code)) return classifySmtp(error);
+  const isGrpcError = typeof get(error, "details") === "string" && get(error, "metadata");
+  if (isGrpcError) return classifyGrpc(error);
+  const isSmtpError = text(error, "command") && /^E[A-Z]+$/.test(code);
+  if (isSmtpError) return classifySmtp(error);
   const isPostgresError = text(error, "severity") && code.length === 5;
   if (isPostgresError) return POSTGRES_UNKNOWN.test(code) ? "inDoubt" : "notDone";
   if (named(/^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
   if (code === "slack_webapi_platform_error" && SLACK_UNKNOWN.test(text(get(error, "data"), "error"))) return "inDoubt";
+
   const status = httpStatus(error);
   if (status !== undefined && named(HTTP_CLIENT_NAME)) {
     const headers = get(error, "headers") ?? get(error, "responseHeaders") ?? get(error, "response", "headers") ?? {};
     return outcomeOfStatus(status, strict ? headers : undefined);
   }
+  // The status of an unknown class may not come from a server. It can raise a doubt, but proves no rejection.
   if (status !== undefined && status >= 400 && outcomeOfStatus(status) === "inDoubt") return "inDoubt";
   // These errors are thrown in any phase of a request, so their cause decides.
   if (named(HTTP_CLIENT_NAME) || (named(/^TypeError$/) && /^(fetch failed|terminated)$/.test(message))) {
     return causes(error).some((each) => isNotDone(each, 2)) ? "notDone" : "inDoubt";
   }
+
   const unreadable = named(UNREADABLE_NAME) || text(error, "stack").includes("at parseJSONFromBytes ");
   const broken = BROKEN_CODE.test(code) || BROKEN_PREFIX.test(code) || message.startsWith("Connection terminated");
   return unreadable || broken || named(INTERRUPTED_NAME) ? "inDoubt" : undefined;

@@ -128,6 +128,7 @@ export class RequestLog {
       if (entry) Object.assign(entry, { status, rejected, hasEnded: true });
       observed.delete(request);
     };
+
     const started = ({ request }: Message): void => {
       const all = current.getStore()?.all;
       if (!all) return;
@@ -150,9 +151,11 @@ export class RequestLog {
       }
       all.push(entry);
       observed.set(request, entry);
+      // For `node:http`. Unlike a listener for "error", this does not mark the error as handled.
       request.once?.(errorMonitor, (error) => settle(request, 0, classifyError(error) === "notDone"));
     };
     const answered = ({ request, response: { statusCode, headers } }: Message): void => {
+      // A 1xx status is not the final answer.
       if (statusCode >= 200) settle(request, statusCode, outcomeOfStatus(statusCode, headers ?? {}) === "notDone");
     };
     on("undici:request:create", started);

@@ -73,12 +73,14 @@ export function replay(key: string, { outcome, record }: BeginRecordResponse): u
   if (outcome === BeginOutcome.IN_PROGRESS) {
     throw new RecordInProgress(`${where} is running`, { reason: "RECORD_IN_PROGRESS", facts });
   }
+  // The cluster answers FAILED for work that is done but has no stored result.
   if (record && outcome === BeginOutcome.FAILED && record.state === RecordState.COMPLETED) {
     throw new ResultNotKept(record.error, { reason: "RESULT_NOT_KEPT", facts });
   }
   if (record && outcome === BeginOutcome.FAILED && !isMarkedAsDoubt(record.error)) {
     throw new RecordFailed(record.error || `${where} failed permanently`, { reason: "RECORD_FAILED", facts });
   }
+
   const detail = record?.detail ? ` (${record.detail})` : "";
   const which = record?.name ? `${record.name}${detail}, ${where},` : where;
   const message =
@@ -128,6 +130,7 @@ export class Attempt {
       const advice = mayOnlyRead ? ". If this tool only reads, wrap it in step()" : "";
       return this.fail(errorText(error) + advice, outcome, certain);
     };
+
     let value: T;
     let failure: ResponseError | undefined;
     try {
@@ -164,6 +167,8 @@ export class Attempt {
       this.whyNotKept = whyNot;
       return send("failRecord", { error, tookEffect: true });
     };
+
+    // `complete` can run again in a later session, and must then send the same bytes.
     let result: Uint8Array | undefined;
     const complete = (send: Send): Promise<unknown> => {
       if (!stored.bytes) return withoutResult(send, stored.whyNot);
@@ -223,6 +228,8 @@ export class Attempt {
       const chosen = thrown ? applyOwnRule(policy, error) : undefined;
       if (chosen) return { outcome: chosen };
       if (policy.decorated) return { outcome: proven ? "notDone" : "inDoubt" };
+
+      // Only `run.once` and `idempotent` come here. They can free the key without proof.
       if (proven && (!thrown || error instanceof NotDone)) return { outcome: "notDone" };
       const outcome = lenientOutcome(error, requests) ?? policy.otherErrors ?? "notDone";
       if (outcome === "notDone" && !proven) {

@@ -34,6 +34,7 @@ export function isIdempotent(request: Outgoing): boolean {
 /** Returns a text that is equal for repeats, or "". Node shows only the length of most bodies, which stands for them. */
 export function identityOf(request: Outgoing): string {
   const target = `${request.method} ${request.origin ?? header(request, "host")}${request.path}`;
+  // These replace or remove their target, so the body does not matter.
   if (/^(PUT|DELETE)$/.test(request.method)) return callId(target);
   const length = request.contentLength ?? (request.body === null ? 0 : header(request, "content-length"));
   const content = header(request, "idempotency-key") || bodyOf(request) || String(length);

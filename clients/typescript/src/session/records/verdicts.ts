@@ -53,6 +53,7 @@ export function isTurnedBack(error: unknown, requests: RequestLog, isTool = fals
 
 /** Returns whether the call that threw `error` is certain to have had no effect. */
 export function provesNotDone(error: unknown, requests: RequestLog, isTool = false): boolean {
+  // The function's own `NotDone` is proof. A foreign one, from a nested effect, speaks only for that effect.
   if (error instanceof NotDone) return !requests.foreign.has(error);
   const cause = get(error, "cause");
   if (cause instanceof NotDone && !requests.foreign.has(cause) && requests.allRejected) return true;
@@ -63,6 +64,7 @@ export function provesNotDone(error: unknown, requests: RequestLog, isTool = fal
   const isFailedLookup =
     isTool && requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
   if (isFailedLookup) return classifyError(error) !== "inDoubt";
+  // No observed request has tried to act, so the error alone must prove it, by the strict rules.
   return classifyError(error, true) === "notDone" && !mayHaveUnseenTries(error, requests);
 }
 

@@ -27,6 +27,7 @@ export function withRecording(send: typeof fetch): typeof fetch {
     const endpoint = url.host + path;
     const method = (init?.method ?? original?.method ?? "GET").toUpperCase();
     const isFetch = method === "GET" && url.searchParams.get("stream") !== "true";
+    // Set if this polls a background response of this attempt: its waiting step, or its stored result.
     const known = isFetch ? memoryOf(run).background.get(endpoint) : undefined;
     // An enclosing step, effect or turn of the adapter stores its own result.
     if (!known && (kindOf(method, path) !== "model" || run.state.scope.inside.length)) return send(input, init);
@@ -75,10 +76,12 @@ class Recording {
       this.#response?.body?.cancel().catch(() => {});
       throw error;
     }
+
     const live = this.#response;
     if (live && step.identity.isStream) return withBody(live, liveStream(step, live));
     step.shown.end();
     if (stored?.background) step.memory.background.set(`${this.endpoint}/${stored.background}`, stored);
+    // `stored` is missing only for a pending response, which is always live.
     if (live || !stored) return live as Response;
     return rebuild(stored, step.identity.isStream ? storedStream(step, stored) : undefined);
   }
@@ -91,12 +94,14 @@ class Recording {
       this.#accept(await this.send());
       return undefined;
     }
+
     const resumed = isBackground ? await this.#resume() : undefined;
     const tape = resumed ?? (await readWhole(this.#accept(await this.send())));
     const id = isBackground ? tape.reader.backgroundId : undefined;
     if (tape.isSuccess) return tape.pack(dates, id);
     if (!tape.isPending || !id)
       throw new RequestFailed(`the response is ${tape.hasFailed ? "an error" : "incomplete"}`);
+    // The provider is still working. The stored ID lets a later attempt resume, and `poll` completes the step.
     if (!resumed) await step.saveTicket(id);
     step.memory.background.set(`${this.endpoint}/${id}`, step);
     return undefined;

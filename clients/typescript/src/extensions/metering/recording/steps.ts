@@ -4,6 +4,9 @@
  * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed. The step
  * of a stream or of a background response returns when that begins, and its result is saved later. The end of a stream
  * has an entry of its own in the journal, so concurrent streams end in their recorded order.
+ *
+ * A *group* is the key that identical requests share, without their numbers. A *ticket* is a step that stores the ID of
+ * a background response, so that a later attempt can fetch that instead of asking again.
  */
 
 import { callId, runKey } from "../../../base/codec/keys.js";
@@ -73,6 +76,7 @@ export class RequestStep {
     };
     const call = { ...this.#call(work), isWrapped: true, shown: { kind: CallKind.MODEL } };
     await this.#enter(call);
+
     // A stream outlasts its step, so the step only borrows the entry that people see.
     this.shown = context.callLog.start({ ...call.description, ...call.shown });
     this.shown.isWrapper = true;
@@ -82,6 +86,8 @@ export class RequestStep {
       this.shown.end();
       throw error;
     });
+
+    // The handler may now act on this answer, so later attempts must reach the request (journal/requests.ts).
     this.#turn.entry.answered = true;
     state.replay.journal.amend(this.#turn.entry);
     if (stored && !wasSent) this.#noteReplay(stored);
@@ -120,6 +126,7 @@ export class RequestStep {
     const { facts, replay } = this.run.state;
     const { message, log } = this.run.context;
     const hasMissed = [...facts.unreachedRequests.ofLastAttempt].some((each) => each !== callId(this.key));
+    // A handler that continues from a checkpoint rightly skips requests.
     if (!hasMissed || message.checkpointRevision || this.memory.hasWarned) return;
     this.memory.hasWarned = true;
     const why =
@@ -137,11 +144,13 @@ export class RequestStep {
     const undated = runKey(message, `request-${digest}`);
     const dated = `${undated}-${dates}`;
     if (!firstDates.has(digest)) firstDates.set(digest, dates);
+
     // The first request gets the undated key. A replay may have another order, so the stored steps overrule that.
     const mayBeStored = dates && message.mayHaveSteps;
     if (mayBeStored && (await loadStep(this.run.state, `${dated}-0`)).savedMs) return dated;
     if (firstDates.get(digest) === dates) return undated;
     if (!mayBeStored) return dated;
+    // This request is not the first now, but it may have been in the attempt that stored the undated key.
     const { result } = await loadStep(this.run.state, `${undated}-0`);
     if (!result) return dated;
     const stored = fields(parse(Buffer.from(result).toString()));

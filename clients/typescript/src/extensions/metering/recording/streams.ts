@@ -16,12 +16,13 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
     while (!tape.isOver) {
       // The cost arrives with the last chunk.
       const { done, value } = await step.run.account.saving(step.key, () => path.during(step.key, () => source.read()));
-      if (!isRecording) return;
+      if (!isRecording) return; // The caller has cancelled the stream during the read.
       if (done) {
         tape.reader.end();
         break;
       }
-      if (tape.feed(value)) yield value;
+      const mayPass = tape.feed(value);
+      if (mayPass) yield value;
     }
     isRecording = false;
     if (tape.isSuccess) await step.endStream(tape.pack(step.identity.dates));
@@ -40,6 +41,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
       handOver.unfinished.delete(step);
       throw error;
     }
+    // Whatever follows the last event is passed on without being recorded.
     for (let rest = await source.read(); !rest.done; rest = await source.read()) yield rest.value;
   }
 
