@@ -29,9 +29,11 @@ class Files(Part):
             return refusal
         if refusal := budgets.refusal_of(command.budgets):
             return refusal
+
         result = self._apply_jobs(command)
         if isinstance(result, Rejected):
             return result
+
         changes: tuple[SetSharedLimit | SetBudget, ...] = (*command.limits, *command.budgets)
         for each in changes:
             if isinstance(each, SetBudget):

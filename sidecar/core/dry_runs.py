@@ -5,6 +5,9 @@ Rules
   * A dry run never reports JOB_BEHIND, because the sidecar retries a real command until the leader has processed the
     job's past due times.
   * If the command would evict old rows to free capacity, the dry run treats that capacity as free.
+
+Terms
+  * ``earlier`` is the capacity that the preceding commands of the same dry run would take.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
             return occurrences.check_backfill(command)
         case c.RetryOccurrence():
             return context.part(Retries).check(command, by.role)
-        case c.SetSwitch() if command.reason_for:
+        case c.SetSwitch() if command.reason_for:  # It only replaces the reason of that switch.
             return switches.find_changeable(command.tenant, command.reason_for, by)
         case c.SetSwitch():
             return jobs.check_switch(command, by) or switches.check_set(command, by)

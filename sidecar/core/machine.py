@@ -115,11 +115,13 @@ class Machine(Reads):
         self._ends = context.part(RunEnds)
         # The result of ``next_deadline_ms`` is cached until the next apply, because the leader polls it often.
         self._deadline_is_known = False
+
         self._expiring_parts = _having("remove_expired", parts)
         self._timed_parts = _having("next_deadline_ms", parts)
         self._before_request = _having("before_request", parts)
         self._after_request = _having("after_request", parts)
         self._auditors = _having("on_authored", parts)
+
         self._handlers: dict[type[Any], Callable[[Any], Result]] = {
             Tick: lambda command: self._done_result(),
             SetLimits: self._set_limits,
@@ -188,26 +190,33 @@ class Machine(Reads):
         context = self._context
         before = context.stamp
         self._deadline_is_known = False
+        # The requests of one batch share their stamp.
         if stamp is not before:
             context.move_to(stamp)
         for part in self._before_request:
             part.before_request()
-        if self._restoration.mark.actor:
+        is_first_after_restore = self._restoration.mark.actor != ""
+        if is_first_after_restore:
+            # The restore cannot predate the backup, even if the new leader's clock is behind.
             self._start_restored_cluster(max(before.wall_ms, stamp.wall_ms))
+
         context.agenda.fire_due(context.now_ms)
         is_tick = type(request.command) is Tick
         for part in self._expiring_parts:
             part.remove_expired(is_tick=is_tick)
+
         result = self._answer(request)
         # The request may have set a deadline that is already due, such as the end of a grace period of 0.
         context.agenda.fire_due(context.now_ms)
         self._pause_failing()
+
         for part in self._after_request:
             part.after_request()
         self._starts.assign()
         # Check again, because ``assign`` fails an occurrence if its idempotency record has failed. That failure may
         # bring the job to ``pause_after_failures``.
         self._pause_failing()
+
         # The request may have shortened how long a job keeps its history, so more rows may have expired.
         self._occurrences.remove_expired()
         self._remove_finished_jobs()
@@ -230,11 +239,13 @@ class Machine(Reads):
             session = self._sessions.find(key.tenant, key.origin)
             if isinstance(session, Rejected):
                 return session
+
         command = request.command
         fingerprint = fingerprint_of(command)
         answered = self._requests.recall(key, fingerprint)
         if answered is not None:
             return self._answer_retry(command, key, answered)
+
         if expired := self._reject_if_expired(request):
             return expired
         if refusal := self._requests.ensure_capacity(key):
@@ -309,15 +320,20 @@ class Machine(Reads):
 
     def _start_restored_cluster(self, wall_ms: int) -> None:
         """Start a new cluster from a backup: hold the work that may have run, end all sessions, and pause the fleet."""
+        # The restore has left this marker in the snapshot. Clear it, so that only the first apply gets here.
         mark = self._restoration.mark
         self._restoration.mark = Restored()
         self._skip_old_counters(mark, wall_ms)
+
+        # Hold the work before the sessions end, or its runs would be retried like those of any lost worker.
         if self._context.has(Feature.RESTORE_ANSWERS):
             self._context.part(Progress).doubt_running_effects()
         self._ends.forget_outcomes()
         if self._context.has(Feature.SAFE_REPEATS):
+            # An operator's statement that nothing happened since the backup was about the previous restore.
             self._occurrences.withdraw_statements()
             self._restoration.earlier_wall_ms = self._restoration.wall_ms
+
         is_safe_restore = self._context.has(Feature.SAFE_RESTORE)
         sessions = list(self._sessions.table.values())
         if is_safe_restore:
@@ -328,6 +344,7 @@ class Machine(Reads):
         if is_safe_restore:
             self._restoration.wall_ms = wall_ms
             self._restoration.cluster_ms = self._context.now_ms
+
         if self._jobs.table:
             self._pause_restored_fleet(mark)
 
@@ -363,6 +380,7 @@ class Machine(Reads):
         """Return the earliest cluster time at which the agenda, a part or an expiring row needs an apply."""
         known = (self._context.agenda.next_ms(), *(part.next_deadline_ms() for part in self._timed_parts))
         deadlines = [at_ms for at_ms in known if at_ms is not None]
+        # Expiries are rounded up, so that one tick removes many rows.
         for part in self._expiring_parts:
             at_ms = part.next_expiry_ms()
             if at_ms is not None:
@@ -423,6 +441,8 @@ class Machine(Reads):
         job = self._jobs.find_deletable(command)
         if isinstance(job, Rejected):
             return job
+
+        # The counts and the tombstone come first, because the removal ends the occurrences and drops the definitions.
         cancelled, interrupted = self.count_unfinished(job.tenant, job.name)
         blocked = False
         if command.blocks_definitions:
@@ -431,6 +451,7 @@ class Machine(Reads):
         # Results are cached in the replicated state, and older releases cannot decode JobDeleted.
         if not self._context.has(Feature.TOMBSTONES):
             return Done(revision=revision)
+        # The audit log uses the age to decide which deletions to keep. The wall clock may have stepped back.
         age_ms = max(0, self._context.stamp.wall_ms - job.created_wall_ms)
         return JobDeleted(
             cancelled=cancelled, interrupted=interrupted, definitions_blocked=blocked, age_ms=age_ms, revision=revision
@@ -444,6 +465,7 @@ class Machine(Reads):
         self._occurrences.without_history = {}
         for key in gone:
             job = self._jobs.table.get(key)
+            # The job may have got a new occurrence later in the same apply.
             if job is not None and job.is_over and key not in self._occurrences.by_job:
                 self._wiring.remove_job_if_idle(job)
 
@@ -471,18 +493,21 @@ class Machine(Reads):
 
         An unknown name is rejected, because a kill with a mistyped name must not appear to have worked.
         """
-        if command.reason_for:
+        if command.reason_for:  # The command only replaces the reason of that switch.
             return self._switches.explain(command)
         key = (command.tenant, command.job)
         refusal = self._jobs.check_switch(command, self._context.by)
         if refusal is not None:
             return refusal
+        # The name has passed the check, so if it is no job, it is a lease.
         of_lease = bool(command.job) and key not in self._jobs.table
         result = self._switches.set(command, runs_at_set=self._runs.count_in_scope(*key), of_lease=of_lease)
         if isinstance(result, Rejected):
             return result
+
         row = self._switches.table[result.switch]
         kill = row.mode is SwitchMode.KILL
+        # A single lease or job stores the kill's epoch in its own row, which makes its earlier fencing tokens stale.
         if kill and row.of_lease:
             self._leases.kill(key, row.kill_epoch)
         if kill and key in self._jobs.table:

@@ -209,6 +209,7 @@ class Reads:
             retries_wait = self._switches.blocking_switch(*key, retrying=True) is not None
             for (state, parked), count in self._occurrences.by_job[key].states.items():
                 is_blocked_retry = state is OccurrenceState.RETRYING and retries_wait
+                # A switch marks the pending rows that wait for it as ``parked``, but leaves retries unmarked.
                 if parked or is_blocked_retry:
                     blocked += count
                 elif state is not OccurrenceState.RUNNING:
@@ -466,7 +467,6 @@ class Reads:
         wait, question = row.approval_request()
         # A request to exceed a budget states its amount. Any other request shows the job's estimate.
         estimate = wait.need or self.spending.estimate(job).granted
-        estimate = estimate or self.estimates.next_run(key, job.spec)
         facts = approval_facts.collect(row, job, self._jobs.revisions[key], estimate)
         action = self._actions.by_approval.get(question.approval)
         return facts if action is None else approval_facts.collect_for_action(facts, action)
@@ -486,14 +486,15 @@ class Reads:
         for position in heapq.merge(*(order.starting_at(start) for order in orders if order)):
             _, key = position
             row = self._occurrences.table[key]
-            _, own_question = row.approval_request()
+            _, own_request = row.approval_request()
             # An occurrence has either one request for each of its actions, or a single request of its own.
-            questions = self._actions.open_requests(row).values() or [own_question]
-            for question in questions:
-                if position == start and question.number <= after:
+            requests = self._actions.open_requests(row).values() or [own_request]
+            for request in requests:
+                if position == start and request.number <= after:
                     continue
                 if row.awaits_actions:
-                    yield self._actions.view(self._actions.by_approval[question.approval])
+                    # This is a copy of the row that waits only for this one request.
+                    yield self._actions.view(self._actions.by_approval[request.approval])
                 else:
                     yield row
 

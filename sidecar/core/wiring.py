@@ -142,6 +142,8 @@ class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbac
 
         Occurrences that the switch skipped are not run afterwards.
         """
+        # With ``of_lease``, ``job`` names a lease. A switch without a job covered all leases of its tenant or the
+        # fleet.
         if row.of_lease:
             self._leases.resume_lease((row.tenant, row.job))
         elif not row.job:

@@ -259,6 +259,8 @@ class BeginRecord(Command, frozen=True, tag=30):
     def problem(self) -> str | None:
         if self.peek and not self.placement.job_scope:
             return "peek needs placement.job_scope"
+        # ``whole_path`` asks an operator whether one occurrence may leave its recorded path (records.py). So it must
+        # name the earlier effect that may be repeated, and cannot be shared with other occurrences.
         may_hold_path = bool(self.placement.stands_for) and not self.placement.job_scope
         if self.placement.whole_path and not may_hold_path:
             return "placement.whole_path needs stands_for, and excludes job_scope"
@@ -375,6 +377,7 @@ class SetQuotas(Command, frozen=True, tag=80):
     reason: ReasonText
 
     def problem(self) -> str | None:
+        # ``self.most`` has the quotas, as (kind of resource, maximum) pairs.
         each_valid = (
             bounds.fits(kind, 1, bounds.NAME_BYTES_MAX) and 0 <= most <= bounds.COUNT_MAX for kind, most in self.most
         )

@@ -20,6 +20,11 @@ Rules
   * While the fleet or the tenant is killed, nothing is granted. The queues are kept, and resume when the kill ends.
   * A kill of the lease itself does the same. The holders keep their slots, and their fencing tokens are stale forever,
     so a late release of such a token cannot free a slot that was acquired again.
+
+Terms
+  * A *waiter name* (``command.waiter``) identifies one acquire call, so that a cancel undoes only that call's wait or
+    grant.
+  * ``request`` is the key of a call's cached result (requests.py), which is replaced when the call's wait ends.
 """
 
 from __future__ import annotations
@@ -153,6 +158,7 @@ class Leases(Part):
         # For each session: the leases that it holds, with their fencing tokens, and its waits.
         self.held: dict[str, dict[LeaseKey, int]] = {}
         self._waits: dict[str, dict[WaiterKey, None]] = {}
+
         for key, lease in self.table.items():
             self._names.add(lease.tenant, 1)
             self._holders.add(lease.tenant, len(lease.holders))
@@ -160,6 +166,7 @@ class Leases(Part):
                 self.held.setdefault(holder.session, {})[key] = holder.token
             if lease.delays:
                 self._delay_ends.arm(key, lease.delayed_until_ms)
+
         for waiter_key, waiter in self.waiters.items():
             tenant, name, _, _ = waiter_key
             self._waiters.add(tenant, 1)
@@ -193,6 +200,7 @@ class Leases(Part):
             return session
         if killed := self._check_kill((command.tenant, command.name)):
             return killed
+
         key = (command.tenant, command.name)
         lease = self.table.get(key)
         if lease is None:
@@ -202,12 +210,15 @@ class Leases(Part):
             lease = Lease(tenant=command.tenant, name=command.name, capacity=command.capacity)
         if lease.capacity != command.capacity:
             return _capacity_mismatch(lease, command.capacity)
+
+        # The session may already hold the lease, or this same call may already be queued.
         token = self.held.get(command.session, {}).get(key)
         if token is not None:
             return self._acquire_again(lease, token, session, command, request)
         waiting = self.waiters.get((*key, command.session, command.waiter))
         if waiting is not None:
             return self._queued_result(waiting)
+
         if _free_slots(lease):
             return self._acquire_now(lease, session, command, request)
         if command.wait_ms == 0:
@@ -228,12 +239,13 @@ class Leases(Part):
             if command.metadata and self._context.has(Feature.LEASE_METADATA):
                 self._rewrite(key, lease, holder, replace(holder, metadata=command.metadata))
             return self._granted_result(session, token, already_held=True)
+
         self._take_from(key, holder)
         self._context.emit(Kind.LEASE_RELEASED, *key, session=holder.session, token=token, cause="killed")
-        new = self._grant(
+        new_token = self._grant(
             self.table[key], holder.session, command.waiter, command.lock_delay_ms, command.metadata, request
         )
-        return self._granted_result(session, new)
+        return self._granted_result(session, new_token)
 
     def _acquire_now(self, lease: Lease, session: Session, command: AcquireLease, request: RequestKey | None) -> Result:
         """Grant a free slot to the caller.
@@ -256,6 +268,8 @@ class Leases(Part):
         refusal = self._waiters.refusal(command.tenant)
         if refusal is not None:
             return refusal
+
+        # Revisions only increase, so this one also serves as the waiter's order of arrival.
         revision = self._context.emit(Kind.LEASE_WAITING, *key, session=command.session, waiter=command.waiter)
         waiter = Waiter(
             session=command.session,
@@ -284,6 +298,8 @@ class Leases(Part):
             self._requests.forget(waiter.request)
             self._drop_if_unused(key)
             return Done(revision=self._context.revision)
+
+        # The call is not queued. Release the session's slot only if this very call was granted it.
         token = self.held.get(command.session, {}).get(key)
         holder = None if token is None else _holder(self.table[key], token)
         if holder is None or not command.waiter or holder.waiter != command.waiter:
@@ -317,12 +333,14 @@ class Leases(Part):
             return killed
         if self._killed_by(self.table[key], holder):
             return self._token_stale(key, command.token)
+
         target = self._sessions.find(command.tenant, command.to_session)
         if isinstance(target, Rejected):
             return reject(Reason.TRANSFER_TARGET_INVALID, target.message)
         if key in self.held.get(command.to_session, {}):
             message = f"session {command.to_session} holds the lease already"
             return reject(Reason.TRANSFER_TARGET_INVALID, message)
+
         self._take_from(key, holder)
         self._context.emit(
             Kind.LEASE_TRANSFERRED,
@@ -358,11 +376,12 @@ class Leases(Part):
         waits = self._waits.get(ended.session, {})
         for wait in sorted(waits, key=lambda wait: self.waiters[wait].order):
             waiter = self.waiters[wait]
-            key = wait[:2]
+            key = wait[:2]  # tenant, lease name
             self._remove_waiter(key, waiter)
             self._emit_wait_ended(key, waiter, "session_ended")
             self._requests.amend(waiter.request, not_found(ended.session))
             self._drop_if_unused(key)
+
         held = self.held.get(ended.session, {})
         for key, token in sorted(held.items(), key=lambda item: item[1]):
             holder = _known_holder(self.table[key], token)
@@ -425,8 +444,10 @@ class Leases(Part):
         if isinstance(remembered, LeaseGranted):
             self._rename_holder(key, remembered.token, command.waiter, request)
             return remembered
+
         old = (*key, command.session, remembered.waiter)
         new = (*key, command.session, command.waiter)
+        # Nothing moves if the wait has ended, or if the retry has no unused waiter name.
         if old not in self.waiters or new in self.waiters or not command.waiter:
             return remembered
         waiter = self.waiters[old]
@@ -484,6 +505,7 @@ class Leases(Part):
         lease = self.table.get((tenant, name))
         if lease is None or not lease.holders:
             return (("current_token", "0"),)
+        # Token "0" means that no fencing token is valid: the lease is free, or a kill has made its token stale.
         newest = lease.holders[-1]
         killed_by = self._killed_by(lease, newest)
         if killed_by:
@@ -696,6 +718,7 @@ class Leases(Part):
         """Build the rejection for a lease without a free slot. It names the lock delay or the newest holder."""
         now_ms = self._context.now_ms
         if lease.delays:
+            # The delays are sorted, so the first one frees a slot soonest.
             left_ms = lease.delays[0] - now_ms
             message = f"a holder's session expired, and nobody is granted its place for {left_ms} ms more"
             return reject(
@@ -709,8 +732,10 @@ class Leases(Part):
         if not lease.holders:
             message = "the wait ended before the lease was granted"
             return reject(Reason.LEASE_HELD, message, retry_delay_ms=1)
+
         newest = lease.holders[-1]
         session = self._sessions.table[newest.session]
+        # The holder may release long before its session's deadline, so the suggested retry delay has a low cap.
         remaining_ms = max(0, session.deadline_ms - now_ms)
         return reject(
             Reason.LEASE_HELD,

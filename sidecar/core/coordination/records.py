@@ -28,6 +28,13 @@ Rules
   * A hold of the *whole path* is no effect and has no result. Resolving it as completed or for a retry clears it.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
     still complete.
+
+Terms
+  * An *effect* is a record that a run has begun. ``record.effect`` links it to the run's occurrence.
+  * A *doubt* is an effect whose outcome is UNKNOWN.
+  * An effect's *placement* describes its call in the handler. The *decorated* effects form the occurrence's *recorded
+    path*, which later attempts must follow (progress.py).
+  * An *orphaned* record has its state only because its owner's session ended. It can still get a late outcome.
 """
 
 from __future__ import annotations
@@ -186,6 +193,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
         """True if the work is done and its result is unknown. An empty result from the owner is a result."""
         if self.state is not RecordState.COMPLETED or self.result or self.holds_whole_path:
             return False
+        # An operator gave no result, or the error explains why the result was not kept.
         if self.resolved or self.error:
             return True
         # ``resolved`` is unset before REPAIRS. But only an operator or a late outcome can have ended a doubt.
@@ -296,10 +304,12 @@ class Records(Part):
         refusal = self._rows.refusal(command.tenant, new_rows)
         if refusal is not None:
             return refusal
+
         keep_long = command.keep_long and self._has_ample_capacity()
         last_attempt = 0 if before is None else before.attempt
         effect = None
         if before is not None and before.effect is not None:
+            # Keep the link to the occurrence, but reset the facts about how the last attempt ended.
             effect = replace(before.effect, stopped_ms=0, ended_revision=0, rejected=False)
         record = Record(
             tenant=command.tenant,
@@ -315,6 +325,8 @@ class Records(Part):
             fence_token=command.fence_token,
             effect=effect,
         )
+
+        # ``link`` stores the placement afterwards and cannot reject it, so it must fit now.
         refusal = self._check_capacity(record, extra=_placement_size(command.placement))
         if refusal is not None:
             return refusal
@@ -338,6 +350,7 @@ class Records(Part):
             begun_ms=self._context.now_ms,
             triggered=occurrence,
         )
+        # No work belongs to the record. Completing it at once starts its retention.
         record = self._with_outcome(record, RecordState.COMPLETED)
         refusal = self._rows.refusal(tenant, 1) or self._check_capacity(record)
         if refusal is None:
@@ -383,6 +396,7 @@ class Records(Part):
             record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
             self._put(record)
             return self.answer_from(record)
+
         if record.effect is not None:
             if begun.outcome is BeginOutcome.NEW:
                 effect = _inherit(effect, record.effect)
@@ -416,6 +430,7 @@ class Records(Part):
         stale = self._stale_fence(record.tenant, record.fence_lease, record.fence_token)
         if stale is not None:
             return stale
+
         ended = self._with_outcome(record, RecordState.COMPLETED, result=command.result)
         refusal = self._check_capacity(ended)
         if refusal is not None:
@@ -429,13 +444,16 @@ class Records(Part):
             return record
         if not _takes_report(record, command):
             return _not_running(record)
+
         if command.took_effect:
             ended = self._with_outcome(record, RecordState.COMPLETED, error=command.error or NOT_KEPT)
             return Done(revision=self._store_report(ended, command, "result not kept"))
         if command.in_doubt or self._old_doubts.is_reported(command, record):
             ended = self._with_outcome(record, RecordState.UNKNOWN, error=command.error)
             return Done(revision=self._store_report(ended, command, "in doubt"))
+
         state = RecordState.RETRYABLE if command.retryable else RecordState.FAILED
+        # ``rejected`` states that no attempt can have happened, so the next one need not look the effect up.
         if command.retryable and command.rejected and record.effect is not None:
             record = replace(record, effect=replace(record.effect, rejected=True))
         ended = self._with_outcome(record, state, error=command.error)
@@ -454,16 +472,19 @@ class Records(Part):
             return _not_found(command.key)
         if record.attempt != command.attempt:
             return _attempt_stale(record, command.attempt)
+
         if command.resolution is Resolution.FORGET:
             audit = {"actor": command.actor, "reason": command.reason}
             self._remove(record)
             return Done(revision=self._emit(Kind.RECORD_FORGOTTEN, record, cause="operator", **audit))
+
         can_repair = self._context.has(Feature.REPAIRS)
         if can_repair and record.lacks_result and command.resolution is Resolution.COMPLETED:
             return self._store_resolution(replace(record, result=command.result, error="", resolved=True), command)
         if record.state is RecordState.COMPLETED:
             message = "the record is completed, and completes once: it can only be forgotten"
             return reject(Reason.RECORD_NOT_RUNNING, message, state=record.state.name)
+
         ended = self._with_resolution(record, command)
         return self._store_resolution(replace(ended, resolved=can_repair), command)
 
@@ -474,6 +495,7 @@ class Records(Part):
             Resolution.FAILED: RecordState.FAILED,
             Resolution.RETRY: RecordState.RETRYABLE,
         }[command.resolution]
+
         effect = record.effect
         if effect is not None:
             # If the attempt was held for leaving its recorded path, note whether the operator accepts the new path.
@@ -481,7 +503,9 @@ class Records(Part):
                 effect = replace(effect, cleared=state is not RecordState.FAILED)
             elif state is RecordState.RETRYABLE and effect.placement.stands_for:
                 effect = replace(effect, cleared=command.new_path)
+            # The decision replaces the owner's statement that no attempt can have happened.
             record = replace(record, effect=replace(effect, rejected=False))
+
         if state is not RecordState.COMPLETED:
             return self._with_outcome(record, state, error=command.error)
         if record.holds_whole_path:  # It is no effect, so it has no result.
@@ -529,8 +553,8 @@ class Records(Part):
         after = before + change
         if after:
             self.retained[occurrence] = after
-        has_entered_or_left = before == 0 or after == 0
-        if has_entered_or_left:
+        retention_starts_or_ends = before == 0 or after == 0
+        if retention_starts_or_ends:
             for follower in self.followers:
                 follower.on_retention_changed(occurrence)
 
@@ -685,6 +709,7 @@ class Records(Part):
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
         # An effect records when a doubt starts, and keeps a trace of a doubt that ends.
         if state is RecordState.UNKNOWN and record.effect is not None:
+            # If the attempt had already ended, the doubt dates from then.
             record = replace(record, effect=replace(record.effect, stopped_ms=record.ended_ms or now_ms))
         elif record.state is RecordState.UNKNOWN:
             record = self._with_past_doubt(record)
@@ -795,8 +820,10 @@ def outcome_of(record: Record) -> BeginOutcome:
 
 def _inherit(effect: Effect, earlier: Effect) -> Effect:
     """Return a record's new link to its occurrence, with the facts that outlast an attempt."""
+    # An operator's acceptance of a new path lasts until the effect is held again.
     if earlier.cleared and not effect.placement.stands_for:
         effect = replace(effect, cleared=True)
+    # The effect may still depend on a lost step result, so later attempts must still reach it (steps.py).
     if earlier.placement.after_loss:
         effect = replace(effect, placement=_as_required(effect.placement, after_loss=True))
     if earlier.past_doubts:
@@ -812,7 +839,8 @@ def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:
 
 def _size(record: Record) -> int:
     """Return the number of bytes that a record counts against record_bytes_max."""
-    reserve = OUTCOME_RESERVE_BYTES if record.state in _AWAITING_OUTCOME or record.orphaned else 0
+    may_get_outcome = record.state in _AWAITING_OUTCOME or record.orphaned
+    reserve = OUTCOME_RESERVE_BYTES if may_get_outcome else 0
     texts = len(record.key.encode()) + len(record.error.encode())
     if record.effect is not None:
         texts += len((record.effect.name + record.effect.detail).encode()) + _placement_size(record.effect.placement)

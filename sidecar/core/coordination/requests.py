@@ -10,6 +10,10 @@ Rules
   * When a wait ends, the waiter's cached result is replaced by the grant or the rejection. The result of a cancelled
     request is dropped. A retry of a waiting request takes over its queue position, with a new waiter name and deadline.
   * A retried ``BeginRecord`` reads the outcome from the record again, so that a payload is stored only once.
+
+Terms
+  * ``key.origin`` is the session of a stream operation, which ``key.sequence`` numbers. It is empty for a unary
+    request, whose id is ``key.name``.
 """
 
 from __future__ import annotations
@@ -92,6 +96,7 @@ class Requests(Part):
         Return a rejection if the key was used for another command, or if the client has acknowledged the result.
         """
         if key.origin:
+            # Each operation also states up to which number the client has received its results.
             if key.acknowledged > self.acknowledged.get(key.origin, 0):
                 self._acknowledge(key.origin, key.acknowledged)
             answer = self.stream.get((key.origin, key.sequence))
@@ -100,6 +105,7 @@ class Requests(Part):
                 return reject(Reason.REQUEST_FORGOTTEN, message)
         else:
             answer = self.unary.get((key.tenant, key.name))
+
         if answer is None:
             return None
         if answer.fingerprint != fingerprint:
@@ -121,6 +127,7 @@ class Requests(Part):
         if key.origin and len(self._operations.get(key.origin, ())) >= limits.stream_requests_max:
             limit = limits.stream_requests_max
             return reject_at_capacity(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
+
         while len(self.unary) + len(self.stream) >= limits.requests_max:
             if self._drop_oldest(limits.request_retention_min_ms):
                 continue

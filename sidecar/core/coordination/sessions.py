@@ -10,6 +10,11 @@ Rules
     while its stream carries the session, because a keepalive that was in flight when the stream broke proves nothing.
   * An attach is rejected if a later stream of the same client has already attached.
   * A session receives no work while the leader has no contact with the node that it is connected to.
+
+Terms
+  * ``connection`` identifies the stream that carries a session, and ``node`` is the sidecar that serves it. Both are
+    empty without a stream.
+  * ``generation`` is the client's own count of a session's streams. 0 means that it states none.
 """
 
 from __future__ import annotations
@@ -115,6 +120,7 @@ class Sessions(Part):
         if self.count_of(command.tenant) >= limits.sessions_per_tenant_max:
             limit = limits.sessions_per_tenant_max
             return reject_at_capacity(Reason.SESSIONS_FULL, "no room for a session", "sessions_per_tenant_max", limit)
+
         # The revision makes the session id unique, and the random suffix makes it hard to guess.
         session = f"s{context.revision + 1}-{command.suffix}"
         row = Session(
@@ -133,6 +139,7 @@ class Sessions(Part):
             generation=command.generation if command.connection else 0,
             of_operator=command.of_operator,
         )
+
         self.table[session] = row
         self._order.add((row.tenant, session))
         self._count(row, 1)
@@ -166,6 +173,7 @@ class Sessions(Part):
         if command.generation and command.generation < row.generation:
             message = f"stream {command.generation} of the session was overtaken by stream {row.generation}"
             return reject(Reason.SESSION_TAKEN_OVER, message)
+
         context = self._context
         deadline_ms = context.now_ms + row.ttl_ms
         moved = (row.connection, row.node) != (command.connection, command.node)
@@ -184,15 +192,16 @@ class Sessions(Part):
     def detach(self, command: DetachSession) -> None:
         """Detach a session from its broken stream. With a grace period of 0, the session expires in this apply."""
         row = self.table.get(command.session)
+        # Ignore the end of a stream that no longer carries the session.
         if row is None or not row.connection or row.connection != command.connection:
             return
         context = self._context
         deadline_ms = row.deadline_ms
         if not command.agent_unaware:
             deadline_ms = min(deadline_ms, context.now_ms + row.disconnect_grace_ms)
-        cut = replace(row, connection="", node="", deadline_ms=deadline_ms)
-        self._replace(row, cut)
-        self._arm(cut)
+        detached = replace(row, connection="", node="", deadline_ms=deadline_ms)
+        self._replace(row, detached)
+        self._arm(detached)
         context.emit(Kind.SESSION_DETACHED, row.tenant, row.session, session=row.session)
 
     def remove(self, row: Session) -> None:

@@ -7,6 +7,10 @@ Rules
     held occurrences last. Results are taken from the job that has the most of that kind, oldest due time first.
   * Steps are taken from the largest tenant that has any to give, but never from a tenant smaller than the one in need.
   * Everything here is derived from the steps and their occurrences.
+
+Terms
+  * A *group* is the occurrences of one tenant and job that have the same ``Need`` for their steps. With ``Need.NONE``,
+    only the names of steps remain, and a tenant has a single group.
 """
 
 from __future__ import annotations
@@ -74,6 +78,8 @@ class StepSpace:
         if need is Need.RUN:
             self._unfinished.add(tenant, growth)
             return
+
+        # The first entry is evicted first: the lowest need, and then the largest size.
         ranking = self._by_size.setdefault(tenant, Sorted())
         if before:
             ranking.remove((need, -before, job))
@@ -97,10 +103,12 @@ class StepSpace:
         used = self.bytes.used
         if not largest:
             return None
+
         evicts_results = self._context.has(Feature.STEP_EVICTION)
         if evicts_results and largest != tenant:
             # The largest user may have only unfinished work, so take the largest that has steps to give.
             largest = max(self._by_size, key=lambda each: (used[each], each), default=tenant)
+
         # Fall back to the tenant's own steps, and never take from a tenant that uses less than it does.
         for owner in (largest, tenant):
             if owner in self._by_size and used[owner] >= used.get(tenant, 0):

@@ -112,10 +112,12 @@ class Steps(Part):
         if before is not None and before.result is not None:
             return None
         if self._context.has(Feature.RECORDED_PATHS):
+            # A step that had no result keeps its position when it is saved again.
             position = len(self.of(step.occurrence)) if before is None else before.position
             step = replace(step, position=position, revision=self._context.revision + 1)
         if step.not_stored and self._context.has(Feature.STEP_EVICTION):
             self._note_loss([step], run)
+
         replaced_size = 0 if before is None else _size(before)
         refusal = self._free_space(step.occurrence, _size(step) - replaced_size)
         if refusal is None:
@@ -128,6 +130,7 @@ class Steps(Part):
         before = pages.get(page.key)
         if before is not None and before.result == page.result:
             return None
+
         replaced = [] if before is None else [before]
         if page.page == 1:
             replaced = list(pages.values())
@@ -136,6 +139,7 @@ class Steps(Part):
             refusal = self._free_space(page.occurrence, growth)
             if refusal is not None:
                 return refusal
+
         # The page inherits the time of those that it replaces, because the effects since then depend on it.
         page = replace(page, revision=self._context.revision + 1)
         first = _first_saved([page, *replaced])
@@ -201,7 +205,8 @@ class Steps(Part):
 
     def _evict(self, occurrence: ProgressKey) -> None:
         """Remove an occurrence's steps. If it may run again, note the loss and protect its effects from repeats."""
-        if occurrence in self._records.retained:
+        may_run_again = occurrence in self._records.retained
+        if may_run_again:
             if self._context.has(Feature.LOST_ANSWERS):
                 self._require_effects_after(_first_saved(self._rows_of(occurrence)))
             else:
@@ -223,10 +228,12 @@ class Steps(Part):
             count += before.count
             names = [*before.names, *names]
         distinct = tuple(dict.fromkeys(names))
+        # One name beyond the maximum shows readers that there were more.
         self.losses[occurrence] = Loss(occurrence, count, distinct[: LOST_NAMES_MAX + 1], run)
 
     def _put(self, step: StoredStep) -> None:
         if not self.uses_space(step.occurrence):
+            # A new occurrence counts as unfinished, until the table of occurrences reports another need.
             self._space.add(step.occurrence, Need.RUN, 0)
         steps = self._table_for(step).setdefault(step.occurrence, {})
         if steps:

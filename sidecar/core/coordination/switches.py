@@ -19,6 +19,11 @@ Rules
   * To override pauses with a trigger, a caller needs the right to end each of them.
   * Switches that agents set do not count against an operator's capacity, so agents cannot prevent a kill.
   * The latest ended switches are kept. The tenant that has the most loses its oldest one first.
+
+Terms
+  * A scope is a (tenant, job) pair. Job "" means the whole tenant, and tenant "" the fleet.
+  * With ``of_lease``, a switch's ``job`` is the name of a lease.
+  * ``by`` is the authenticated author of the request, or None if the request is not audited.
 """
 
 from __future__ import annotations
@@ -174,12 +179,15 @@ class Switches(Part):
         refusal = self.check_set(command, context.by)
         if refusal is not None:
             return refusal
+
         if before is not None:
             self._end(before, "replaced", command.actor, command.reason)
+            # The switch keeps covering the lease, even if a job has got the same name since.
             of_lease = of_lease or before.of_lease
         kill = command.mode is SwitchMode.KILL
         if kill:
             self._raise_epoch(command)
+
         row = Switch(
             switch=f"k{context.revision + 1}",
             tenant=command.tenant,
@@ -243,6 +251,7 @@ class Switches(Part):
             self.table[row.switch] = replace(row, expires_ms=0, role=max(row.role, Role.OPERATOR))
             return False
         if row is not None and row.mode is SwitchMode.DRAIN:
+            # A drain lets retries run, and the weaker pause could not replace it.
             self._end(row, "replaced")
         return True
 
@@ -320,6 +329,7 @@ class Switches(Part):
         if not self._active:
             return None
         strongest = None
+        # The widest scope comes first, so it wins a tie.
         for row in (self.of_scope(*FLEET), self.of_scope(tenant, ""), self.of_scope(tenant, job)):
             if row is None:
                 continue
@@ -337,9 +347,12 @@ class Switches(Part):
     def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Rejected | None:
         """Return a rejection unless ``by`` may end every pause over a job. ``for_fleet``: its role is fleet-wide."""
         for row in self.pauses_over(tenant, job):
+            # A pause of the fleet has no tenant, and only a fleet-wide role reaches it.
             is_within_reach = bool(row.tenant) or for_fleet
             if is_within_reach and row.may_be_ended_by(by.identity, by.role):
                 continue
+
+            # Ending another caller's switch needs the role that set it, and at least that of an operator.
             needed = max(row.role, Role.OPERATOR).name.lower()
             role = by.role.name.lower()
             needed_in = "" if row.tenant else " in all tenants"
@@ -506,6 +519,7 @@ class Switches(Part):
             end_identity=context.caller_identity if actor else "",
             end_reason=reason,
         )
+
         self._deadlines.disarm(row.switch)
         unindex(self._active, row.tenant, row.job)
         # Deleting and inserting the row keeps the ended switches in the order in which they ended.

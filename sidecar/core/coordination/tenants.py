@@ -137,7 +137,8 @@ class Usage:
         quota = self._tenants.quota(tenant, self.kind)
         if quota is not None and self.used.get(tenant, 0) + growth > quota:
             return tenant
-        return self.largest_user() if self.total + growth > self.limit and self.used else ""
+        exceeds_cluster_limit = self.total + growth > self.limit
+        return self.largest_user() if exceeds_cluster_limit and self.used else ""
 
     def fits(self, tenant: str, growth: int, beside: int = 0) -> bool:
         """Return whether a tenant may grow by ``growth``.
@@ -164,6 +165,8 @@ class Usage:
         """Return a rejection if the tenant cannot grow by ``growth``, or None. A growth of 0 or less always fits."""
         if growth <= 0 or self.fits(tenant, growth, beside):
             return None
+
+        # Blame the tenant's own quota if that is exceeded, and otherwise the cluster's limit and its largest user.
         name = self.limit_name
         limit = self.limit
         used = self.used.get(tenant, 0)
@@ -240,6 +243,7 @@ class Tenants(Part):
         built_in = BUILT_IN_QUOTAS.get(kind)
         if not self.quotas:
             return built_in
+        # Tenant "" holds the defaults. A tenant's own quotas replace them as a whole, not kind by kind.
         quotas = self.quotas.get(tenant) or self.quotas.get("")
         if quotas is not None:
             for name, most in quotas.most:

@@ -11,6 +11,12 @@ Rules
     (such as a trigger or a backfill) is never skipped: it waits instead.
   * A job that names a missing budget does not run, because a typo must not remove a spending cap.
   * An occurrence that has used up its job's own cap fails before any of these checks (run_caps.py).
+
+Terms
+  * ``question`` is an open approval request (``ApprovalRequest``).
+  * ``wait.spent`` is true if the budget is exhausted, and false if other runs have only reserved what is left.
+  * ``may_exceed`` lists the budgets that an approver has allowed the next attempt to exceed.
+  * An occurrence's ``steps`` are its timeline entries, not the stored steps of its handler.
 """
 
 from __future__ import annotations
@@ -90,18 +96,22 @@ class Gates(Part, StartChecks):
         if unit is not None:
             self._fail_over_cap(row, job, unit)
             return None
+
         needs_approval = self._approvals.review(row, job)
         if needs_approval:
             return None
-        name = job.spec.budget
-        if name and not self._budgets.keys_for_name(job.tenant, name):
-            self._occurrences.set_aside(row, Wait(budget=(job.tenant, name)), self._start_by_ms(row, job))
+
+        budget_name = job.spec.budget
+        if budget_name and not self._budgets.keys_for_name(job.tenant, budget_name):
+            self._occurrences.set_aside(row, Wait(budget=(job.tenant, budget_name)), self._start_by_ms(row, job))
             self._blocked_jobs.on_budget_blocked(job, row, None)
             return None
+
         cap = run_caps.remaining(job.spec, row)
         allowance = self._spending.estimate(job) if self._budgets.table else NO_ALLOWANCE
         if not allowance.budgets:
             return NO_ALLOWANCE if cap == UNCAPPED else Allowance(cap=cap)
+
         # Reserve the job's estimate. If a budget stopped the last attempt, the need that it reported applies instead.
         wanted = allowance.granted.at_least(row.needed)
         if self._context.has(Feature.EXACT_NEEDS):
@@ -109,10 +119,11 @@ class Gates(Part, StartChecks):
         if row.may_exceed:
             wanted = row.needed  # An approval covers only the amount that was requested.
         granted = wanted.at_most(cap)
+
         # Even a run that reserves nothing may need its budgets to have something left.
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
-        binding = (key for key in allowance.budgets if key not in row.may_exceed)
-        shortage = self._budgets.shortage(job.tenant, binding, need)
+        enforced_budgets = (key for key in allowance.budgets if key not in row.may_exceed)
+        shortage = self._budgets.shortage(job.tenant, enforced_budgets, need)
         if shortage is None:
             return replace(allowance, granted=granted, cap=cap)
         self._stop(row, job, shortage, Wait(budget=shortage.budget.key, need=need, spent=shortage.is_spent))
@@ -143,7 +154,8 @@ class Gates(Part, StartChecks):
             if wait.spent and shortage.can_ever_fit:
                 # The run can start in the next window, so its deadline counts from then.
                 by_ms = max(by_ms, self._cluster_ms(shortage.ends_wall_ms) + job.spec.starting_deadline_ms)
-            if row.steps[-1].what != Why.OVER_BUDGET:
+            is_new_wait = row.steps[-1].what != Why.OVER_BUDGET
+            if is_new_wait:
                 row = self._occurrences.with_timeline_entry(row, Why.OVER_BUDGET.value, reason=shortage.text)
             self._occurrences.set_aside(row, wait, by_ms)
 
@@ -166,6 +178,7 @@ class Gates(Part, StartChecks):
         shortage = self._budgets.shortage(tenant, [wait.budget], wait.need)
         if shortage is not None:
             return Waiting(WaitCause.BUDGET, shortage.text)
+        # No cap is short now, so there are no amounts to show. The budget may also be missing.
         if wait.budget in self._budgets.table:
             return Waiting(WaitCause.BUDGET)
         _, name = wait.budget
@@ -231,9 +244,11 @@ class Gates(Part, StartChecks):
             return waiter.wait.need.fits(free) or is_spent != waiter.wait.spent
 
         # Starts only reduce what is free, so once a waiter stays, the rest of its queue stays too.
+        # A queue has the waiters with the same tenant and need. It is copied, because a resumed waiter leaves it.
         queues = self._occurrences.budget_waiters[key].values()
         fronts = [takewhile(resumes, queue.copy()) for queue in queues if resumes(queue[0])]
         for waiter in heapq.merge(*fronts):
+            # Check again, because the merge reads ahead of the starts.
             if resumes(waiter):
                 self._occurrences.resume(self._occurrences.table[waiter.key])
                 self._starts.assign()

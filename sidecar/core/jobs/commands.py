@@ -164,6 +164,8 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         for missed in self.missed:
             if not (1 <= missed.count <= bounds.COUNT_MAX and bounds.fits(missed.reason, 1, bounds.REASON_BYTES_MAX)):
                 return "a missed range must have a count and a reason"
+
+        # Treat each due time as a range of its own, so that one check finds all overlaps.
         spans = [(due.due_ms, due.due_ms) for due in self.due]
         spans += [(missed.first_due_ms, missed.last_due_ms) for missed in self.missed]
         spans.sort()

@@ -58,8 +58,10 @@ def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, leve
     """Return the delay before jitter. ``row`` already counts this deferral, and must start within ``left_ms``."""
     requested_ms = command.retry_after_ms
     source = command.delay_source
+    # A budget stop is no consecutive deferral, so its requested delay does not grow.
     if not backs_off(command, level):
         return max(requested_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
+
     is_polling = requested_ms >= POLL_MIN_MS and source in (DelaySource.UNKNOWN, DelaySource.HANDLER)
     if not requested_ms:
         wanted_ms = backoff_ms(retry, row, step=row.deferrals_in_a_row)
@@ -69,6 +71,7 @@ def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, leve
         doubled_ms = DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX)
         longest_ms = max(BACKOFF_MAX_MS, retry.max_ms)
         wanted_ms = max(requested_ms, min(doubled_ms, longest_ms))
+
     if wanted_ms >= left_ms:
         wanted_ms = left_ms * 3 // 4  # so that one more attempt can start before the deadline
     # A requested delay is a lower bound, even past the deadline, unless the client has only guessed it.

@@ -16,6 +16,10 @@ Rules
   * A job that was not created by code stays unchanged until the code changes.
   * A definition stays pending while its job has past due times that the leader has not processed, or while there is no
     capacity for the definition.
+
+Terms
+  * A definition's ``number`` is its position in that order, and ``counts`` marks the active one.
+  * A *definer* records which definition one live session has sent.
 """
 
 from __future__ import annotations
@@ -118,6 +122,7 @@ class Definitions(Part):
             refusal = self._tombstones.reject_if_blocked(key, command.spec)
             if refusal is not None:
                 return refusal
+
         known = self._known.get(key, {})
         received = next((row for row in known.values() if row.spec == command.spec), None)
         if received is None:
@@ -131,12 +136,14 @@ class Definitions(Part):
             replaces=command.replaces,
             identity=command.identity,
         )
+
         others = [row for row in self._definers.get(key, {}).values() if row.session != session.session]
         newest = max([*others, definer], key=_rank)
         winning = received if newest.number == received.number else known[newest.number]
         applied = self._apply_definition(key, newest, winning)
         if isinstance(applied, Rejected):
             return applied
+
         # Store the definition only now, so that a rejection changes nothing.
         if received.number not in known:
             self._known.setdefault(key, {})[received.number] = received
@@ -171,10 +178,12 @@ class Definitions(Part):
             if spec == job.spec or job.spec.protected:
                 same = AppliedJob(*key, JobChange.UNCHANGED, job.revision)
                 return JobsApplied(jobs=(same,), revision=self._context.revision)
+
         wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec)
         applied = self._jobs.apply(ApplyJobs(jobs=(wanted,), actor=newest.agent, reason=BY_CODE), newest.identity)
         if job is None or isinstance(applied, Rejected):
             return applied
+
         is_new_definition = definition.number not in self._known.get(key, {})
         if is_new_definition:
             # The fields that new code has changed no longer count as edited.
@@ -330,6 +339,7 @@ def _merge(base: JobSpec, present: JobSpec, new: JobSpec, edited: tuple[str, ...
 
 def _with_changes(base: S, present: S, new: S, edited: tuple[str, ...], prefix: str = "") -> S:
     """Merge one struct as ``_merge`` describes, without validation. ``prefix`` is its path, such as "retry."."""
+    # This is a three-way merge: the differences from ``base`` to ``new`` are applied to ``present``.
     changes: dict[str, Any] = {}
     for name in base.__struct_fields__:
         was = getattr(base, name)

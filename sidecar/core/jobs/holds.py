@@ -86,7 +86,9 @@ class Holds(Part):
         row = replace(row, held=False, cancelled_for="", steps=append_to_timeline(row.steps, step))
         key = (row.tenant, row.job)
         self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
+
         if state is OccurrenceState.RETRYING:
+            # The job's canary rollout may have changed while the occurrence was held.
             canary = is_canary(self._jobs.table[key].spec, *key, row.due_ms)
             ready_ms = self._context.now_ms
             if row.reason == Why.IN_DOUBT:
@@ -97,6 +99,7 @@ class Holds(Part):
             ended = self._occurrences.put_ended(row, state, ended_for)
             for listener in self._context.parts(JobListener):
                 listener.on_occurrence_resolved(ended)
+
         revision = self._occurrences.emit(Kind.OCCURRENCE_RESOLVED, row, cause=cause, actor=actor, reason=reason)
         self._occurrences.trim_history(key)
         return revision
@@ -108,11 +111,13 @@ class Holds(Part):
                 continue
             job = self._jobs.table.get((row.tenant, row.job))
             switch = self._switches.effective(row.tenant, row.job)
+            # ``cancelled_for`` is the reason of a cancellation that had to wait for the doubts.
             if row.cancelled_for or job is None:
                 self._leave_unknown(row, OccurrenceState.CANCELLED, row.cancelled_for or Why.JOB_DELETED, actor, reason)
             elif self._check_repeat(row):
                 self._leave_unknown(row, OccurrenceState.CANCELLED, reasons.write(Why.REPEAT), actor, reason)
             elif job.spec.delivery is Delivery.AT_MOST_ONCE:
+                # Here and under a kill, the occurrence stays held, and its new reason tells the operator why.
                 self._occurrences.put(replace(row, reason=reasons.SETTLED_AT_MOST_ONCE))
             elif switch is not None and switch.mode is SwitchMode.KILL:
                 self._occurrences.put(replace(row, reason=reasons.SETTLED_KILLED))

@@ -23,6 +23,13 @@ Rules
   * A job can be expected to succeed within some time after each due time. The success of that occurrence, or of a later
     one, meets the expectation. An occurrence that a switch stopped is not expected to succeed.
   * Deleting a job cancels its waiting occurrences and interrupts its runs. Its history stays until it expires.
+
+Terms
+  * ``settled_ms`` is the wall time up to which a job's due times are settled. ``next_due_ms`` is 0 if the job is never
+    due again, and negative (NOT_COMPUTED) until the leader has computed it.
+  * A job ``is_over`` if it will not be due again and may be deleted automatically. It ``is_expected`` if it has a
+    deadline for success.
+  * ``by`` is the authenticated author of the request, or None if the request is not audited.
 """
 
 from __future__ import annotations
@@ -224,8 +231,10 @@ class Jobs(Part):
             key = (revision.tenant, revision.name)
             job = self.table[key]
             if revision.revision == job.revision:
+                # A snapshot stores the current specification only once, in the job's own row.
                 revision = replace(revision, spec=job.spec)
             self.revisions[key] = (*self.revisions.get(key, ()), revision)
+
         # The remaining attributes are derived from the tables.
         usages = context.part(Tenants).usage
         self._rows = usages["jobs"]
@@ -281,6 +290,7 @@ class Jobs(Part):
         refusal = self._check_capacity(definitions, self._rows, self._bytes, self._callbacks.remove_job_if_idle)
         if refusal is not None:
             return refusal
+
         applied = tuple(self._apply(definition, command, identity) for definition in definitions)
         for definition in definitions:
             key = (definition.tenant, definition.name)
@@ -382,6 +392,7 @@ class Jobs(Part):
             change = JobChange.CREATED
         else:
             if command.reason != BY_CODE:
+                # Note the edited fields, so that an older definition from code does not overwrite them.
                 self._callbacks.on_edited(job, spec)
             updated = self._change(self._review.before_change(job), spec, command.actor)
             change = JobChange.CHANGED
@@ -419,6 +430,7 @@ class Jobs(Part):
         just_passed = 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
         if just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
             return at_ms - 1  # so that the one-shot time is still due
+        # Never move back, even if the clock has, or a settled time could become due again.
         return max(0 if job is None else job.settled_ms, wall_ms)
 
     def _was_due_at(self, job: Job | None, at_ms: int) -> bool:
@@ -435,6 +447,7 @@ class Jobs(Part):
         """Store a new revision of the job. A changed schedule starts now; an unchanged schedule keeps its due times."""
         wall_ms = self._context.stamp.wall_ms
         rescheduled = spec.schedule != job.spec.schedule
+        # A job is flagged while it is in shadow mode or a canary rollout. A change within that period keeps its start.
         flag_since_ms = job.flag_since_ms or wall_ms
         updated = replace(
             job,
@@ -459,6 +472,7 @@ class Jobs(Part):
         if command.to_revision:
             target = next((each for each in kept if each.revision == command.to_revision), None)
         else:
+            # The default is the revision before the current one, which is the last.
             target = kept[-2] if len(kept) > 1 else None
         return target or _revision_gone(command, kept)
 
@@ -470,6 +484,8 @@ class Jobs(Part):
         refusal = self._reject_if_behind(job, target.spec.schedule)
         if refusal is not None:
             return refusal
+
+        # As in ``_apply``, note the edit for definitions from code, and let the review track what needs approval.
         self._callbacks.on_edited(job, target.spec)
         marked = self._review.before_rollback(job, target.revision)
         changed = self._change(marked, target.spec, command.actor)
@@ -525,6 +541,7 @@ class Jobs(Part):
     def set_tzdata(self, command: SetTzdata) -> Done:
         if command.version != self.tzdata:
             self.tzdata = command.version
+            # New time zone rules can move the due times of cron schedules, so the leader must compute them again.
             for job in list(self.table.values()):
                 if job.spec.schedule.kind is ScheduleKind.CRON:
                     self.put(replace(job, next_due_ms=NOT_COMPUTED))
@@ -605,6 +622,7 @@ class Jobs(Part):
                 if job.tenant not in self._due_of:
                     self._due_of[job.tenant] = Sorted()
                 self._due_of[job.tenant].add((job.next_due_ms, job.name))
+
         if before is not None and before.is_over:
             self._over.remove((before.changed_wall_ms, *key))
         if job.is_over:
@@ -649,6 +667,7 @@ class Jobs(Part):
     ) -> int:
         """Store and announce the job's new revision. Return the revision of the event."""
         key = (job.tenant, job.name)
+        # Only a definition from code passes an ``identity``. Any other change has the request's caller as its author.
         if not self._context.has(Feature.AUTHORS):
             identity = ""
         elif not identity:
@@ -708,6 +727,8 @@ class Jobs(Part):
                 new_rows = 1 if job is None else 0
                 rows[tenant] = rows.get(tenant, 0) + new_rows
                 sizes[tenant] = sizes.get(tenant, 0) + size_of(definition.spec)
+
+        # A job that the command itself defines must not be evicted.
         named = [(definition.tenant, definition.name) for definition in definitions]
         refusal = used_rows.refusal_of(rows)
         if refusal is not None and not self._evict_for(rows, named, used_rows, evict):

@@ -12,6 +12,16 @@ Rules
   * The outcome of a run can always be stored.
   * The steps and effects of an occurrence are kept until it has left the history, or has succeeded and cannot be
     retried. Once it has ended, its steps can also be evicted (step_space.py).
+
+Terms
+  * ``sequence`` is 0 for a scheduled occurrence. Only triggers and backfills have another one.
+  * A ``parked`` occurrence waits for a pause or a drain to end. One that is *set aside* has a ``wait`` for an approval
+    or a budget.
+  * ``question`` is an open approval request (``ApprovalRequest``).
+  * A row that ``awaits_actions`` waits for the approval of calls of its last run. It takes none of the job's slots.
+  * A ``resumable`` row has ended, and still has the payload and the checkpoint that a retry needs.
+  * ``special`` lists a job's unfinished occurrences, without the triggers and backfills that are merely queued.
+  * ``progress_key`` identifies an occurrence's steps and effects. A backfill shares it with the scheduled occurrence.
 """
 
 from __future__ import annotations
@@ -214,7 +224,9 @@ class OccurrenceTable(Part, ABC):
         start = bisect_left(index.order, (due_ms, 0))
         end = bisect_left(index.order, (due_ms + 1, 0))
         found = [self.table[(tenant, job, *position)] for position in index.order[start:end]]
+
         # Triggers and backfills can lie inside a range, so only the next scheduled row can be the range's own.
+        # The row of a range is stored under its last due time.
         after = bisect_right(index.scheduled, due_ms)
         if after < len(index.scheduled):
             row = self.table[(tenant, job, index.scheduled[after], 0)]
@@ -280,6 +292,7 @@ class OccurrenceTable(Part, ABC):
         if index is None:
             index = self.by_job[job_key] = JobIndex(job_key)
             self.job_order.add(index.key)
+
         before = self.table.get(key)
         if before is None:
             self._rows.add(row.tenant, 1)
@@ -291,6 +304,8 @@ class OccurrenceTable(Part, ABC):
         self.table[key] = row
         self._add_to_indexes(index, key, row)
         self.changed[index.key] = None
+
+        # Keep the effects and steps for as long as a later attempt may need them.
         could_continue = before is not None and before.can_continue
         if row.can_continue != could_continue:
             self._retain(progress_key(row), -1 if could_continue else 1)
@@ -352,6 +367,7 @@ class OccurrenceTable(Part, ABC):
             insort(index.unfinished, position)
         if _is_special(row):
             index.special[position] = None
+
         index.states[row.state, row.parked] += 1
         if row.state is OccurrenceState.PENDING:
             self.pending += 1
@@ -359,6 +375,7 @@ class OccurrenceTable(Part, ABC):
             index.running += 1
         elif not row.awaits_actions:
             index.retrying += 1
+
         if row.has_deadline:
             self._start_by.arm(key, row.start_by_ms)
         if row.wait is not None:
@@ -409,12 +426,14 @@ class OccurrenceTable(Part, ABC):
         index.states[row.state, row.parked] -= 1
         if not (index.unfinished or index.asking):
             del self.open[index.key]
+
         if row.state is OccurrenceState.PENDING:
             self.pending -= 1
         elif row.state is OccurrenceState.RUNNING:
             index.running -= 1
         elif not row.awaits_actions:
             index.retrying -= 1
+
         if row.has_deadline:
             self._start_by.disarm(key)
         if row.wait is not None:
@@ -427,11 +446,14 @@ class OccurrenceTable(Part, ABC):
     def _add_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
         """Index a row that is set aside for an approval or a budget."""
         if wait.question is not None:
+            # Requests about actions have their own index by id (actions.py).
             if not row.awaits_actions:
                 self.by_approval[wait.question.approval] = key
+            # Approvals can be listed for one job, or for the whole tenant (job "").
             for scope in ((row.tenant, row.job), (row.tenant, "")):
                 self.approval_order.setdefault(scope, Sorted()).add((row.start_by_ms, key))
         if wait.budget is not None:
+            # These three values decide whether a waiter can resume, so each queue can be judged by its first waiter.
             group = (row.tenant, wait.need, wait.spent)
             queue = self.budget_waiters.setdefault(wait.budget, {}).setdefault(group, [])
             insort(queue, Waiter(-row.priority, row.due_ms, key, wait))
@@ -447,6 +469,7 @@ class OccurrenceTable(Part, ABC):
         if wait.budget is not None:
             group = (row.tenant, wait.need, wait.spent)
             queue = self.budget_waiters[wait.budget][group]
+            # The tuple is the start of the row's ``Waiter``, which is enough to find it.
             del queue[bisect_left(queue, (-row.priority, row.due_ms, key))]
             if not queue:
                 unindex(self.budget_waiters, wait.budget, group)
@@ -464,7 +487,9 @@ class OccurrenceTable(Part, ABC):
         if not index.order:
             del self.by_job[index.key]
             self.job_order.remove(index.key)
+            # The machine may now delete a job that has ``remove_when_over``.
             self.without_history[index.key] = None
+
         occurrence = progress_key(row)
         if row.can_continue:
             self._retain(occurrence, -1)
@@ -508,6 +533,7 @@ class OccurrenceTable(Part, ABC):
                 _, due_ms, sequence = positions[0]
                 row = self.table[(*key, due_ms, sequence)]
                 self._remove(row)
+                # A caller may still be waiting for the row's result (trimmed.py).
                 self.trimmed.add(row, self._context.now_ms)
 
     def drop_oldest(self, key: Key) -> None:
@@ -534,6 +560,8 @@ class OccurrenceTable(Part, ABC):
         """
         if not self._context.has(Feature.HISTORY_BY_OUTCOME):
             return self._old_history.evict_for_one()
+
+        # Over the byte limit, large results go before whole rows. A growth of 0 asks whether that limit is exceeded.
         self._drop_results(tenant, 0)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = self._rows.tenant_to_evict(tenant, count) or self._bytes.tenant_to_evict(tenant, 0)
@@ -541,6 +569,7 @@ class OccurrenceTable(Part, ABC):
                 return True
             oldest = self._next_to_expire(largest_user)
             if oldest is None:
+                # The largest user has no history left, so use the reserve, or else the tenant's own history.
                 if self._rows.fits(tenant, count) and self._bytes.fits(tenant, 0):
                     return True  # in the reserve for small tenants
                 oldest = self._next_to_expire(tenant)
@@ -577,7 +606,7 @@ class OccurrenceTable(Part, ABC):
             largest_user = rows.tenant_to_evict(tenant, count)
             candidates = [largest_user, tenant]
             if not self._context.has(Feature.HISTORY_BY_OUTCOME):
-                candidates += history.keys()
+                candidates += history.keys()  # Without the feature, any tenant can lose a row.
             owner = next((each for each in candidates if history.get(each)), "")
             if not largest_user or not owner:
                 break
@@ -592,6 +621,7 @@ class OccurrenceTable(Part, ABC):
         refusal = self._bytes.refusal(tenant, growth, "no room for what it carries")
         if refusal is None:
             return None
+        # Jobs share this byte limit, so its own rejection is JOBS_FULL.
         return replace(refusal, reason=Reason.OCCURRENCES_FULL)
 
     def count_bytes(self, tenant: str, growth: int) -> None:

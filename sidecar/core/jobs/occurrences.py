@@ -47,6 +47,16 @@ Accepted work
     is full, unless the job already has an unfinished one-shot occurrence.
   * An occurrence that ends without success keeps its payload and checkpoint, so that it can be retried (retries.py).
     So does a success with effects not done.
+
+Terms
+  * ``sequence`` is 0 for a scheduled occurrence, and ``attempt`` is 0 until the first run starts.
+  * ``ready_ms`` is the earliest start, and ``start_by_ms`` the starting deadline. Both are cluster times.
+  * A ``parked`` occurrence waits for a pause or a drain to end. One that is *set aside* has a ``wait`` for an approval
+    or a budget.
+  * ``question`` is an open approval request. While there is one, ``start_by_ms`` is the deadline for the decision.
+  * ``awaits_report`` marks the short wait for an overlapping run to report its end.
+  * ``forgotten`` marks due times that another occurrence may have run before it left the history (repeats.py).
+  * An occurrence's ``steps`` are its timeline entries, not the stored steps of its handler.
 """
 
 from __future__ import annotations
@@ -197,7 +207,8 @@ class Occurrences(OccurrenceTable):
             # A switch also skips a due time within its lifetime if it was cleared before this entry.
             ended = self._switches.ended_since(settlement.settled_ms)
             for due in settlement.due:
-                if (job.tenant, job.name, due.due_ms, 0) not in self.table:
+                is_new = (job.tenant, job.name, due.due_ms, 0) not in self.table
+                if is_new:
                     origin = Origin.CATCH_UP if due.catch_up else Origin.SCHEDULE
                     self._create(job, due.due_ms, 0, origin, was_off=_switch_at(ended, job, due.due_ms))
         return Done(revision=self._context.revision)
@@ -216,18 +227,21 @@ class Occurrences(OccurrenceTable):
         record = self._records.find(command.tenant, command.key) if command.key else None
         if record is not None:
             return self._repeat_trigger(command, record)
+
         job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
         if isinstance(job, Rejected):
             return job
         overrides = command.despite_pause and self._context.has(Feature.OPERATOR_RIGHTS)
         if refusal := self._check_trigger_rights(command, job, overrides=overrides):
             return refusal
+
         payload = command.payload
         if command.key and payload is None:
             # With its own payload, the occurrence is always queued, so the overlap policy cannot skip keyed work.
             payload = job.spec.payload
         if refusal := self._reserve(command.tenant, 1, len(payload or b"")):
             return refusal
+
         due_ms = self._context.stamp.wall_ms
         sequence = self._context.revision + 1
         if command.key:
@@ -247,6 +261,8 @@ class Occurrences(OccurrenceTable):
             traceparent=command.traceparent,
             key_words=command.key_words,
         )
+
+        # This result names the overridden pauses for the audit log.
         overridden = self._switches.pauses_over(job.tenant, job.name) if overrides else []
         if overridden:
             pauses = tuple(row.switch for row in overridden)
@@ -281,6 +297,8 @@ class Occurrences(OccurrenceTable):
         refusal = self._reserve(command.tenant, len(command.due_ms), 0)
         if refusal is not None:
             return refusal
+
+        # Each entry has a due time, the sequence of its new occurrence or 0, and the obstacle or "".
         due: list[tuple[int, int, str]] = []
         for due_ms in command.due_ms:
             skipped_for = self.why_no_backfill(job, due_ms, command)
@@ -340,6 +358,8 @@ class Occurrences(OccurrenceTable):
             return
         span = ((row.due_ms, row.due_ms),)
         self._repeats.forget((row.tenant, row.job), span)
+
+        # The remaining rows of this due time no longer prove its outcome. A trigger is separate work.
         for other in self.at(row.tenant, row.job, row.due_ms):
             if other.origin is Origin.TRIGGER:
                 continue
@@ -381,6 +401,7 @@ class Occurrences(OccurrenceTable):
             if not fits and not self._may_exceed_capacity(job, due_ms):
                 self._miss(job, due_ms, due_ms, 1, reasons.write(Why.TABLE_FULL))
                 return
+
         row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
         by = self._context.by
         if not scheduled and by is not None and self._context.has(Feature.AUTHORS):
@@ -391,6 +412,7 @@ class Occurrences(OccurrenceTable):
         if is_checked_backfill and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms)):
             row = replace(row, forgotten=((due_ms, due_ms),))  # The operator's confirmation ends with this row.
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
+
         switch = self._switches.effective(job.tenant, job.name) or was_off
         if despite_pause:
             # The flag allows only one attempt, so set it only if there is a pause to override.
@@ -402,6 +424,7 @@ class Occurrences(OccurrenceTable):
             self._switches.count_suppressed(switch.switch, 1)
             self.end(row, OccurrenceState.SKIPPED, _stopped_by(switch))
             return
+
         if scheduled and self._end_if_repeat(job, row):
             return
         self._apply_overlap_policy(job, row)
@@ -414,10 +437,13 @@ class Occurrences(OccurrenceTable):
                 return
             row = replace(row, awaits_report=True, start_by_ms=self._report_deadline_ms(job, row))
         replaces_others = job.spec.overlap is Overlap.CANCEL_RUNNING and row.origin in (Origin.SCHEDULE, Origin.TRIGGER)
+        # An occurrence that must wait for a switch to end replaces nothing.
         if replaces_others and not row.parked:
             self._cancel_others(job)
+
         self.queue(row)
         if not row.awaits_report:
+            # Request any approval now, without waiting for a free worker. A row that may still be skipped asks later.
             start_checks(self._context).review(row, job)
 
     def _end_if_repeat(self, job: Job, row: Occurrence) -> bool:
@@ -453,8 +479,10 @@ class Occurrences(OccurrenceTable):
             late_ms = max(0, wall_ms - due_ms)
             ready_ms = max(now_ms, now_ms + jitter(spec, job.tenant, job.name, due_ms, sequence) - late_ms)
             start_by_ms = now_ms + max(0, spec.starting_deadline_ms - late_ms)
+        # This matters only without ACCEPTED_WORK. With it, the last line gives every trigger this deadline.
         if self._is_payload_trigger(origin, payload):
             start_by_ms = now_ms + STARTING_DEADLINE_MAX_MS
+
         row = Occurrence(
             tenant=job.tenant,
             job=job.name,
@@ -475,6 +503,7 @@ class Occurrences(OccurrenceTable):
             shadow=spec.mode is Mode.SHADOW,
             steps=(self.new_timeline_entry("created", 0, cause=origin.name.lower(), actor=actor, reason=reason),),
         )
+
         if origin is Origin.BACKFILL:
             row = self._old_keys.mark_backfill(row)
         if row.one_shot:  # copy the payload, because the job may get a new time and payload while this occurrence waits
@@ -533,6 +562,7 @@ class Occurrences(OccurrenceTable):
         catches_up = row.origin in (Origin.CATCH_UP, Origin.BACKFILL)
         if catches_up or row.one_shot or self._is_payload_trigger(row.origin, row.payload):
             return ""
+
         match spec.overlap:
             case Overlap.SKIP:
                 return Why.OVERLAP
@@ -575,6 +605,7 @@ class Occurrences(OccurrenceTable):
         is_waiting = row.awaits_report and row.state is OccurrenceState.PENDING
         if not is_waiting or not self._context.has(Feature.OWN_DEADLINES):
             return row
+        # The deadline counts from the due time, so subtract how late the row was created, as ``_new_row`` does.
         late_ms = max(0, row.created_wall_ms - row.due_ms)
         left_ms = max(0, job.spec.starting_deadline_ms - late_ms)
         return replace(row, awaits_report=False, start_by_ms=row.created_ms + left_ms)
@@ -585,6 +616,7 @@ class Occurrences(OccurrenceTable):
         recurring = not (row.sequence or self.is_accepted(row))
         if not recurring or not self._context.has(Feature.OVERLAP_WAITS):
             return False
+        # Only the policy SKIP drops a later occurrence because of this one.
         if job is None or job.spec.overlap is not Overlap.SKIP:
             return False
         latest = self.by_job[(row.tenant, row.job)].order[-OVERTAKING_SEARCH_MAX:]
@@ -597,6 +629,7 @@ class Occurrences(OccurrenceTable):
         # The rows that ``special`` leaves out are accepted work, which is never cancelled here.
         others = self.special(key) if self._context.has(Feature.ACCEPTED_WORK) else self.unfinished(key)
         for row in others:
+            # ``asked`` counts the attempts that have requested the approval of actions.
             if row.state is OccurrenceState.RUNNING and not row.asked:
                 self._callbacks.interrupt_run(row.run, Why.OVERLAP)
             elif not self.is_accepted(row):
@@ -607,12 +640,15 @@ class Occurrences(OccurrenceTable):
 
         If they were missed because the table is full, and so were those of the previous row, merge the two rows.
         """
-        if (job.tenant, job.name, last_due_ms, 0) in self.table:
+        is_recorded = (job.tenant, job.name, last_due_ms, 0) in self.table
+        if is_recorded:
             return
+        # A single due time may be that of a one-shot job, which is held for review instead.
         if count == 1 and reason != Why.TABLE_FULL:
             is_held = self._hold_missed_one_shot(job, last_due_ms, reason)
             if is_held:
                 return
+
         total = count
         forgotten = Spans()
         before = self._last_missed_while_full(job) if reason == Why.TABLE_FULL else None
@@ -621,6 +657,7 @@ class Occurrences(OccurrenceTable):
             first_due_ms = before.first_due_ms
             total = before.count + count
             forgotten = before.forgotten
+
         context = self._context
         row = Occurrence(
             tenant=job.tenant,
@@ -705,6 +742,7 @@ class Occurrences(OccurrenceTable):
             # No later occurrence would do this work, so an operator must decide about it.
             state = OccurrenceState.UNKNOWN
             held = True
+
         cause = state.name.lower()
         reason = str(reason)
         step = self.new_timeline_entry("ended", row.attempt, run=run, session=session, cause=cause, reason=reason)
@@ -731,16 +769,19 @@ class Occurrences(OccurrenceTable):
         """Update the count of consecutive failures, if the job has ``pause_after_failures``."""
         key = (row.tenant, row.job)
         job = self._jobs.table.get(key)
+        # A hold for an effect in doubt is no failure.
         if job is None or not job.spec.pause_after_failures or reasons.parse(row.reason).why is Why.IN_DOUBT:
             return
         if row.held and not row.attempt and row.reason != Why.RECORD_UNKNOWN:
             return  # The occurrence was held for review before its first attempt, so the job's code has not failed.
+
         in_a_row = job.failed_in_row
         if row.state is OccurrenceState.SUCCEEDED:
             in_a_row = 0
         elif row.state in (OccurrenceState.FAILED, OccurrenceState.UNKNOWN):
             in_a_row += 1
             if in_a_row >= job.spec.pause_after_failures:
+                # The machine pauses the job before this apply ends, and quotes this error.
                 self.failing[key] = row.error or row.reason
         self._jobs.table[key] = replace(job, failed_in_row=in_a_row)
 
@@ -753,6 +794,9 @@ class Occurrences(OccurrenceTable):
         key = (row.tenant, row.job)
         job = self._jobs.table.get(key)
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
+
+        # ``resumable`` is only for known outcomes. An unknown one always keeps its inputs, and is ``spared`` instead,
+        # which also protects its payload from ``history_count``.
         unknown = state is OccurrenceState.UNKNOWN
         all_done = state is OccurrenceState.SUCCEEDED and not row.resumable
         has_work_left = not unknown and not all_done
@@ -778,8 +822,10 @@ class Occurrences(OccurrenceTable):
             needs_plain_keys=False,
             needs_paths=False,
         )
+
         self.put(ended)
         self._jobs.count(key, state.name.lower(), 1)
+        # Neither a success nor an intended stop, such as a pause, may get the job reported as late.
         parsed = reasons.parse(reason)
         is_excused = parsed.why in NOT_EXPECTED and not parsed.unacknowledged
         if state is OccurrenceState.SUCCEEDED or is_excused:
@@ -813,11 +859,13 @@ class Occurrences(OccurrenceTable):
         ``began_ms`` is when the deferred attempt started. ``by`` names the agent.
         """
         error = command.error
+        # Count from the start of the attempt, because the time spent running does not use up the deadline.
         left_ms = row.start_by_ms - began_ms
         # This attempt was a retry that started after the original starting deadline. Give the occurrence a full new
         # deadline.
         if left_ms <= 0:
             left_ms = self.starting_deadline_ms(row, job)
+
         wait_ms = deferrals.delay_ms(row, job.spec.retry, command, left_ms, self._context.level)
         if wait_ms >= left_ms:
             # With an effect in doubt, ``end`` holds the occurrence instead of recording it as missed. Store the delay,
@@ -827,6 +875,7 @@ class Occurrences(OccurrenceTable):
             reason = reasons.write(Why.STARTING_DEADLINE, f"not now, said {by}")
             self.end(row, OccurrenceState.MISSED, reason, error=error)
             return
+
         # Add jitter, so that occurrences that were deferred together do not all return together.
         span_ms = min(wait_ms, NOT_NOW_SPREAD_MAX_MS) * job.spec.retry.jitter_percent // 100
         span_ms = min(span_ms, (left_ms - wait_ms) // 2)  # The jitter must not reach the deadline.
@@ -840,10 +889,15 @@ class Occurrences(OccurrenceTable):
 
     def resume(self, row: Occurrence) -> Occurrence:
         """Make an occurrence that was set aside eligible again. After an approval request, restart its deadline."""
-        if row.question is not None:
+        awaited_approval = row.question is not None
+        if awaited_approval:
+            # ``start_by_ms`` was the deadline for the decision, so the start needs a new one.
             deadline_ms = self.starting_deadline_ms(row, self._jobs.table[(row.tenant, row.job)])
+            # No later occurrence would process this payload, so it may wait as long as possible. With ACCEPTED_WORK,
+            # the line above already gives that deadline to every trigger.
             if self._is_payload_trigger(row.origin, row.payload):
                 deadline_ms = STARTING_DEADLINE_MAX_MS
+            # If the occurrence is not ready yet, as during its jitter, the deadline counts from when it is.
             row = replace(row, start_by_ms=max(self._context.now_ms, row.ready_ms) + deadline_ms)
         row = replace(row, wait=None)
         self.put(row)
@@ -858,9 +912,11 @@ class Occurrences(OccurrenceTable):
     def _on_start_deadline(self, key: OccurrenceKey) -> None:
         """Handle an occurrence whose ``start_by_ms`` has passed. The outcome depends on what it was waiting for."""
         row = self.table[key]
-        if row.question is not None:
+        awaits_approval = row.question is not None
+        if awaits_approval:
             start_checks(self._context).on_review_timeout(row)
         elif row.needs_newer_client:
+            # The older clients could repeat its effects, so an operator must decide.
             self.end(row, OccurrenceState.UNKNOWN, Why.KEY_FORMAT, held=True)
         elif row.awaits_report:
             self.end(row, OccurrenceState.SKIPPED, Why.OVERLAP)
@@ -887,6 +943,7 @@ class Occurrences(OccurrenceTable):
             if was_checked and not row.awaits_actions:
                 resumed = self.resume(replace(row, canary=canary, may_exceed=(), needed=NOTHING))
                 start_checks(self._context).review(resumed, job)
+
         self.changed[key] = None
         self.trim_history(key)
         self._arm_expiry(index)
@@ -937,6 +994,7 @@ class Occurrences(OccurrenceTable):
         cancelled = 0
         for row in self.unfinished(key):
             if row.state is OccurrenceState.PENDING and not kill and self.is_accepted(row):
+                # A trigger's override covered only the earlier pauses, so it ends here.
                 self.put(replace(row, parked=True, despite_pause=False))
             elif row.state is OccurrenceState.PENDING:
                 self.end(row, OccurrenceState.SKIPPED, _stopped_by(switch))
@@ -944,6 +1002,7 @@ class Occurrences(OccurrenceTable):
             elif row.state is OccurrenceState.RETRYING and kill:
                 self.end(row, OccurrenceState.CANCELLED, _stopped_by(switch))
                 cancelled += 1
+
         self._switches.count_suppressed(switch.switch, skipped)
         if kill and self._context.has(Feature.ACCEPTED_WORK):
             self._switches.count_cancelled(switch.switch, skipped + cancelled)
@@ -976,6 +1035,7 @@ class Occurrences(OccurrenceTable):
         # ``despite_pause``. So a first attempt that reaches this check during a pause may start.
         if switch is not None:
             return switch.mode is SwitchMode.PAUSE and not retrying
+        # A retry already has its slot. A first attempt needs one that no waiting retry keeps.
         return retrying or index.running + index.retrying < limit
 
     # ---- timeline and events -----------------------------------------------------------------------------------------

@@ -86,7 +86,9 @@ class Repeats(Part):
         states = [row.state for row in rows]
         forgotten = self.is_forgotten(job, due_ms, rows)
         has_started = any(row.attempt for row in rows)
+        # ``restored`` means that the work may have run after the backup from which the cluster was restored.
         may_have_started = has_started or forgotten or restored
+        # A row with a higher count is a range of missed due times, which never ran.
         has_doubts = any(self._records.doubts(progress_key(row)) for row in rows if row.count == 1)
         found = {
             Obstacle.SUCCEEDED: OccurrenceState.SUCCEEDED in states,
@@ -159,6 +161,7 @@ def merged(spans: Spans) -> Spans:
     while len(kept) > 1:
         gaps_ms = [next_first_ms - last_ms for (_, last_ms), (next_first_ms, _) in pairwise(kept)]
         smallest_ms = min(gaps_ms)
+        # A gap of 0 or less means that two spans overlap.
         if smallest_ms > 0 and len(kept) <= SPANS_MAX:
             break
         # Join the two closest spans.

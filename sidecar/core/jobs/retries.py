@@ -12,6 +12,10 @@ Rules
   * A success can be retried if it left effects not done. Its result is dropped, and its runs get ``succeeded_token``.
   * An agent may retry only failed and missed occurrences. Any other outcome either resulted from an operator's decision
     or requires one. An approval does not cover an agent's retry: if the job needs approvals, it asks again.
+
+Terms
+  * ``nothing_since_backup`` is an operator's statement that no unrecorded effect happened before the last restore.
+  * ``REVIEWED`` and ``CONFIRMED`` are sets of obstacles to waive. Only the second includes at-most-once delivery.
 """
 
 from __future__ import annotations
@@ -63,20 +67,25 @@ class Retries(Part):
         """Queue an ended occurrence again with all its attempts, after dropping any steps that the command names."""
         by = self._context.by
         now_ms = self._context.now_ms
+        # Only an audited request has an author. Any other request is not restricted.
         role = Role.OPERATOR if by is None else by.role
         row = self.check(command, role)
         if isinstance(row, Rejected):
             return row
+
         key = (row.tenant, row.job)
         # The retry withdraws these outcomes from the job's totals, so that no occurrence succeeds twice.
         if row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED):
             self._jobs.count(key, row.state.name.lower(), -1)
+
         step = self._steps.of(progress_key(row)).get(command.drop_from_step)
         dropped = 0
         name = ""
         if step is not None:
             dropped = self._steps.drop_since(step)
             name = step.name or step.key
+
+        # Clear the outcome, and restart the deadline and the counts of attempts.
         row = self._occurrences.with_timeline_entry(
             row, "retried", cause=name, actor=command.actor, reason=command.reason
         )
@@ -92,6 +101,7 @@ class Retries(Part):
             cancelled_for="",
             capped_by_unconfirmed=False,
             despite_pause=False,
+            # An earlier approval does not cover an agent's retry.
             approved_revision=row.approved_revision if role >= Role.OPERATOR else 0,
             awaits_report=False,
             shadow=False,
@@ -107,6 +117,7 @@ class Retries(Part):
             deferrals_in_a_row=0,
             nothing_since_backup=row.nothing_since_backup or command.nothing_since_backup,
         )
+
         self._occurrences.queue(replace(row, parked=self._occurrences.is_switched_off(row)))
         revision = self._occurrences.emit(
             Kind.OCCURRENCE_RESOLVED, row, cause="retry", actor=command.actor, reason=command.reason
@@ -126,6 +137,7 @@ class Retries(Part):
         refusal = self.check_occurrence(row)
         if refusal is not None:
             return refusal
+
         if role < Role.OPERATOR and _needs_operator(row, command):
             message = f"this retry needs the role operator, and the caller has {role.name.lower()}"
             return Rejected(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=facts_of(row))
@@ -169,6 +181,7 @@ class Retries(Part):
         """Return the rejection that any caller would get for a retry of this occurrence, or None."""
         if row.state in UNFINISHED:
             return not_retryable(row, "state", "the occurrence has not ended")
+        # Only a success that has left effects not done has a ``succeeded_token``.
         if row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token:
             return not_retryable(row, "state", "the occurrence has succeeded")
         if not self._context.has(Feature.ACCEPTED_WORK):
@@ -187,6 +200,8 @@ class Retries(Part):
                 f"{Feature.ACCEPTED_WORK}, or they were evicted at the limit job_bytes_max"
             )
             return not_retryable(row, "records_gone", message)
+
+        # At-most-once delivery is waived here, because that check depends on the command.
         rows = self._occurrences.sharing_progress(progress_key(row))
         if refusal := self._repeats.refusal(row, rows, CONFIRMED):
             return refusal

@@ -19,6 +19,7 @@ def _checks(kind: type, holds: type) -> tuple[bounds.Check, ...]:
     types = get_type_hints(kind)
     checks = []
     for name, bound in s.bounds_of(kind).items():
+        # ``holds`` selects the fields by their type: ``str`` or ``int``.
         if types[name] is holds:
             low = 0 if name in _MAY_BE_ZERO else bound.low
             checks.append((name, low, bound.high))
@@ -65,6 +66,8 @@ def _schedule_problem(schedule: s.Schedule) -> str | None:
     )
     if found is not None:
         return found
+
+    # A one-shot needs an absolute time or a delay. A negative ``after_ms`` means that there is no delay.
     if schedule.kind is s.ScheduleKind.ONCE and not schedule.at_ms and schedule.after_ms < 0:
         return "schedule.at_ms is required for a one-shot"
     if len(schedule.exclude) > s.EXCLUDE_MAX or not all(

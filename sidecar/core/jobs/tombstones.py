@@ -63,6 +63,7 @@ class Tombstones(Part):
         ``specs`` maps each definition's number to its specification.
         """
         key = (command.tenant, command.name)
+        # Removing and inserting the tombstone makes it the tenant's newest, which is evicted last.
         earlier = self.remove(key)
         blocked = dict(earlier.definitions if earlier else ())
         blocked |= {number: _fingerprint(spec) for number, spec in specs.items()}
@@ -76,6 +77,7 @@ class Tombstones(Part):
             reason=command.reason[:REASON_CHARACTERS_MAX],
         )
         self._evict_surplus()
+        # The eviction may have removed this very tombstone.
         return self.get(key) is not None
 
     def _evict_surplus(self) -> None:

@@ -22,6 +22,7 @@ def fingerprint(context: Context, payload: bytes | None) -> bytes:
     if payload and context.has(Feature.UNORDERED_PAYLOADS):
         canonical = _canonical_json(payload)
         if canonical is not None:
+            # ``person`` keeps these hashes distinct from those of raw bytes.
             return blake2b(canonical, digest_size=16, person=b"json").digest()
     return _hash_bytes(payload)
 

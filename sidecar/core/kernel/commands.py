@@ -115,6 +115,7 @@ def _checks(kind: type[Command], level: int) -> tuple[list[bounds.Check], ...]:
         for bound in getattr(hint, "__metadata__", ()):
             if isinstance(bound, Bound):
                 low = 1 if name in kind.REQUIRED else bound.low
+                # For ``Annotated[int, ...]``, ``__origin__`` is ``int``.
                 found[hint.__origin__].append((name, low, bound.high_at(level)))
     return found[int], found[str], found[bytes]
 

@@ -54,6 +54,7 @@ class EventHistory:
         # Derived by ``Tenants``: the quota of events of each tenant that has quotas. Tenant "" holds the default.
         self.quotas: dict[str, int | None] = {}
         self.clear(revision)
+        # The snapshot has one list of events, which starts with the ``older.count`` older ones.
         self._recent: list[Event] = rows[older.count :]
         for event in rows[: older.count]:
             self._older.setdefault(event.tenant, deque()).append(event)
@@ -102,6 +103,7 @@ class EventHistory:
             return self.first_revision()
         selected = tenants or self._evicted
         last_evicted = max((self._evicted.get(tenant, 0) for tenant in selected), default=0)
+        # Events before ``_since`` were dropped without a trace, so no history is complete before it.
         return max(self._since, last_evicted + 1)
 
     def events_from(self, revision: int, limit: int) -> list[Event]:
@@ -139,6 +141,7 @@ class EventHistory:
 
         Without ``keeps_older``, drop these events instead.
         """
+        # The entries of ``_recent`` before ``_start`` have already been moved or dropped.
         while len(self._recent) - self._start > events_max:
             event = self._recent[self._start]
             self._start += 1
@@ -146,7 +149,7 @@ class EventHistory:
             if not keeps_older:
                 self.used[tenant] -= 1
                 continue
-            self._since = self._since or event.revision
+            self._since = self._since or event.revision  # the first event that ever became an older one
             if tenant not in self._older and self.used[tenant] > self.most(tenant, events_max):
                 # The quota would evict the event at once. With a single tenant, that happens to every event.
                 self._evicted[tenant] = event.revision
@@ -155,9 +158,13 @@ class EventHistory:
                 self._older.setdefault(tenant, deque()).append(event)
                 self._older_count += 1
                 self._enforce_quota(tenant, events_max)
+
+        # Delete them in batches, because deleting from the front of a list moves all other entries.
         if self._start >= _TRIM_EVENTS:
             del self._recent[: self._start]
             self._start = 0
+
+        # Evict several events at once, so that the largest tenant is not searched for at every event.
         while self._older_count > events_max:
             largest = max(self._older, key=lambda tenant: (self.used[tenant], tenant))
             self._evict(largest, 1 + len(self._older[largest]) // _EVICTED_PART)

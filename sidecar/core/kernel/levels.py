@@ -12,6 +12,10 @@ Rules
     bytes, fingerprint and digest as in the previous release.
   * A node stops if the cluster's level is higher than the node supports, because it would apply
     entries by outdated rules.
+
+Terms
+  * A struct's *layout* has the (position, level, default) of each added field in ``fields``. ``nested`` has the
+    positions of the fields that may contain structs with added fields.
 """
 
 from __future__ import annotations
@@ -177,21 +181,21 @@ def _compute_layout(kind: type[msgspec.Struct]) -> _Layout | None:
     hints = get_type_hints(kind, include_extras=True)
     names = kind.__struct_fields__
     defaults = kind.__struct_defaults__
-    fields = []
+    added_fields = []
     nested = []
     for position, name in enumerate(names):
         since = [extra.level for extra in getattr(hints[name], "__metadata__", ()) if isinstance(extra, Since)]
         if since:
             default = defaults[position - len(names)]  # The defaults belong to the last fields.
-            fields.append((position, since[0], default))
-        elif fields:
+            added_fields.append((position, since[0], default))
+        elif added_fields:
             raise TypeError(f"{kind.__name__}.{name} stands after a later field, and has no level")
         if any(_layout(each) is not None for each in _structs_in(hints[name])):
             nested.append(position)
-    if not fields and not nested:
+    if not added_fields and not nested:
         return None
     tag = kind.__struct_config__.tag
-    return _Layout(() if tag is None else (tag,), tuple(fields), tuple(nested))
+    return _Layout(() if tag is None else (tag,), tuple(added_fields), tuple(nested))
 
 
 def _structs_in(hint: Any) -> list[type]:
@@ -250,9 +254,11 @@ def as_of_level(level: int, value: T, explicit: Container[str] = ()) -> T:
     names = kind.__struct_fields__
     added = layout.fields if layout else ()
     changed = {names[position]: default for position, since, default in added if since > level}
+
     for name, becomes in _changed_defaults(kind).items():
         has_later_default = becomes.level > level and getattr(value, name) == becomes.default
         if has_later_default and name not in explicit:
+            # The struct itself keeps the old default. Its defaults belong to its last fields.
             position_from_end = names.index(name) - len(names)
             changed[name] = kind.__struct_defaults__[position_from_end]
     return msgspec.structs.replace(value, **changed) if changed else value

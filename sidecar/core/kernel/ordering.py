@@ -24,9 +24,10 @@ class Sorted(Generic[Entry]):
     def __init__(self, keys: Iterable[Entry] = ()) -> None:
         ordered = list(keys)
         if ordered:  # Most lists start empty, and many are created on hot paths.
+            # Sort in short runs and merge them, because one long ``sorted`` would block all other threads.
             runs = [sorted(ordered[start : start + _RUN_KEYS_MAX]) for start in range(0, len(ordered), _RUN_KEYS_MAX)]
             ordered = list(merge(*runs))
-        size = _CHUNK_KEYS_MAX // 2
+        size = _CHUNK_KEYS_MAX // 2  # Half-full chunks can grow before they split.
         self._chunks = [ordered[start : start + size] for start in range(0, len(ordered), size)]
         # The last key of each chunk, for finding a key's chunk by binary search.
         self._lasts = [chunk[-1] for chunk in self._chunks]
@@ -96,6 +97,7 @@ class SortedKeys(Sorted[Key]):
             owner, name = key
             if owner != tenant or not name.startswith(prefix):
                 return
+            # The search includes ``after`` itself, so skip it. An empty ``after`` means the first page.
             if not after or name != after:
                 yield key
 

@@ -6,6 +6,11 @@ snapshot, and is never reused. Derived indexes are not written.
 Rows are written in the table's own order, which is part of the state. The log determines that order, so it is equal on
 all nodes. Nodes that applied the same entries therefore produce the same bytes and digest, even if some of them were
 restored from a snapshot.
+
+Terms
+  * Each table is encoded in chunks of rows, which the encoder also calls *parts*. ``give_way`` lets other threads run
+    between two chunks.
+  * A *piece* is a byte string. The pieces of a snapshot add up to its encoding.
 """
 
 from __future__ import annotations
@@ -111,6 +116,7 @@ class Captured:
         tables = list(self._tables)
         _omit_unused(values, tables)
         yield array_start(2 + len(tables))  # the format, the values, and each table
+        # Without that feature, the cluster may still have nodes that read only the first format.
         yield _ENCODER.encode(FORMAT if self._level >= Feature.STORED_LEVEL else 1)
         yield from as_bytes([_ENCODER.encode([omit_added_defaults(value) for _, value in values])])
         for table, rows in tables:
@@ -134,6 +140,7 @@ def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
 def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], object]) -> Iterator[tuple[Any, Any]]:
     """Yield each part's rows, and the same rows in the form to encode."""
     left = iter(rows)
+    # ``table.rows`` is a type such as ``list[Row]``. Only rows with ``Since`` fields need converting (levels.py).
     row_types = [kind for kind in getattr(table.rows, "__args__", ()) if isinstance(kind, type)]
     has_added = any(map(has_added_fields, row_types))
     while part := list(islice(left, _PART_ROWS)):
@@ -193,6 +200,8 @@ class Stored:
         self._tables: list[msgspec.Raw] = []
         if payload is None:
             return
+
+        # A snapshot is an array: the format, the values as a nested encoding, and then each table.
         places = msgspec.msgpack.decode(payload, type=list[msgspec.Raw])
         found = msgspec.msgpack.decode(places[0] if places else b"", type=int)
         if not 1 <= found <= FORMAT:

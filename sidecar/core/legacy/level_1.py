@@ -86,6 +86,7 @@ class Level1Keys(OldKeys):
 
     def _began_with_plain_keys(self, row: Occurrence) -> bool:
         """Return whether an earlier attempt at this work has used effect keys that an old client cannot form."""
+        # An idempotency key with a slash has the old format, which old clients can continue.
         if not self._context.has(Feature.STABLE_KEYS) or "/" in self._occurrences.key_of(row):
             return False
         begun = [each for each in self._occurrences.sharing_progress(progress_key(row)) if each.attempt]
@@ -125,6 +126,7 @@ class Level1History(OldHistory):
         job_bytes = self._context.part(Tenants).usage["job_bytes"]
         limits = self._context.limits
         surplus = len(occurrences.table) + 1 - limits.occurrences_max
+        # Evict nothing if the new row would still not fit.
         if surplus > min(occurrences.history_rows, EVICTIONS_MAX):
             return False
         for _ in range(EVICTIONS_MAX):

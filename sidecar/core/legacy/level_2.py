@@ -70,6 +70,8 @@ class Level2Doubts(OldDoubts):
 def accept_queued_work(context: Context) -> None:
     """Apply the rules for accepted work to the occurrences from before the upgrade to level 3."""
     occurrences = context.part(Occurrences)
+
+    # Mark the occurrences of one-shot jobs first, because that makes them accepted work.
     for job in context.part(Jobs).table.values():
         row = occurrences.table.get((job.tenant, job.name, job.spec.schedule.at_ms, 0))
         if row is None:
@@ -77,6 +79,8 @@ def accept_queued_work(context: Context) -> None:
         may_run = row.state in UNFINISHED or row.state is OccurrenceState.UNKNOWN
         if may_run and occurrences.is_one_shot(job, row.due_ms):
             occurrences.put(replace(row, one_shot=True))
+
+    # Accepted work gets the longest deadline. An open approval request (``question``) keeps its own.
     start_by_ms = context.now_ms + STARTING_DEADLINE_MAX_MS
     for key in occurrences.jobs_with_unfinished("", ""):
         for row in occurrences.unfinished(key):

@@ -58,11 +58,13 @@ class Level3Evidence(OldEvidence):
         key = (row.tenant, row.job)
         job = self._context.part(Jobs).table.get(key)
         kept = self._context.part(Occurrences).by_job[key].counted.get(OccurrenceState.SUCCEEDED, [])
+        # The job's count of successes covers this row only if the job has not been created again since.
         keeps_all = job is not None and job.created_wall_ms <= row.created_wall_ms and job.succeeded <= len(kept)
         if keeps_all:
             return True
         if not kept:
             return False
+        # Successes leave the history oldest first, so if an earlier one remains, all later ones do.
         oldest_ended_ms, _, _ = kept[0]
         return oldest_ended_ms < row.ended_ms
 
@@ -72,12 +74,18 @@ def assume_forgotten(context: Context) -> None:
     jobs = context.part(Jobs).table
     occurrences = context.part(Occurrences)
     evidence = context.seam(OldEvidence)
+
+    # A deleted job can still have history. Any time up to now may have been one of its due times.
     for key in sorted(jobs | occurrences.by_job):
         job = jobs.get(key)
         through_ms = job.settled_ms if job else context.stamp.wall_ms
         context.part(Repeats).forget(key, ((0, through_ms),))
+
+    # Mark the rows that do not prove the outcome of their due time.
     for row in list(occurrences.table.values()):
         marked = evidence.with_assumed_mark(row)
         if marked is not row:
             occurrences.put(marked)
+
+    # An operator's ``nothing_since_backup`` may have been about an earlier restore.
     occurrences.withdraw_statements()

@@ -159,6 +159,7 @@ class Audit(Part):
             return
         if isinstance(result, Rejected) and result.reason.name in UNAUDITED_REASONS:
             return
+
         objects: dict[str, list[str]] = {}
         if isinstance(result, JobsApplied):
             for job in result.jobs:
@@ -200,14 +201,18 @@ class Audit(Part):
             job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
             arguments=result.arguments if isinstance(result, ActionDecided) else "",
         )
+
+        # Sizes count objects, so a row that names three jobs counts three times.
         while self._total + len(objects) > ALL_PARTITIONS_MAX:
             _, largest, section = next(iter(self._by_size))
             self._evict((largest, section))
         self.table[row.number] = row
         self._index(row)
+
         partition = row.partition
         _, section = partition
         limit = capacity_of(section)
+        # The new row stays even if it exceeds the limit by itself.
         while self._used[partition] > limit and len(self._partitions[partition]) > 1:
             self._evict(partition)
 
@@ -226,6 +231,7 @@ class Audit(Part):
             # Creating and deleting many jobs must not hide the deletion of an established one.
             earlier = islice(numbers, len(numbers) - 1)  # the newest row stays, because row numbers continue from it
             number = min(earlier, key=lambda each: self.table[each].job_age_ms, default=number)
+
         numbers.remove(number)
         del self._numbers[bisect_left(self._numbers, number)]
         evicted = self.table.pop(number)

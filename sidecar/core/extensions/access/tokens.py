@@ -102,7 +102,9 @@ class Tokens(Part):
 
     def make(self, command: CreateToken) -> Done | Rejected:
         now_ms = self._context.stamp.wall_ms
+        # Remove expired tokens first, to free their names and their capacity.
         self._remove([row for row in self.table.values() if row.expires_wall_ms <= now_ms])
+
         creator = self._by_digest.get(command.creator)
         if command.creator and creator is None:  # Otherwise a request in flight would escape a cascade.
             message = "cannot create an access token: the caller's own token has expired or been revoked"
@@ -113,6 +115,7 @@ class Tokens(Part):
         refusal = self._check_capacity(command.tenant)
         if refusal is not None:
             return refusal
+
         by = self._context.by
         creator_id = "" if creator is None else creator.id
         row = Token(
@@ -132,6 +135,8 @@ class Tokens(Part):
     def _check_capacity(self, tenant: str) -> Rejected | None:
         if self.tracks_creators and tenant:
             return self._usage.refusal(tenant)
+
+        # A token for all tenants (tenant "") has no quota, and counts against ``TOKENS_MAX``.
         counted = len(self.table)
         if self.tracks_creators:
             counted -= self._usage.total  # The tokens of single tenants count against their quotas instead.
@@ -142,6 +147,7 @@ class Tokens(Part):
     def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Rejected:
         """Remove an access token, and with ``cascade`` its descendants."""
         row = self.table.get((command.tenant, command.name))
+        # Names are reused, so the command may also give an id, which must then match.
         rows = [row] if row is not None and command.token_id in ("", row.id) else []
         ids = [each.id for each in rows]
         if not ids and command.cascade:
@@ -155,8 +161,9 @@ class Tokens(Part):
             listed = ", ".join(ids[:ENDED_MAX])
             message = f"{len(ids)} earlier access tokens had the name {command.name}; select one by its id: {listed}"
             return reject(Reason.TOKEN_AMBIGUOUS, message)
+
         # Expired descendants go too, because a node whose clock is behind still accepts them.
-        descendants = self.descendants(ids[0], 0) if command.cascade else []
+        descendants = self.descendants(ids[0], wall_ms=0) if command.cascade else []
         self._remove(rows + descendants)
         if not self.tracks_creators:
             return Done(revision=self._context.revision)
@@ -177,18 +184,19 @@ class Tokens(Part):
         """Remove tokens, and pass their children to the nearest ancestor that remains."""
         if not rows:
             return
-        keys = dict.fromkeys((row.tenant, row.name) for row in rows)
+        keys_to_remove = dict.fromkeys((row.tenant, row.name) for row in rows)
         removed = dict[str, Token]()
         # The table is in order of creation, so each parent is updated before its children.
         for key, row in list(self.table.items()):
-            parent = removed.get(row.parent)
-            if parent is not None:
-                ancestor = Ancestor(parent.tenant, parent.name, row.parent)
-                ended = (*parent.ended[: ENDED_MAX - 1], ancestor, *row.ended)
-                adopted = replace(row, parent=parent.parent, ended=ended[:ENDED_MAX])
+            removed_parent = removed.get(row.parent)
+            if removed_parent is not None:
+                # The child remembers its removed ancestors, oldest first. The cuts never drop the one removed now.
+                ancestor = Ancestor(removed_parent.tenant, removed_parent.name, row.parent)
+                ended = (*removed_parent.ended[: ENDED_MAX - 1], ancestor, *row.ended)
+                adopted = replace(row, parent=removed_parent.parent, ended=ended[:ENDED_MAX])
                 self.table[key] = adopted
                 self._by_digest[row.digest] = adopted
-            if key in keys:
+            if key in keys_to_remove:
                 removed[row.id] = self.table.pop(key)
                 del self._by_digest[row.digest]
                 if row.tenant:

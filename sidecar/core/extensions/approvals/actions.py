@@ -10,6 +10,9 @@ Rules
   * Decisions are kept, without the arguments, for all later attempts. A retry by command forgets only the expired ones.
   * Only the first ``NOTIFIED_MAX`` open requests of an occurrence are notified. Each decision makes room for the next.
   * Requests and decisions count against ``job_bytes_max``. A decision can always be stored.
+
+Terms
+  * ``question`` is an open approval request. An ``Action`` without one is decided.
 """
 
 from __future__ import annotations
@@ -107,19 +110,22 @@ class Actions(JobListener):
             return f"an occurrence may ask for at most {ACTIONS_MAX:,} actions; split the work, or ask for fewer"
         if self._occurrences.free_bytes_for(row.tenant, sum(each.size for each in requests)) is not None:
             return "the arguments do not fit into job_bytes_max; raise that limit or the tenant's quota, and retry"
+
         context = self._context
         for number, request in enumerate(requests, 1):
-            name = f"a{context.revision + 1}"
-            self._occurrences.emit(Kind.APPROVAL_ASKED, row, cause="action", reason=name)
+            approval_id = f"a{context.revision + 1}"
+            self._occurrences.emit(Kind.APPROVAL_ASKED, row, cause="action", reason=approval_id)
             place = f" (request {number} of {len(requests)})" if len(requests) > 1 else ""
             question = ApprovalRequest(
-                approval=name,
+                approval=approval_id,
                 cause=ApprovalCause.ACTION,
                 text=f"its run wants to call {request.function}{place}",
                 wall_ms=context.stamp.wall_ms,
                 otherwise=Decision.REJECT,
             )
             self._put(Action(occurrence=row_key(row), question=question, **msgspec.structs.asdict(request)))
+
+        # The row holds only the first open request. ``asked`` exempts the ended attempt from ``attempts_max``.
         questions = list(self.open_requests(row).values())
         row = self._occurrences.with_timeline_entry(
             row, "approval_asked", cause=questions[0].approval, reason=questions[0].text
@@ -150,8 +156,9 @@ class Actions(JobListener):
         was_notified = approval in islice(self.open_requests(row), NOTIFIED_MAX)
         revision = self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause=word, actor=actor, reason=reason)
         row = self._occurrences.with_timeline_entry(row, word, cause=approval, actor=actor, reason=reason)
-        decisions = len(self._table[action.occurrence]) - len(self.open_requests(row))
-        if decisions >= FULL_REASONS_MAX:
+
+        earlier_decisions = len(self._table[action.occurrence]) - len(self.open_requests(row))
+        if earlier_decisions >= FULL_REASONS_MAX:
             # Each run carries all decisions of its occurrence, so their total size must stay bounded.
             reason = _shorten(reason, SHORT_REASON_BYTES)
         decided = replace(action.closed(), approved=approved)
@@ -159,12 +166,14 @@ class Actions(JobListener):
             decided = replace(decided, actor=actor, reason=reason)
         self._put(decided)
         self.claims.on_decided(decided)
+
         if was_notified:
             # Otherwise a program that decides hundreds of requests would fill the outbox with obsolete notifications.
             self._notifier.withdraw_request(row.tenant, approval)
             # Only the first NOTIFIED_MAX open requests are notified, and one more may now be among them.
             moved_up = islice(self.open_requests(row).values(), NOTIFIED_MAX - 1, NOTIFIED_MAX)
             self._notify(row, moved_up)
+
         self._continue_if_decided(row)
         arguments = _shorten(action.arguments, AUDITED_BYTES_MAX)
         return ActionDecided(summary=f"{word} {approval}: {action.function}", arguments=arguments, revision=revision)

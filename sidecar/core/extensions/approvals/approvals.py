@@ -19,6 +19,11 @@ Rules
     job's trusted ``approval.notify`` (changes.py). Any other target is notified without them.
   * The trusted target is notified even if an agent has since replaced or removed it.
   * The state stores only the hash of each approval link.
+
+Terms
+  * ``question`` is an open approval request (``ApprovalRequest``).
+  * ``job.unapproved`` is the approval policy from before a change that awaits approval, or None without such a change.
+  * ``special`` lists a job's unfinished occurrences, without the triggers and backfills that are merely queued.
 """
 
 from __future__ import annotations
@@ -89,6 +94,7 @@ class Approvals(Part):
         policy = job.unapproved or job.spec.approval
         if policy is None or job.spec.mode is Mode.SHADOW or row.approved_revision == job.revision:
             return False
+
         if job.unapproved is not None:
             if not self._context.has(Feature.STRICT_APPROVALS):
                 text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
@@ -98,6 +104,7 @@ class Approvals(Part):
                 policy = replace(policy, notify=job.trusted_notify or policy.notify)
             self._ask(row, job, policy, Wait(), ApprovalCause.CHANGE, text)
             return True
+
         if policy.required is ApprovalCondition.ALWAYS:
             self._ask(row, job, policy, Wait(), ApprovalCause.RUN, "each due time of this job needs an approval")
             return True
@@ -168,7 +175,9 @@ class Approvals(Part):
             return row
         wait, question = row.approval_request()
         by = command.actor if self._context.by is None else self._context.by.identity
+        # Beyond ``LINKS_MAX``, the new link replaces the oldest.
         question = replace(question, links=(*question.links, (command.digest, by))[-LINKS_MAX:])
+        # A request about an action is stored with that action, and any other one in the occurrence's row.
         if row.awaits_actions:
             self._actions.replace_question(question)
         else:
@@ -214,11 +223,14 @@ class Approvals(Part):
         """Resume an approved occurrence. The approval of a change also covers the job's revision."""
         wait, question = row.approval_request()
         if wait.budget is not None:
+            # The request was to exceed this budget, which the next attempt may do with the requested amount.
             row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)
         self._occurrences.resume(replace(row, approved_revision=job.revision))
         if question.cause is not ApprovalCause.CHANGE:
             return
+
         job = self._changes.mark_approved(job)
+        # If every occurrence needs its own approval, the others keep waiting.
         if job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.ALWAYS:
             return
         # The job's other occurrences were waiting for the same change.

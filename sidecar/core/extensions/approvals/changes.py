@@ -10,6 +10,10 @@ Rules
     target outlasts an agent's change of it, unless a person approves that change.
   * An operator can also trust a target for a pattern of names. A matching job trusts it whenever it names that target,
     unless it has a trusted target that no pattern covers.
+
+Terms
+  * A *target* is the webhook URL or job that receives approval requests. Only a *trusted* one gets approval links.
+  * ``job.unapproved`` is the approval policy from before a change that awaits approval, or None without such a change.
 """
 
 from __future__ import annotations
@@ -78,18 +82,21 @@ class JobChanges(Part, ChangeReview):
         by = self._context.by
         notify = notify_of(job.spec)
         by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
+
         trusted = job.trusted_notify
-        floor_ms = job.within_floor_ms
+        decision_time_min_ms = job.within_floor_ms
         has_new_target = before is None or notify != notify_of(before.spec)
         if by_operator and has_new_target and not self._was_untrusted(job, notify):
             trusted = notify
+
         # An agent must not shorten the time for decisions about budgets, so the earlier time stays as a minimum.
         if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
             if by_operator:
-                floor_ms = 0
-            elif not floor_ms:
-                floor_ms = within_ms_of(before.spec)
-        job = replace(job, trusted_notify=self._apply_patterns(job, trusted), within_floor_ms=floor_ms)
+                decision_time_min_ms = 0
+            elif not decision_time_min_ms:
+                decision_time_min_ms = within_ms_of(before.spec)
+
+        job = replace(job, trusted_notify=self._apply_patterns(job, trusted), within_floor_ms=decision_time_min_ms)
         self._jobs.put(job)
         return job
 
@@ -130,6 +137,8 @@ class JobChanges(Part, ChangeReview):
             message = f"a tenant can trust at most {PATTERNS_MAX} addresses by pattern; withdraw a pattern first"
             return reject(Reason.INVALID_COMMAND, message)
         self.patterns[command.tenant] = patterns
+
+        # Also trust the target in the existing jobs that name it. One page of this size has them all.
         for job in self._jobs.page(command.tenant, new.prefix, "", len(self._jobs.table)):
             if notify_of(job.spec) == new.notify:
                 self.trust_notify(job)
@@ -144,6 +153,7 @@ class JobChanges(Part, ChangeReview):
             known = ", ".join(names[:10]) or "none"
             message = f"no address is trusted for the pattern {prefix}*; trusted patterns: {known}"
             return reject(Reason.APPROVAL_TARGET_MISMATCH, message, job=f"{prefix}*")
+
         self.patterns[tenant] = tuple(each for each in patterns if each.prefix != prefix)
         for job in self._jobs.page(tenant, prefix, "", len(self._jobs.table)):
             # A rollback must not bring the trust back.
@@ -152,6 +162,7 @@ class JobChanges(Part, ChangeReview):
                 for each in self._jobs.revisions[tenant, job.name]
             )
             if job.trusted_notify in targets and not self._is_covered(job, job.trusted_notify):
+                # The job loses its trusted target, but a remaining pattern may cover the target that it names now.
                 self._jobs.put(replace(job, trusted_notify=self._apply_patterns(job, "")))
         return Done(revision=self._context.revision)
 

@@ -7,6 +7,10 @@ Rules
     record, so an operator can lift it by forgetting that record. A later approval lifts it too.
   * A request from before the effect had job scope claims it as well, but its rejection ends with its occurrence.
   * No claim stops an occurrence for which a person has decided about the effect.
+
+Terms
+  * A *scope* identifies one effect across all occurrences of a job: (tenant, job, the end of the record's key).
+  * An action has an ``actor`` only if a person has rejected it.
 """
 
 from __future__ import annotations
@@ -63,12 +67,15 @@ class Claims:
         actions = [action for _, action in sorted(self._by_scope.get(scope, {}).items())]
         if any(each.occurrence == row_key(row) for each in actions):
             return None  # The occurrence has its own decision about this effect, which takes precedence.
+
         for action in actions:
             other = self._occurrences.table[action.occurrence]
             is_open = other.state in UNFINISHED or other.held
             is_recorded_rejection = action.job_scope and bool(action.actor)  # Its record decides, below.
             if is_open and not is_recorded_rejection:
                 return reject_as_claimed("rejection" if action.actor else "approval", action.occurrence, "")
+
+        # No open occurrence claims the effect, but an earlier rejection may still stand.
         record = self._records.find(row.tenant, _rejection_key(scope))
         if record is None or record.rejected_for is None or record.state is not RecordState.FAILED:
             return None

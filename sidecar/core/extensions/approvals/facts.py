@@ -1,6 +1,9 @@
 """The facts that an approver needs: who asks, with which payload, and what has changed since the last approval.
 
 The API and the notifications are both built from these facts. They are derived from the state and never stored.
+
+Terms
+  * ``job.unapproved`` is the approval policy from before a change that awaits approval, or None without such a change.
 """
 
 from __future__ import annotations
@@ -78,6 +81,7 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
         changes = list(_compare(approved.spec if approved else None, job.spec))
         if approved is None:
             warnings.append("The last approved revision is not known, so the whole definition is shown as changed.")
+
     notify = notify_of(job.spec)
     # Warn that the trusted target is gone, unless the list of changes already shows that.
     is_in_diff = job.unapproved is not None and job.unapproved.notify == job.trusted_notify
@@ -86,8 +90,10 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
         warnings.append(f"An agent or code has {what} the approval.notify that an operator had set.")
     if job.spec.payload not in (b"", payload):
         warnings.append("This occurrence has its own payload, which differs from the job's.")
+
     triggered_by = None
     if row.origin in (Origin.TRIGGER, Origin.BACKFILL):
+        # The first timeline entry records the occurrence's creation.
         triggered_by = Requester(row.triggered_by, row.steps[0].actor, row.steps[0].reason, row.created_wall_ms)
     return ApprovalFacts(
         triggered_by=triggered_by,

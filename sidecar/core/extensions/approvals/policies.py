@@ -19,7 +19,8 @@ def weakenings(before: ApprovalPolicy, after: ApprovalPolicy | None) -> list[str
     if after is None:
         return ["This change removes the approval. Later runs and changes will need none."]
     found = []
-    if after.required > before.required:
+    is_required_less_often = after.required > before.required
+    if is_required_less_often:
         found.append(f"required goes from {before.required.name.lower()} to {after.required.name.lower()}")
     if after.otherwise is Decision.APPROVE and before.otherwise is Decision.REJECT:
         found.append("a request that nobody answers will be approved")

@@ -10,6 +10,14 @@ Rules
     stored, so none can outlive its run. A reservation counts in every window during which the run is active.
   * A budget cannot be removed while a job or another budget refers to it.
   * In a fleet budget, a tenant's overrun of its own cap does not count against other tenants (overruns.py).
+
+Terms
+  * A *cap* limits one unit in one window. An *account* is a budget's spending in its current hour, day or month.
+  * A budget's *spenders* are the amounts that each job has spent, in the window of the budget's first cap.
+  * A *fleet budget* has the tenant "".
+  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
+    negative.
+  * ``in_doubt`` is the unconfirmed part of a cost, which may not have been billed. ``causes`` gives the reasons.
 """
 
 from __future__ import annotations
@@ -212,6 +220,8 @@ class Shortage(NamedTuple):
         overrun = overruns.total(row.account(cap).overruns).of(cap.unit)
         after = f" after this tenant's overrun of {format_amount(cap.unit, overrun)}" if overrun else ""
         text = f"{row.name} has {left} left of {most}{after}, this run needs about {need}"
+
+        # End with what the run waits for: other runs, a higher cap, or the next window.
         if not self.is_spent:
             return f"{text}, other runs have reserved {held}"
         if not self.can_ever_fit:
@@ -279,29 +289,38 @@ class Budgets(JobListener):
         refusal = self._check_spec(key, spec)
         if refusal is not None:
             return refusal
+
         row = self.table.get(key) or Budget(tenant=command.tenant, name=command.name)
-        kept = row.revisions
-        # The spenders are counted in the window of the first cap.
-        if not kept or row.spec.caps[0].window is not spec.caps[0].window:
+        revisions = row.revisions  # newest first
+        is_new_budget = not revisions
+        # Each job's spending is counted in the window of the first cap, so another window restarts these counts.
+        if is_new_budget or row.spec.caps[0].window is not spec.caps[0].window:
             self.spenders[key] = {}
-        if not kept or row.spec != spec:
-            number = kept[0].revision + 1 if kept else 1
-            kept = (BudgetRevision(number, spec, command.actor, command.reason, context.stamp.wall_ms), *kept)
+        if is_new_budget or row.spec != spec:
+            number = 1 if is_new_budget else revisions[0].revision + 1
+            newest = BudgetRevision(number, spec, command.actor, command.reason, context.stamp.wall_ms)
+            revisions = (newest, *revisions)
+
+        row = replace(row, revisions=revisions[:REVISIONS_MAX], source=command.source, offsets=command.offsets)
+        self.table[key] = replace(row, accounts=self._accounts_in_zone(row))
+        return self._reindex()
+
+    def _accounts_in_zone(self, row: Budget) -> tuple[Account, ...]:
+        """Return the budget's accounts, or empty ones, with the window bounds of its time zone, which may be new."""
+        context = self._context
         accounts = list(row.accounts)
         if not accounts:
             accounts = [Account(window=each, start_ms=0, end_ms=0, opened=context.revision) for each in Window]
-        # Recompute the start and end of each window, because the command may have changed the budget's time zone.
         for at, account in enumerate(accounts):
+            # A new leader's clock may be slightly behind, which must not move the account to an earlier window.
             wall_ms = max(context.stamp.wall_ms, account.start_ms)
-            start_ms, end_ms = windows.around(account.window, command.offsets, wall_ms)
+            start_ms, end_ms = windows.around(account.window, row.offsets, wall_ms)
             accounts[at] = replace(account, start_ms=start_ms, end_ms=end_ms)
-        row = replace(row, revisions=kept[:REVISIONS_MAX], source=command.source, offsets=command.offsets)
-        self.table[key] = replace(row, accounts=tuple(accounts))
-        return self._reindex()
+        return tuple(accounts)
 
     def refusal_of(self, commands: Iterable[SetBudget]) -> Rejected | None:
         """Return a rejection if the budgets cannot all be set in this order. The check runs on a copy of the table."""
-        kept = self.table
+        real_table = self.table
         self.table = dict(self.table)
         try:
             for command in commands:
@@ -309,11 +328,12 @@ class Budgets(JobListener):
                 assert command.spec is not None, "a file removes no budget"
                 if refusal := self._check_spec(key, command.spec):
                     return refusal
+                # Add a placeholder, so that later commands count this budget and can name it as their parent.
                 revision = BudgetRevision(0, command.spec, "", "", 0)
                 self.table[key] = Budget(tenant=command.tenant, name=command.name, revisions=(revision,))
             return None
         finally:
-            self.table = kept
+            self.table = real_table
 
     def _check_spec(self, key: Key, spec: BudgetSpec) -> Rejected | None:
         """Return a rejection if the tenant has too many budgets, or if the parent is missing or would form a cycle."""
@@ -366,6 +386,7 @@ class Budgets(JobListener):
     def before_request(self) -> None:
         """Start new budget windows and end expired temporary increases."""
         wall_ms = self._context.stamp.wall_ms
+        # Within this period, no window ends and no temporary increase expires.
         if not self.table or self._from_wall_ms <= wall_ms < self.until_wall_ms:
             return
         for key, before in self.table.items():
@@ -376,6 +397,7 @@ class Budgets(JobListener):
                 # stays.
                 if new.start_ms > old.start_ms and new.previous is not None:
                     self.portions.close(key, new.window)
+            # The spenders add up to the spending in the first cap's window, so they restart with it.
             if not row.account(row.spec.caps[0]).spent:
                 self.spenders[key] = {}
         self._reindex()
@@ -423,6 +445,7 @@ class Budgets(JobListener):
             if any(held):
                 self._reserved[key] = held
             if sign < 0:
+                # The released amount may let a waiting occurrence start (gates.py).
                 self.changed[key] = None
 
     def charge(self, keys: Iterable[Key], job: Key, run: str, booked: Booked, *, reserved: Cost) -> None:
@@ -435,6 +458,7 @@ class Budgets(JobListener):
         if has_ledger and not amount.fits(reserved):
             # Unreserved spending beyond the tenant's own caps must not use up a fleet budget for other tenants.
             overrun = overruns.overrun_in(amount, reserved, _own_left(rows))
+
         for row in rows:
             accounts = [each.rebooked(_UNBOOKED, booked) for each in row.accounts]
             is_fleet_budget = not row.tenant
@@ -454,34 +478,37 @@ class Budgets(JobListener):
         """
         rows = self.rows(changes)
         tenant = job[0]
-        left = _own_left(rows, revision, before) if self._context.has(Feature.COST_LEDGER) else {}
-        added = overruns.overrun_in(after - before, NOTHING, left)
+        own_caps_left = _own_left(rows, revision, before) if self._context.has(Feature.COST_LEDGER) else {}
+        added_overrun = overruns.overrun_in(after - before, NOTHING, own_caps_left)
+
         for row in rows:
             accounts = list(row.accounts)
-            more = NOTHING
-            less = NOTHING
+            new_job_spending = NOTHING
+            old_job_spending = NOTHING
             for at, (old, new) in enumerate(changes[row.key]):
                 account = accounts[at]
-                if account.opened >= revision:
+                began_after_run = account.opened >= revision
+                if began_after_run:
                     continue
                 accounts[at] = account.rebooked(old, new)
                 is_fleet_budget = not row.tenant
                 if is_fleet_budget:
                     refunded = old.spent - new.spent
-                    overrun = overruns.of_tenant(account.overruns, tenant) - refunded + added
+                    overrun = overruns.of_tenant(account.overruns, tenant) - refunded + added_overrun
                     # An overrun in a unit that the tenant does not cap ends with the overrun that it came from.
-                    is_over = not left or any(overrun.of(unit) for unit in left)
+                    is_over = not own_caps_left or any(overrun.of(unit) for unit in own_caps_left)
                     accounts[at] = accounts[at].with_overrun(tenant, overrun if is_over else NOTHING)
                 if account.window is row.spec.caps[0].window:
                     # The spending of each job is tracked only in the window of the first cap.
-                    more = new.spent
-                    less = old.spent
-            self._book(row, accounts, job, more, less)
+                    new_job_spending = new.spent
+                    old_job_spending = old.spent
+            self._book(row, accounts, job, new_job_spending, old_job_spending)
 
     def _book(self, row: Budget, accounts: Iterable[Account], job: Key, more: Cost, less: Cost) -> None:
         """Store a budget's new accounts, and change the job's spending from that budget by ``more`` minus ``less``."""
         self.table[row.key] = replace(row, accounts=tuple(accounts))
         self.changed[row.key] = None
+        # Removing and inserting the entry keeps the latest spender last (budget_alerts.py).
         before = self.spenders[row.key].pop(job, None)
         spent = (before.spent if before else NOTHING) - less + more
         if spent and job in self._jobs.table:
@@ -516,8 +543,10 @@ class Budgets(JobListener):
 
 def _roll_window(old: Account, offsets: windows.Offsets, wall_ms: int, revision: int) -> Account:
     """Return the account of the window that contains ``wall_ms``. A clock that steps back frees no money."""
+    # A new leader's clock may be slightly behind, which does not count as a step back.
     if old.start_ms - SKEW_MS <= wall_ms < old.end_ms:
         return old
+
     start_ms, end_ms = windows.around(old.window, offsets, wall_ms)
     new = replace(old, start_ms=start_ms, end_ms=end_ms, previous_overruns=())
     if old.previous is not None:
@@ -539,12 +568,13 @@ def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost 
     """
     left: dict[Unit, int] = {}
     for row in rows:
-        if not row.tenant:
+        is_fleet_budget = not row.tenant
+        if is_fleet_budget:
             continue
         for cap in row.spec.caps:
-            is_open = revision is None or row.account(cap).opened < revision
-            amount = row.remaining_under(cap) if is_open else max(0, row.most(cap) - of_run.of(cap.unit))
-            left[cap.unit] = min(amount, left.get(cap.unit, amount))
+            is_same_window = revision is None or row.account(cap).opened < revision
+            amount = row.remaining_under(cap) if is_same_window else max(0, row.most(cap) - of_run.of(cap.unit))
+            left[cap.unit] = min(amount, left.get(cap.unit, amount))  # The tightest cap decides.
     return left
 
 

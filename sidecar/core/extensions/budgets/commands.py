@@ -45,6 +45,8 @@ class SetBudget(Command, frozen=True, tag=93):
             return None
         if not spec.caps or len({(cap.unit, cap.window): None for cap in spec.caps}) < len(spec.caps):
             return "caps must be at least one, and at most one for each unit and window"
+
+        # Each offset is a pair: the UTC time from which it applies, and how far the budget's zone is ahead of UTC.
         is_ascending = all(from_ms < next_ms for (from_ms, _), (next_ms, _) in pairwise(offsets))
         if not 1 <= len(offsets) <= windows.OFFSETS_MAX or not is_ascending:
             return f"offsets must be 1 to {windows.OFFSETS_MAX}, in order"
@@ -53,6 +55,7 @@ class SetBudget(Command, frozen=True, tag=93):
             for from_ms, ahead_ms in offsets
         ):
             return "each offset must be less than a day"
+
         texts = tuple(
             (name, 0, specification.URL_BYTES_MAX) for name in ("zone", "parent", "owner", "runbook_url", "notify")
         )
@@ -116,6 +119,7 @@ class SettleRun(Command, frozen=True, tag=96):
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     def problem(self) -> str | None:
+        # An operator's command has no session.
         if self.session and (self.usd_micros, self.tokens) != (None, None):
             return "only an operator can set exact totals"
         exact = Cost(self.usd_micros or 0, self.tokens or 0)

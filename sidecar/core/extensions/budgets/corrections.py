@@ -8,6 +8,15 @@ Rules
     reported.
   * A correction changes only the budget windows that were charged (portions.py). It also changes the costs of the
     occurrence and the job, the job's estimate, and what is left of the occurrence's own cap (run_caps.py).
+
+Terms
+  * A run is *lost* if its worker never reported its end. Its whole allowance is then charged, until it is *settled*.
+  * ``booked`` is the cost that counts in the budgets. ``reported`` is the part of it that also counts for the
+    occurrence and the job.
+  * ``in_doubt`` is the unconfirmed part of a cost, which may not have been billed. ``causes`` gives the reasons.
+  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
+    negative.
+  * An occurrence's ``steps`` are its timeline entries, not the stored steps of its handler.
 """
 
 from __future__ import annotations
@@ -62,14 +71,18 @@ class Corrections(Part):
         self._estimates.add_cost(key[:2], charge.reported, charge.reported)
         row = RunCost(run, lost_by, key, charge, self._context.revision, self._context.stamp.wall_ms)
         if not self._context.has(Feature.COST_LEDGER):
+            # Without the feature, only a lost run can be corrected, so no other run needs a row.
             if lost_by and charge.budgets:
                 self._costs.put(row)
             return
+
         # If the handler reports costs, a later attempt without a report has only replayed, and is free (spending.py).
         # A run can be lost between a paid step and its first report, so the job's earlier runs count as evidence too.
         would_report = lost_by and self._context.has(Feature.FREE_REPLAYS) and self._estimates.history(key[:2]).recent
         if charge.reported or would_report:
             self._note_reports_costs(key)
+
+        # Store which budget windows hold the cost, including those of budgets that have left the run.
         charged = self._budgets.portions.take(run)
         whole = Booked(charge.total, in_doubt, causes)
         budgets = tuple(dict.fromkeys((*charge.budgets, *(budget for budget, _ in charged))))
@@ -96,11 +109,13 @@ class Corrections(Part):
         """Replace the allowance that a lost run was charged with its actual cost. This is possible only once."""
         row = self._costs.get(command.tenant, command.run)
         facts = (("run", command.run),)
+        # A row names a session only while it is lost and unsettled. An operator's command names none.
         if row is None or not row.session:
             message = f"run {command.run} has no cost in doubt: it was not lost under a budget, or it is settled"
             return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
         if command.session not in ("", row.session):
             return Rejected(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
+
         # Earlier reports stand: neither the total, nor its confirmed or its unconfirmed part, can fall.
         total = command.spent.at_least(row.reported)
         certain = row.booked.certain
@@ -108,9 +123,11 @@ class Corrections(Part):
         causes = command.causes or row.booked.causes
         if not in_doubt:
             causes = ()
+
         self._rebook(row, Correction(Booked(total, in_doubt, causes), total))
         self._count_in_occurrence(row.occurrence, row.reported, total)
         self._estimates.add_cost(row.job_key, total - row.reported, total)
+        # The handler does report costs, so a later attempt without a report is free (spending.py).
         if total and self._context.has(Feature.FREE_REPLAYS):
             self._note_reports_costs(row.occurrence)
         return Done(revision=self._context.revision)
@@ -125,15 +142,16 @@ class Corrections(Part):
             if row.run == run and row.state is OccurrenceState.RUNNING:
                 message = f"run {run} is still running: settle it after it has ended, or interrupt it first"
                 return Rejected(reason=Reason.RUN_ACTIVE, message=message, facts=facts)
-            steps = [step for step in row.steps if step.run == run]
-            if steps and steps[-1].wall_ms < self._context.feature.wall_ms:
+            entries = [step for step in row.steps if step.run == run]
+            # ``feature.wall_ms`` is when the feature level was last raised.
+            if entries and entries[-1].wall_ms < self._context.feature.wall_ms:
                 message = (
                     f"run {run} ended before the cluster's upgrade was finished, so it is not known which budget "
                     "windows hold its cost: raise the budget instead"
                 )
                 return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
-            if steps:
-                return RunCost(run, "", key, Charge(), self._context.revision, steps[-1].wall_ms, NOTHING)
+            if entries:
+                return RunCost(run, "", key, Charge(), self._context.revision, entries[-1].wall_ms, NOTHING)
         message = f"tenant {command.tenant} has no run {run} in its history: check the run id and the tenant"
         return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
 
@@ -144,6 +162,7 @@ class Corrections(Part):
         in_doubt = before.in_doubt.replacing(dict.fromkeys(amounts, 0))
         after = Booked(before.spent.replacing(amounts), in_doubt, before.causes if in_doubt else ())
         reported = row.reported.replacing(amounts)
+
         self._rebook(row, Correction(after, reported))
         self._count_in_occurrence(key, row.reported, reported)
         if self._has_job(row):
@@ -201,6 +220,8 @@ class Corrections(Part):
         if not less:
             return
         for each in self._occurrences.special(row.job_key):
+            # ``less`` is the amount by which the run's cost fell. ``needed`` is the need that a run has reported for
+            # the next attempt, when a budget stopped it.
             if each.needed and _last_run(each) == row.run:
                 needed = each.needed - less
                 if self._context.has(Feature.EXACT_NEEDS):

@@ -13,6 +13,14 @@ Rules
   * A withdrawn amount stays reserved, and is charged if the run is lost, because the holder may not have received the
     change. In a newly capped unit, the job's estimate is reserved. The reservation is replaced only when the holder
     confirms the current version, and states the amount that it has in use.
+
+Terms
+  * ``share`` is a run's ``Allowance``: ``granted`` is its total, and ``held`` is the unspent part, which is reserved.
+  * ``run.allowance`` is the total that the holder may spend. It is ``change.allowed`` while a change is under way, and
+    otherwise ``share.granted``.
+  * A budget's *terms* are the settings that matter to an active run, such as its caps.
+  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
+    negative.
 """
 
 from __future__ import annotations
@@ -85,8 +93,10 @@ class Coverage(JobListener):
     def after_request(self) -> None:
         """Adjust the active runs to the changes since the last call. Each run is visited at most once."""
         upgraded = self._level < Feature.LIVE_BUDGETS <= self._context.level
+        # ``renewed`` means that the definition or the window of a budget has changed.
         if not (self._budgets.renewed or self._changed_jobs or upgraded):
             return
+
         before = self._terms
         jobs = self._changed_jobs
         self._level = self._context.level
@@ -96,6 +106,8 @@ class Coverage(JobListener):
             self._has_raise = any(row.raised.by for row in self._budgets.table.values())
         if not self._context.has(Feature.LIVE_BUDGETS):
             return
+
+        # Changed budgets may affect any run, and changed jobs only their own. ``is not`` saves the comparison.
         terms_changed = self._terms is not before and self._terms != before
         if upgraded or terms_changed:
             self._adjust(list(self._runs.table.values()), before)
@@ -120,11 +132,14 @@ class Coverage(JobListener):
             was_capped = _units(before, old.share.budgets)
             capped = _units(self._terms, new.share.budgets)
             newly_capped = capped - was_capped
-            withdrawn = newly_capped
+
+            withdrawn_units = newly_capped
             for row in self._budgets.seen_by(new.tenant, new.share.budgets):
-                known = before.get(row.key) if row.key in old.share.budgets else None
-                withdrawn += _flags(self._overcommitted_units(row, known))
-            allowed = _choose(withdrawn, new.share.spent, old.allowance)
+                earlier_terms = before.get(row.key) if row.key in old.share.budgets else None
+                withdrawn_units += _flags(self._overcommitted_units(row, earlier_terms))
+            # In a withdrawn unit, the run may spend nothing beyond what it has spent.
+            allowed = _choose(withdrawn_units, new.share.spent, old.allowance)
+
             is_reduced = allowed != old.allowance or bool(newly_capped)
             if is_moved or is_reduced or capped != was_capped:
                 change = AllowanceChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
@@ -135,8 +150,10 @@ class Coverage(JobListener):
         """Add the run to its new budgets. Return the new row, and whether a budget has come, gone or is leaving."""
         share = run.share
         covering = self._covering(run)
+        # A budget that still exists stays with the run until its next report, even if it no longer covers the job.
         kept = (key for key in share.budgets if key in self._terms)
         keys = tuple(dict.fromkeys((*covering, *kept)))
+
         job = self._jobs.table.get((run.tenant, run.job))
         granted = share.granted
         new_units = _units(self._terms, keys) - _units(before, share.budgets)
@@ -144,6 +161,7 @@ class Coverage(JobListener):
             # No budget capped these units before, so reserve the job's estimate in them.
             expected = (share.spent + self._spending.estimate(job).granted).at_most(share.cap)
             granted = _choose(new_units, granted.at_least(expected), granted)
+
         if sorted(keys) != sorted(share.budgets) or granted != share.granted:
             return self._set_allowance(run, replace(share, budgets=keys, granted=granted), run.change), True
         # A run with ``allowed`` set loses its leaving budgets with its next report anyway.
@@ -158,6 +176,7 @@ class Coverage(JobListener):
             if not names_missing_budget:
                 return self._spending.estimate(job).budgets
         kept = (key for key in run.share.budgets if key in self._terms)
+        # With no budget name, ``covering`` returns the budgets that apply to all jobs.
         return self._budgets.with_parents([*kept, *self._budgets.covering(run.tenant, "")])
 
     def _overcommitted_units(self, row: Budget, known: Terms | None) -> Iterator[Unit]:
@@ -175,22 +194,27 @@ class Coverage(JobListener):
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
-        if run.change.allowed is None:
+        is_unchanged = run.change.allowed is None
+        if is_unchanged:
             return self._extend(command)
+
         version = run.change.version
         allowance = run.allowance
         # A holder that has not received the change may still spend all that it was granted.
         at_risk = command.in_use if command.share_version == version else run.share.granted
         covering = self._covering(run)
-        if len(covering) < len(run.share.budgets):
+        has_leaving_budget = len(covering) < len(run.share.budgets)
+        if has_leaving_budget:
             # Charge the leaving budgets with this report, because the cost may date from before the change.
             self._extend(replace(command, needed=NOTHING, wanted=NOTHING))
             run = self._runs.table[run.run]
+
         # Judge the request as if only the reduced allowance were reserved.
         share = replace(run.share, budgets=covering, granted=allowance.at_least(run.share.spent))
         self._set_allowance(run, share, run.change)
         result = self._extend(command, withdrawn=run.share.granted - share.granted)
         run = self._runs.table[run.run]
+
         # Then reserve the amount at risk again, without allowing the holder to spend it.
         allowance = run.share.granted
         granted = run.share.granted.at_least(at_risk)
@@ -203,16 +227,17 @@ class Coverage(JobListener):
         run = self._runs.table[command.run]
         job = (run.tenant, run.job)
         needed = command.needed
-        over = run_caps.exceeded_unit(run.share.cap, needed)
-        if over is not None:
+        unit_over_cap = run_caps.exceeded_unit(run.share.cap, needed)
+        if unit_over_cap is not None:
             command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
         share, shortage = self._spending.extend(job, run.share, command, withdrawn)
         # Only a request for more updates ``cap_reached``. A mere report must not erase an earlier denial.
-        if over is not None or not needed.fits(run.share.granted):
-            share = replace(share, cap_reached=over is not None, capped_by_unconfirmed=False)
+        if unit_over_cap is not None or not needed.fits(run.share.granted):
+            share = replace(share, cap_reached=unit_over_cap is not None, capped_by_unconfirmed=False)
+
         run = self._runs.put(replace(run, share=share))
-        if over is not None:
-            return self._deny_over_cap(run, needed, over)
+        if unit_over_cap is not None:
+            return self._deny_over_cap(run, needed, unit_over_cap)
         if shortage is None:
             return AllowanceExtended(budgets=share.budgets, granted=share.granted)
         return AllowanceExtended(

@@ -13,6 +13,12 @@ Rules
     after all, the next one starts only if its budgets have something left in that unit.
   * A run that reserved nothing may turn out to have a cost, but report it in only one unit. The guess then applies to
     the other unit (``fallback``), unless the job is free.
+
+Terms
+  * A *free* job is one that an operator has declared to cost nothing. ``despite_free`` is the cost of its last run.
+  * ``in_doubt`` is the unconfirmed part of a cost, which may not have been billed. ``causes`` gives the reasons.
+  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
+    negative.
 """
 
 from __future__ import annotations
@@ -122,6 +128,7 @@ class Estimates(JobListener):
         if more and job in self._jobs.table:
             known = self.history(job)
             self.costs[job] = replace(known, total=known.total + more, last=of_run)
+        # Do this even for a run without a cost, which shows that the job is free again.
         if job in self.costs:
             despite_free = of_run if self._jobs.table[job].spec.free else NOTHING
             self.costs[job] = replace(self.costs[job], despite_free=despite_free)
@@ -136,6 +143,7 @@ class Estimates(JobListener):
             certain = spent - in_doubt
             before = self.next_run(job, self._jobs.table[job].spec)
             spent = certain.filled_from(before.at_most(in_doubt))
+
         known = self.history(job)
         if spent is None:
             self.costs[job] = replace(known, unreported=known.unreported + 1)
@@ -150,6 +158,7 @@ class Estimates(JobListener):
         """Change the cost of one run in the job's total. ``is_last`` is true if no later run has had a cost."""
         known = self.history(job)
         total = known.total - before + after
+        # ``refunded`` sums up the amounts by which ``total`` has fallen, and it cannot fall below 0.
         refunded = known.refunded + (before - after).at_most(known.total)
         if is_last:
             # An empty ``despite_free`` after a run with a cost means that a later run was free again.

@@ -24,6 +24,7 @@ def overrun_in(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
     """Return the overrun in ``amount``. ``left`` has what the tenant's own caps can hold, for each capped unit."""
     over = {}
     for unit, most in left.items():
+        # A reserved amount is never an overrun, even if the tenant's own cap cannot hold it.
         admitted = max(most, reserved.of(unit))
         over[unit] = max(0, amount.of(unit) - admitted)
 

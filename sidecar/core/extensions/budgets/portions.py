@@ -100,5 +100,6 @@ def corrected_portion(portion: Booked, original: Booked, current: Booked) -> Boo
     # The cost that is still unconfirmed is attributed to the other windows first.
     doubt_elsewhere = original.in_doubt - portion.in_doubt
     in_doubt = (current.in_doubt - doubt_elsewhere).at_most(spent)
+    # The window keeps its own causes, unless the correction has stated others.
     causes = portion.causes if portion.causes and current.causes == original.causes else current.causes
     return Booked(spent, in_doubt, causes if in_doubt else ())

@@ -98,6 +98,7 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def held_by(self, budget: Key, window: Window) -> Booked:
         """Return the part of the run's cost that counts in the budget window in which the run ended."""
+        # A window holds the whole cost, unless ``portions`` has an entry for it.
         portion = original = self.original
         if self.doubt is None:
             # Rows from before COST_LEDGER do not say in which windows the run's reports were charged.
@@ -182,7 +183,7 @@ class RunCosts(JobListener):
             self._unrank(self.table[row.run])
             self.table[row.run] = row
             self._rank(row)
-        elif row.session or row.booked.in_doubt:
+        elif row.session or row.booked.in_doubt:  # ``session`` has lost the run, and may still settle it.
             rows = self.unsettled.setdefault(tenant, {})
             rows[row.run] = row
             if len(rows) > UNSETTLED_MAX:
@@ -205,6 +206,8 @@ class RunCosts(JobListener):
         if occurrence is None:
             self._retire(row)
             return
+
+        # A timeline is bounded, so with this many runs it has dropped the entries of some.
         runs = self._of_occurrence.get(row.occurrence, ())
         if len(runs) >= TIMELINE_MAX:
             shown = dict.fromkeys(step.run for step in occurrence.steps)
@@ -249,9 +252,11 @@ class RunCosts(JobListener):
         """Keep at most ``keep`` of the runs: the most expensive in money and the most expensive in model tokens."""
         since_ms = self._context.stamp.wall_ms - RETIRED_MS
         rows = [self.table[run] for run in runs]
+        # A row's peak is the higher of its original and its corrected cost. Expired rows are not ranked, so they go.
         peaks = [(row, _peak(row)) for row in rows if row.wall_ms >= since_ms]
         by_money = sorted(((peak.usd_micros, row.revision, row.run) for row, peak in peaks), reverse=True)
         by_tokens = sorted(((peak.tokens, row.revision, row.run) for row, peak in peaks), reverse=True)
+        # The two units cannot be compared, so take runs from both rankings in turn.
         alternating = chain.from_iterable(zip(by_money, by_tokens, strict=True))
         ranked = dict.fromkeys(run for amount, _, run in alternating if amount)
         kept = dict.fromkeys(list(ranked)[:keep])
@@ -318,6 +323,7 @@ def _places(row: RunCost) -> Iterator[tuple[tuple[Key, str, Unit], tuple[int, in
     for unit in Unit:
         if amount := row.booked.spent.of(unit):
             for budget in row.charge.budgets:
+                # The negations sort the most expensive run first, and then the latest.
                 yield (budget, row.tenant, unit), (-amount, -row.revision, row.run)
 
 

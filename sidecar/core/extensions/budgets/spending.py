@@ -14,6 +14,14 @@ Rules
   * A run that ends without reporting a cost is free if an earlier attempt of its occurrence reported one. Its
     handler does report costs, so it has only reused stored results. Such a run does not change the job's estimate.
   * A run that stops to ask for approval costs only what it reports, as a deferred one does.
+
+Terms
+  * ``share`` is a run's ``Allowance``: ``granted`` is its total, and ``held`` is the unspent part, which is reserved.
+  * A request for a larger allowance has two totals: ``needed`` to continue at all, and ``wanted`` if the budgets allow
+    it.
+  * ``in_doubt`` is the unconfirmed part of a cost, which may not have been billed. ``causes`` gives the reasons.
+  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
+    negative.
 """
 
 from __future__ import annotations
@@ -75,9 +83,11 @@ class Spending(JobListener):
         needed = command.needed
         wanted = command.wanted
         tenant, _ = job
+
         report = Booked(command.spent, command.in_doubt, command.causes)
         charged = self._report(job, command.run, before, report, withdrawn)
         share = self._exchange(before, charged)
+
         more = needed - share.granted
         # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
         # unit anyway. Otherwise the check would always pass, and an exhausted budget would never stop the run.
@@ -90,6 +100,8 @@ class Spending(JobListener):
                 # The message should state the amount that was requested, and not that one unit.
                 shortage = shortage._replace(need=asked.of(unit))
             return share, shortage
+
+        # The run has a cost, so also reserve an estimate in each capped unit in which it has nothing yet.
         if needed and not self._estimates.is_free(job):
             wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
         granted = share.granted + more
@@ -109,11 +121,14 @@ class Spending(JobListener):
     def _report(self, job: Key, run: str, share: Allowance, report: Booked, withdrawn: Cost = NOTHING) -> Allowance:
         """Charge the budgets with the increase since the run's last report, and return the updated allowance."""
         more = report.spent - share.spent
+        # Only the increase can be unconfirmed, because a cost that was confirmed stays so.
         doubt = (report.in_doubt - share.in_doubt).at_most(more)
+        # The report counts its causes for the whole run, so subtract those that are already booked.
         causes = unconfirmed.combine(report.causes, share.causes) if doubt else ()
         self._budgets.charge(share.budgets, job, run, Booked(more, doubt, causes), reserved=share.held + withdrawn)
         if causes:
             share = replace(share, causes=unconfirmed.combine((*share.causes, *causes)))
+        # A cost is charged in full even beyond the allowance, which then grows to include it.
         granted = share.granted.at_least(report.spent)
         return replace(share, granted=granted, spent=share.spent + more, in_doubt=share.in_doubt + doubt)
 
@@ -127,12 +142,14 @@ class Spending(JobListener):
         if spent is None and not share.spent and self._is_free_without_report(key, end):
             self._corrections.record(run, key, Charge(share.budgets))
             return
+
         if spent is None:
             self._charge_allowance(key, share, run, in_doubt=self._context.has(Feature.COST_LEDGER))
         else:
             share = self._report(job, run, share, Booked(spent, end.in_doubt, end.causes))
             charge = Charge(share.budgets, share.spent, share.spent)
             self._corrections.record(run, key, charge, in_doubt=share.in_doubt, causes=share.causes)
+
         # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
         incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
         is_metered = spent is not None or bool(share.budgets)
@@ -154,6 +171,7 @@ class Spending(JobListener):
     def on_run_ended(self, run: Run, end: RunEnd) -> None:
         """Release the run's reservation and charge its cost. A lost run is charged its whole allowance."""
         self.hold(run.share, -1)
+        # A run without a budget, a cap or a reported cost leaves nothing to record.
         if end.spent is None and run.share == NO_ALLOWANCE:
             return
         key = (run.tenant, run.job, run.due_ms, run.sequence)
@@ -174,5 +192,7 @@ class Spending(JobListener):
         cause = unconfirmed.LOST if lost_by else unconfirmed.UNREPORTED
         causes: Causes = ((cause, 1),) if doubt and self._context.has(Feature.COST_CAUSES) else ()
         self._budgets.charge(share.budgets, key[:2], run, Booked(share.held, doubt, causes), reserved=share.held)
+
+        # The budgets already had the reported part. The run's cost row needs both parts.
         causes = unconfirmed.combine((*share.causes, *causes))
         self._corrections.record(run, key, charge, in_doubt=share.in_doubt + doubt, causes=causes, lost_by=lost_by)

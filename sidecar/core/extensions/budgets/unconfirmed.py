@@ -41,6 +41,7 @@ def combine(more: Iterable[tuple[str, int]], less: Causes = ()) -> Causes:
     for code, count in more:
         counts[code] += count
     counts -= Counter(dict(less))
+    # UNKNOWN sorts last, so that it is among the rarest causes that are merged below.
     codes = sorted(counts, key=lambda code: (code == UNKNOWN, -counts[code], code))
     ranked = [(code, counts[code]) for code in codes]
     if len(ranked) > CAUSES_MAX:

@@ -7,6 +7,11 @@ Rules
     jobs share one. It accepts jobs for ten minutes, and is resolved with the last of them.
   * Alerts are assigned before anything is sent, so every leader uses the same ones.
   * A job or budget has a limited number of open alerts. One more resolves its oldest, but spares that of its holds.
+
+Terms
+  * An open alert is stored as its latest notification. Its *source* is the job or budget that it is about.
+  * ``shared_ms`` identifies an alert that several jobs (its *members*) share, by when it opened. It is 0 for a separate
+    one.
 """
 
 from __future__ import annotations
@@ -48,9 +53,11 @@ class Alerts:
         if is_full:
             oldest = min(others.values(), key=lambda alert: alert.is_review)  # An alert about holds goes last.
             evicted = self._close([oldest])
+
         row = replace(row, shared_ms=known.shared_ms if known else self._choose_shared(row))
         stored = replace(row, reason=row.reason[:CAUSE_MAX], error=row.error[:CAUSE_MAX])
         if known is not None:
+            # A repeat updates the texts, but the alert keeps its number and its age.
             stored = replace(stored, number=known.number, created_ms=known.created_ms)
         self._put(stored)
         return row, evicted

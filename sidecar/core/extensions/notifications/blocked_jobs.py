@@ -10,6 +10,12 @@ Rules
     needs review has its own notification (webhooks.py).
   * The job's ``on_missed`` target is notified once for each cause, until an occurrence succeeds or fails.
   * A success is no recovery while the job is still paused for its failures, or still waits for an exhausted budget.
+
+Terms
+  * A *watch* is a job's row here. ``check_ms`` is when its wait becomes long, or 0 if nothing waits. ``dropped`` notes
+    an occurrence that was dropped for overlap while none ran. ``causes`` have already been reported.
+  * A ``parked`` occurrence waits for a pause or a drain to end. One that is *set aside* has a ``wait`` for an approval
+    or a budget.
 """
 
 from __future__ import annotations
@@ -97,6 +103,7 @@ class BlockedJobs(JobListener):
         has_approver = bool(spec.notify or job.trusted_notify or notify_of(job.spec))
         if spec.when_spent is WhenSpent.ASK and has_approver:
             return  # the approval request is the notification
+
         is_short = shortage.can_ever_fit and shortage.ends_wall_ms - self._context.stamp.wall_ms <= SHORT_WAIT_MS
         if spec.when_spent is WhenSpent.SKIP or not is_short:
             asks = spec.when_spent is WhenSpent.ASK and self._context.has(Feature.NAMED_REQUESTS)
@@ -112,7 +119,9 @@ class BlockedJobs(JobListener):
         watch = self._watch_of(job)
         now_ms = self._context.now_ms
         if not watch.check_ms:
+            # The time before the occurrence is ready, such as its jitter, does not count as waiting.
             self._put(replace(watch, check_ms=max(now_ms, row.ready_ms) + LONG_WAIT_MS))
+
         limit = self._limits.blocking_limit(job.tenant, needed_limits(job))
         if limit is not None and limit.held_until_ms >= now_ms + LONG_WAIT_MS and not row.parked:
             self._report_blocked(job, LIMIT, f"{limit.name}: {self._limits.describe_block(limit)}", row)
@@ -130,6 +139,7 @@ class BlockedJobs(JobListener):
         watch = self.table.get(key)
         if watch is None:
             return False
+
         index = self._occurrences.by_job[key]
         if row.attempt:
             # A run has started, so the wait of the remaining occurrences counts from now.
@@ -140,6 +150,8 @@ class BlockedJobs(JobListener):
             watch = replace(watch, dropped=watch.dropped or not index.running)
         elif not index.unfinished:
             watch = replace(watch, check_ms=0, dropped=False)
+
+        # The job runs again, so a later block is reported anew.
         if row.state in (OccurrenceState.SUCCEEDED, OccurrenceState.FAILED) and not self._is_still_held(watch):
             watch = replace(watch, causes=())
         self._put(watch)
@@ -166,9 +178,12 @@ class BlockedJobs(JobListener):
             self._put(replace(watch, check_ms=0, dropped=False))
             return
         self._put(replace(watch, check_ms=self._context.now_ms + LONG_WAIT_MS, dropped=False))
+
+        # Judge by the oldest occurrence. A job that runs, or was already reported, needs no notification.
         row = self._occurrences.table[(*key, *index.unfinished[0])]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
+
         job = self._jobs.table[key]
         waiting = self._starts.waits_for(row)
         if waiting and waiting.cause is WaitCause.BUDGET:
@@ -177,6 +192,7 @@ class BlockedJobs(JobListener):
             self._report_blocked(job, LIMIT, f"{waiting.subject}: {waiting.detail}", row)
         elif waiting and waiting.cause is WaitCause.NEWER_CLIENT:
             feature = Feature.RECORDED_PATHS if row.needs_paths else Feature.UNIQUE_KEYS
+            # This is the last release that lacks the feature.
             too_old = RELEASES[feature - 1]
             self._report_blocked(job, waiting.cause.value, f"the next attempt needs a client newer than {too_old}", row)
         elif watch.dropped:

@@ -12,6 +12,10 @@ Rules
     never notifies a tenant's target, because its amounts include those of other tenants.
   * A target job is not notified of a budget that only this job has spent from. Its runs could otherwise cause their own
     triggers in every window.
+
+Terms
+  * ``most`` is a cap's amount, including a temporary increase. ``opened`` identifies a window, by the revision at which
+    it began.
 """
 
 from __future__ import annotations
@@ -85,11 +89,14 @@ class BudgetAlerts(Part):
         has_changes = budgets.changed or budgets.renewed
         if not has_changes or not self._context.has(Feature.ALERTS):
             return
+
+        # ``renewed`` means that a definition or a window has changed, so any cap may be new or gone.
         if budgets.renewed:
             for key, alert in list(self.table.items()):
                 budget = budgets.table.get(alert.budget)
                 if budget is None or all(_key(budget.key, cap) != key for cap in budget.spec.caps):
                     self._end(alert, 0, "the cap was removed")
+
         keys = budgets.table if budgets.renewed else budgets.changed
         # The view of tenant "" leaves out all tenants' overruns, which limit nobody else.
         for budget in budgets.seen_by("", keys):
@@ -114,6 +121,7 @@ class BudgetAlerts(Part):
         warns = spent > 0 and spent * 100 >= most * WARNING_PERCENT
         if alert is None and not warns:
             return
+
         exhausted = blocks or spent >= most
         cap = replace(cap, amount=most)
         if alert is not None:
@@ -124,6 +132,7 @@ class BudgetAlerts(Part):
             if why := _why_ended(was, most, account.opened, spent):
                 self._end(alert, spent, f"{_describe(alert, spent)}: {why}{account.describe_unconfirmed(cap.unit)}")
                 alert = None
+
         if not warns:
             return
         if alert is not None:
@@ -131,9 +140,11 @@ class BudgetAlerts(Part):
             has_escalated = exhausted and not alert.exhausted
             if not has_escalated:
                 return
+
         targets = self._targets(budget)
         if not targets:
             return
+        # Keep the targets of the warning, so that they also receive the recovery.
         earlier_targets = () if alert is None else alert.targets
         self.table[key] = alert = Alert(
             budget=budget.key,
@@ -144,6 +155,7 @@ class BudgetAlerts(Part):
             exhausted=exhausted,
             targets=tuple(dict.fromkeys(earlier_targets + targets)),
         )
+
         reason = _describe(alert, spent)
         if blocks and spent < most:
             reason += ", and the rest is too little for a run"
@@ -170,6 +182,8 @@ class BudgetAlerts(Part):
             may_trigger = bool(tenant) and not is_own_cause
             if not is_job(target) or may_trigger:
                 return (target,)
+
+        # The amounts of a fleet budget include those of other tenants, so no job's target may receive them.
         if not tenant:
             return ()
         found = (self._jobs.table[job].spec.on_missed for job in islice(reversed(spenders), SPENDERS_MAX))

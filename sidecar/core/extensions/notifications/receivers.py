@@ -33,15 +33,18 @@ ROUTING_KEY_LENGTH = 32
 
 
 def receiver_of(target: str) -> Receiver:
-    if "://" not in target:
+    is_job_name = "://" not in target
+    if is_job_name:
         return Receiver.GENERIC
     if name := option_of(target, "format"):
         return _NAMED.get(name, Receiver.GENERIC)
+
     without_fragment, _, _ = target.partition("#")
     without_query, _, _ = without_fragment.partition("?")
     _, _, address = without_query.partition("://")
     host, *path = address.lower().rstrip("/").split("/")
     host = host.removesuffix(":443")
+
     if host in _SLACK_HOSTS and path[:1] == ["services"]:
         return Receiver.SLACK
     # A further segment after the id and the token, such as /github, selects another format.

@@ -19,6 +19,14 @@ Rules
     end of an alert in PagerDuty goes later, because nothing else resolves that alert.
   * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
     therefore cannot form a loop.
+
+Terms
+  * ``troubles`` has the *incident* of each job that has had a problem and has not recovered. A notification's
+    ``trouble`` is the error of its last delivery.
+  * A notification's ``what`` is its kind. ``tries`` counts its failed deliveries, and ``times`` the events that it
+    stands for. With ``takes_repeats``, later events of the same kind are counted in it.
+  * A ``next_ms`` of -1 marks a notification whose delivery is abandoned.
+  * ``scopes`` has the default targets of each tenant. Tenant "" is the fleet.
 """
 
 from __future__ import annotations
@@ -181,9 +189,11 @@ class Notifications(JobListener):
         key = (command.tenant, command.name)
         job = self._jobs.table.get(key)
         trouble = self.troubles.get(key)
-        known_ms = trouble.late_ms if trouble is not None else 0
-        if job is not None and job.met_ms == command.met_ms and command.by_ms > known_ms:
+        reported_deadline_ms = trouble.late_ms if trouble is not None else 0
+        # A success since the leader's check would have changed ``met_ms``.
+        if job is not None and job.met_ms == command.met_ms and command.by_ms > reported_deadline_ms:
             self._notify(job, LATE, command.by_ms)
+            # ``_notify`` opens no incident for a job without targets.
             if key in self.troubles:
                 self.troubles[key] = replace(self.troubles[key], late_ms=command.by_ms)
         return self._done_result()
@@ -202,6 +212,7 @@ class Notifications(JobListener):
         """Record a message's outcome for each notification in it. A success abandons the ones that it has overtaken."""
         for number, tries, times in command.sent:
             row = self.notifications.get(number)
+            # Another number of tries means that this attempt's outcome is already recorded.
             if row is None or row.tries != tries:
                 continue
             if command.trouble:
@@ -212,6 +223,7 @@ class Notifications(JobListener):
                 self._put(replace(row, times_sent=max(times, row.times_sent), trouble=""))
         if command.trouble:
             return self._done_result()
+
         for number in command.overtaken:
             row = self.notifications.get(number)
             if row is not None and row.next_ms >= 0:
@@ -221,13 +233,16 @@ class Notifications(JobListener):
     def _record_failure(self, row: Notification, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
         """Schedule the next delivery with backoff, or abandon the notification by setting ``next_ms`` to -1."""
         now_ms = self._context.now_ms
+        # The backoff doubles with each try. The inner bound only keeps the shifted number small.
         backoff_ms = min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20))
         next_ms = now_ms + max(retry_after_ms, backoff_ms)
         is_too_old = next_ms > row.created_ms + RETRY_FOR_MS
         was_abandoned = row.next_ms < 0 and self._context.has(Feature.ALERTS)
+        # ``gone`` means that the receiver wants no further attempts.
         if gone or is_too_old or was_abandoned:
             row = replace(row, takes_repeats=False)
             next_ms = -1
+        # The receiver has asked for no message before this time.
         quiet_ms = now_ms + retry_after_ms if retry_after_ms else 0
         self._put(replace(row, tries=row.tries + 1, trouble=trouble, next_ms=next_ms, quiet_ms=quiet_ms))
 
@@ -324,20 +339,23 @@ class Notifications(JobListener):
         hooks = self.of(job)
         if not any(hooks):
             return
+
         # ``since_ms`` is when the problem started. The leader treats a repeat with the same value as a mere reminder
         # (duties/outbox.py), so held occurrences and failures each need their own start time.
-        fresh = Incident(tenant=job.tenant, job=job.name, since_ms=self._context.stamp.wall_ms)
-        oldest = self._longest_held(key) if what == NEEDS_REVIEW else None
+        new_incident = Incident(tenant=job.tenant, job=job.name, since_ms=self._context.stamp.wall_ms)
+        longest_held = self._longest_held(key) if what == NEEDS_REVIEW else None
         if what == RECOVERED:
             since_ms = self.troubles.pop(key).since_ms
-        elif oldest is not None:
-            self.troubles.setdefault(key, replace(fresh, needs_success=False))
-            since_ms = oldest.ended_wall_ms
+        elif longest_held is not None:
+            # An incident that consists only of holds ends with them, without a success.
+            self.troubles.setdefault(key, replace(new_incident, needs_success=False))
+            since_ms = longest_held.ended_wall_ms
         else:
             known = self.troubles.get(key)
             if known is None or not known.needs_success:
-                self.troubles[key] = fresh
+                self.troubles[key] = new_incident
             since_ms = self.troubles[key].since_ms
+
         targets = {FAILED: hooks.on_failure, NEEDS_REVIEW: hooks.on_failure, RECOVERED: hooks.on_recovery}
         self._queue(job, targets.get(what, hooks.on_missed), what, due_ms, since_ms, row, reason=reason)
 
@@ -369,8 +387,9 @@ class Notifications(JobListener):
         could_loop = target == job.name or is_by_notification
         if is_job(target) and could_loop:
             return
+
         notification = Notification(
-            number=0,
+            number=0,  # ``add`` assigns it.
             target=target,
             what=what,
             tenant=job.tenant,
@@ -387,6 +406,7 @@ class Notifications(JobListener):
             notification = replace(notification, **facts, reason=row.reason[:TEXT_MAX], error=row.error[:TEXT_MAX])
         if reason:
             notification = replace(notification, reason=reason[:TEXT_MAX])
+
         if self._is_barred(job, target):
             trouble = f"job {target} is protected, so only protected jobs and default webhooks can notify it"
             notification = replace(notification, next_ms=-1, trouble=trouble)
@@ -423,6 +443,8 @@ class Notifications(JobListener):
             self._last += 1
             row, evicted = self.alerts.open(replace(row, number=self._last, created_ms=self._context.now_ms))
             self._resolve(evicted)
+
+        # Chats and pagers get one notification with a count. Other receivers get each event separately.
         is_problem_of_job = bool(row.job) and not row.is_ending and not row.approval
         if is_problem_of_job and receiver is not Receiver.GENERIC:
             row = replace(row, takes_repeats=True)
@@ -512,6 +534,7 @@ class Notifications(JobListener):
                 oldest = next(iter(rows))
                 self._remove(next(expendable, oldest))
         elif len(self.notifications) >= NOTIFICATIONS_MAX:
+            # Without the feature, all tenants share one limit, and the largest loses a notification.
             counts = Counter(row.tenant for row in self.notifications.values())
             largest, _ = counts.most_common(1)[0]
             self._remove(next(iter(self.outboxes[largest].values())))

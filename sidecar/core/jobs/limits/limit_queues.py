@@ -88,15 +88,18 @@ class LimitQueues(Part):
         """Grant a request now, queue it, or reject it if it cannot be granted within its ``wait_max_ms``."""
         key = (command.tenant, command.request)
         now_ms = self._context.now_ms
-        if key in self._table:
+        is_queued_retry = key in self._table
+        if is_queued_retry:
             return LimitQueued()
         if oversize_reason := self._limits.oversize_reason(command):
             return _limit_reached(command, oversize_reason, 0)
+        # Both the tenant's limit and the fleet's (tenant "") must have capacity.
         wait_ms = max(self._limits.fits_ms(tenant, command) for tenant in (command.tenant, "")) - now_ms
         if wait_ms > command.wait_max_ms:
             return _limit_reached(
                 command, f"limit {command.name} has no room for this in the next {wait_ms} ms", wait_ms
             )
+
         # Queue even a request that cannot wait, so that it does not overtake those that are ahead of it.
         self._add(LimitWaiter(command, self._priority(command), now_ms + command.wait_max_ms))
         self._serve(command.name, key)
@@ -105,6 +108,7 @@ class LimitQueues(Part):
             return Done(revision=self._context.revision)
         if command.wait_max_ms and self._waiting[command.tenant] <= WAITING_MAX:
             return LimitQueued()
+
         self._remove(key)
         why = f"{WAITING_MAX} requests of the tenant wait already" if command.wait_max_ms else "others are ahead"
         return _limit_reached(command, f"limit {command.name} has no room for this: {why}", STEP_MS)
@@ -135,6 +139,7 @@ class LimitQueues(Part):
                 self.wake(name, at_ms)
                 return
             wants = self._table[key].wants
+            # The request was small enough when it was queued, so the limit has been lowered since.
             if self._limits.oversize_reason(wants):
                 self._end(key, "limit_lowered")
                 continue
@@ -151,6 +156,8 @@ class LimitQueues(Part):
         ready = []
         later_ms = []
         taken = limits.taken_by_tenants(name)
+
+        # Only the first request of each tenant's queue can be next.
         for tenant, queue in self._queues[name].items():
             _, arrival, key = next(iter(queue))
             at_ms = limits.fits_ms(tenant, self._table[key].wants)
@@ -158,6 +165,7 @@ class LimitQueues(Part):
                 later_ms.append(at_ms)
             else:
                 ready.append((taken.get(tenant, 0), arrival, key))
+
         if ready:
             # Of the tenants that their own limits admit, the one that has taken the least asks the fleet's limit.
             _, _, key = min(ready)

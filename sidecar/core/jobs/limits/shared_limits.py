@@ -18,6 +18,13 @@ Rules
   * A limit with no maximums and no trusted tenants is stored only during a hold and the following ramp-up.
   * ``Assignment`` picks the next waiting run. Tenants take turns, and priority applies within a tenant.
   * Limits that exist only for a hold do not count against the number of limits that an operator can set.
+
+Terms
+  * Usage (``Used``) is a series of (step number, amount) pairs. A limit has one for run starts (``started``), requests
+    (``requested``) and model tokens (``spent``), but only while it caps them.
+  * ``held_until_ms`` stays set during the ramp-up, in which ``returned`` counts the admitted starts and requests.
+  * ``taken_by`` is each tenant's usage of a fleet limit, which decides whose request goes next.
+  * ``opened`` lists the limits that may have capacity again, so that their waiting occurrences are checked.
 """
 
 from __future__ import annotations
@@ -169,6 +176,7 @@ class SharedLimits(Part):
         An operator's hold affects only the named limit. An agent's hold may also block the fleet limit of the same
         name.
         """
+        # Only an operator's command names an actor.
         is_agents_hold = command.for_ms > 0 and not command.actor
         hold = self.hold_for if is_agents_hold else self._hold
         key = (command.tenant, command.name)
@@ -181,6 +189,7 @@ class SharedLimits(Part):
     def _note_operator_hold(self, key: Key, command: HoldSharedLimit) -> None:
         """Record an operator's hold separately, so that an agent's longer hold cannot hide it."""
         by = self._context.by
+        # ``caller_identity`` is empty at a feature level that records no authors.
         if by is None or by.role < Role.OPERATOR or not self._context.caller_identity:
             return
         row = self.table[key]
@@ -384,7 +393,10 @@ def _taken_with(fleet: SharedLimit, wants: TakeFromLimit, step: int) -> tuple[tu
     """
     asked = ((wants.requests, fleet.requests_max), (wants.tokens, fleet.tokens_max))
     fractions = [amount * WHOLE // most for amount, most in asked if most]
+    # Every request counts at least 1, so that tenants take turns even at a limit without maximums.
     part = max([1, *fractions])
+
+    # Drop the tenants that have taken nothing in the last minute.
     taken = {}
     for tenant, used in fleet.taken_by:
         last_step, _ = used[-1]
@@ -419,6 +431,7 @@ def _fits_ms(used: Used, most: int, amount: int, now_ms: int) -> int:
     # Usage is spread over the minute. Only an empty step admits more than its part, so that large amounts can pass.
     if in_step and in_step + amount > _step_max(most):
         step += 1
+    # Wait until enough earlier usage has left the sliding minute.
     while used_in_minute(used, step * STEP_MS) + amount > most:
         step += 1
     return max(now_ms, step * STEP_MS)

@@ -43,6 +43,7 @@ class StartRate(Part):
             return left
         may_use_reserve = bool(tenant) and self._reserve() > 0 and self._tenants.has_been_quiet(tenant)
         if may_use_reserve:
+            # The regular part of the rate is used up, so count against the whole rate, which includes the reserve.
             left = self._context.limits.starts_per_second_max - self._in_window(step)
         return max(0, left)
 
@@ -54,6 +55,7 @@ class StartRate(Part):
             if last_step == step:
                 self.started[-1] = (step, count + 1)
                 return
+        # This is the first start of a new step, so drop the steps that have left the sliding second.
         self.started = [(earlier, count) for earlier, count in self.started if earlier > step - WINDOW_STEPS]
         self.started.append((step, 1))
 

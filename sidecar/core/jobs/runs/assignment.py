@@ -12,6 +12,8 @@ Terms
     for other workers.
   * A *head* is the first occurrence of a lane. A queue is a heap of heads. Stale entries are skipped when they reach
     the top of the heap.
+  * A *candidate* is a queue's head that competes for the next start. The tenant with the lowest *turn* goes first.
+  * ``Free`` is the sort key of a worker with a free slot: its load, its last assignment and its session.
 """
 
 from __future__ import annotations
@@ -100,6 +102,7 @@ class Groups:
             if pattern.endswith("*"):
                 prefix = pattern[:-1]
                 self._prefix.setdefault((tenant, prefix), {})[key] = group
+                # Count the prefixes of each length, so that a lookup tries only these lengths of a job's name.
                 lengths = self._lengths.setdefault(tenant, {})
                 lengths[len(prefix)] = lengths.get(len(prefix), 0) + 1
             else:
@@ -268,11 +271,13 @@ class Assignment:
         row = self._occurrences.table.get((*index.key, head.due_ms, head.sequence))
         if row is None:
             return None
+
         lane = lane_of(row)
         position = position_of(row)
         positions = index.ready.get(lane)
         if not positions or positions[0] != position:
             return None
+
         job = self._job(index.key)
         if job is None or _head_of(row, job) != head:
             return None
@@ -338,6 +343,8 @@ class Assignment:
                     heapq.heappush(group.queues.setdefault(demand, []), head)
         changed.clear()
         self._dirty |= grown
+
+        # Recheck the queues whose shared limit may have capacity again.
         for limit in self._limits.opened:
             self._dirty.update(self._limited.pop(limit, {}))
         self._limits.opened.clear()
@@ -351,23 +358,27 @@ class Assignment:
         for key in self._dirty:
             self._nominate(key)
         self._dirty.clear()
+
         # The entry that ``_nominate`` last returned. It is known to be valid, so the loop does not validate it again.
         just_checked = None
         while self._candidates:
-            turn, head, count, key = self._candidates[0]
+            turn, head, tie_breaker, key = self._candidates[0]
             if self._candidate_of.get(key) != head:  # The queue has a newer entry.
                 heapq.heappop(self._candidates)
                 continue
             current_turn = self._turn(head.tenant)
             if current_turn > turn:  # The tenant has started a run since, so the entry moves back.
-                heapq.heapreplace(self._candidates, (current_turn, head, count, key))
+                heapq.heapreplace(self._candidates, (current_turn, head, tie_breaker, key))
                 continue
+
             _, demand = key
             row = self._occurrence_of(head) if head is just_checked else self._row_if_current(head, demand)
             if row is not None and not self._is_limited(key):
                 worker = self._worker_for(row, demand)
                 if worker is not None:
                     return row, worker
+
+            # This entry cannot start. A queue that is blocked returns when a slot or its limit becomes free.
             del self._candidate_of[key]
             heapq.heappop(self._candidates)
             if row is None:  # The entry was stale, so the next one of its queue may be able to start.
@@ -433,12 +444,13 @@ class Assignment:
 
     def _first_free(self, group: Group, demand: Demand) -> Free | None:
         """Return the group's least busy worker that meets the demand, and discard the stale entries before it."""
-        passed: list[Free] = []
+        unsuitable: list[Free] = []
         found: Free | None = None
         while group.free and found is None:
             free = group.free[0]
             _, _, session_id = free
             session = self._session(session_id)
+            # An entry is stale if its worker has left the group, or now has another sort key.
             if session is None or session_id not in group.members or self._free(session_id) != free:
                 heapq.heappop(group.free)
                 continue
@@ -446,9 +458,9 @@ class Assignment:
             if self._can_run(session, demand) and not is_too_old:
                 found = free
             else:
-                passed.append(heapq.heappop(group.free))
+                unsuitable.append(heapq.heappop(group.free))
         # Put back the free workers that did not meet this demand, because they may meet another.
-        for free in dict.fromkeys(passed):
+        for free in dict.fromkeys(unsuitable):
             heapq.heappush(group.free, free)
         return found
 

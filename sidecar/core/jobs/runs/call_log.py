@@ -81,11 +81,13 @@ class CallLog(JobListener):
         key = row_key(run)
         for call in command.calls:
             self._put(key, run.attempt, call)
+
         if key in self._table and self._table[key].size > OCCURRENCE_BYTES_MAX:
             self._shrink(self._table[key])
         while self._total > self._context.limits.step_bytes_max // STEP_BYTES_PART:
             _, largest = max((used, tenant) for tenant, used in self._used.items())
             _, _, evicted = next(iter(self._ranked[largest]))
+            # This drops only the calls. The occurrence itself stays.
             self.on_occurrence_removed(evicted)
         return Done(revision=self._context.revision)
 

@@ -33,6 +33,13 @@ Rules
     An attempt is also restarted if other occurrences were first with all of its requests (job_scope.py).
   * A success counts the effects that are not done in its reason: those that are retryable or failed, and those that
     were approved and never tried. An operator can retry such a success (retries.py).
+
+Terms
+  * In a holder's report, ``not_now`` requests a deferral. ``needed`` is set if a budget has stopped the run, and
+    ``nothing_done`` states that the attempt had no effect.
+  * ``RunEnd(cause, True, ...)`` is an end that the holder itself has reported (``acknowledged``).
+  * ``run.share`` is the run's budget allowance. A cost's ``in_doubt`` is its unconfirmed part, which is unrelated to
+    effects in doubt.
 """
 
 from __future__ import annotations
@@ -139,12 +146,15 @@ class RunEnds(JobListener):
         self._runs.end(run, RunEnd(EndCause.SUCCEEDED, True, command.spent, command.in_doubt, command.causes))
         if self._stop_for_doubts(run):
             return Done(revision=self._context.revision)
+
         reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
         result = command.result
         not_kept = command.not_kept
         not_done = len(self.find_not_done(self._runs.occurrence_of(run)))
         resumable = not_done > 0 and self._context.has(Feature.RETRIED_SUCCESSES)
+
         if len(result) > OUTCOME.high:  # A small result is always stored.
+            # A final success drops its checkpoint, so the result can use those bytes.
             freed = 0 if resumable else len(self._runs.occurrence_of(run).checkpoint)
             refusal = self._occurrences.free_bytes_for(run.tenant, len(result) - freed)
             if refusal is not None:
@@ -152,6 +162,7 @@ class RunEnds(JobListener):
                 result = b""
         if not_kept:
             reason = reasons.write(Why.RESULT_NOT_KEPT, not_kept)
+
         reason = reasons.add_not_done(reason, not_done)
         row = replace(self._runs.occurrence_of(run), result_type=command.result_type)
         if resumable:
@@ -170,6 +181,7 @@ class RunEnds(JobListener):
             # A hold that was never tried does not count. The handler may have made that call with other arguments.
             elif not record.effect.placement.stands_for:
                 left[record.key] = None
+        # An effect with job scope does not count if another occurrence has taken it over.
         return {key: None for key in left if not self._scope.is_taken_over(progress_key(row), key)}
 
     def fail(self, command: FailRun) -> RunFailed | Rejected:
@@ -201,11 +213,14 @@ class RunEnds(JobListener):
             has_ended = self._ask_or_restart(run, job, command)
             if has_ended:
                 return
+
+        # A deferral for a model provider becomes a failure if a repeat is unsafe, or if no time is left.
         if command.provider_failed and not self._may_wait_for_provider(run, job, command):
             command = replace(command, not_now=False)
         over_cap = command.not_now and run.share.cap_reached
         if over_cap:  # Waiting cannot help an occurrence that has reached its own cap.
             command = replace(command, not_now=False, worker_stopped=False)
+
         may_defer = not row.despite_pause  # A trigger that overrides a pause gets only one attempt.
         must_not_repeat = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
         wants_repeat = command.not_now or command.worker_stopped
@@ -215,6 +230,7 @@ class RunEnds(JobListener):
                 return
             if command.needed:  # Without that feature, only a budget's stop prevents the repeat.
                 may_defer = False
+
         if command.not_now and may_defer:
             self._postpone(run, job, command)
         else:
@@ -228,12 +244,15 @@ class RunEnds(JobListener):
             row = _count_disturbed(row)
         elif self._stop_for_doubts(run, command.error):
             return
+
         why_not = Why.OVER_CAP if over_cap else self._why_no_retry(row, command)
         if why_not == Why.OVER_CAP:
+            # Record whether settling an unconfirmed cost would free enough of the cap for a retry.
             row = replace(row, capped_by_unconfirmed=run.share.capped_by_unconfirmed)
         if why_not:
             self._end_occurrence(run, row, OccurrenceState.FAILED, why_not, error=command.error)
             return
+
         own_wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
         requested_ms = min(command.retry_after_ms, RETRY_AFTER_MAX_MS)
         stopped = command.worker_stopped and self._context.has(Feature.STOPPED_RUNS)
@@ -243,6 +262,7 @@ class RunEnds(JobListener):
     def _ask_or_restart(self, run: Run, job: Job, command: FailRun) -> bool:
         """End a run that needs approvals or another attempt at once. Return False for any other report."""
         undecided = start_checks(self._context).undecided(self._runs.occurrence_of(run), command.actions)
+        # Leave out the effects with job scope that another occurrence has reached first.
         requests = [each for each in undecided if not self._scope.is_too_late(run, each)]
         if requests:
             self._ask(run, job, command, requests)
@@ -309,8 +329,9 @@ class RunEnds(JobListener):
         in_doubt = bool(self._records.doubts(progress_key(run)))
         if not in_doubt and not run.skipped_effect:
             return False
+
         row = self._runs.occurrence_of(run)
-        row = replace(row, doubted=row.doubted + 1)
+        row = replace(row, doubted=row.doubted + 1)  # This exempts the attempt from ``attempts_max``.
         cancelled = run.interrupt_cause not in ("", Why.TIMEOUT)
         job = self._jobs.table.get((run.tenant, run.job))
         if cancelled or job is None:
@@ -355,6 +376,7 @@ class RunEnds(JobListener):
 
     def _postpone(self, run: Run, job: Job, command: FailRun) -> None:
         """End a deferred run, and schedule the next attempt without counting this one against ``attempts_max``."""
+        # A deferred run that reports no cost is free. With None, its whole allowance could be charged.
         self._runs.end(run, RunEnd(EndCause.DEFERRED, True, command.spent or NOTHING, command.in_doubt, command.causes))
         session = self._sessions.table[run.session]
         row = self._occurrences.with_timeline_entry(
@@ -367,6 +389,7 @@ class RunEnds(JobListener):
             cause=EndCause.DEFERRED.value,
             reason=command.error[:TIMELINE_ERROR_MAX],
         )
+
         row = replace(row, needed=command.needed)
         if deferrals.backs_off(command, self._context.level):
             row = deferrals.count_in_a_row(row, command, self._context.now_ms)
@@ -381,6 +404,7 @@ class RunEnds(JobListener):
         is_budget_stop = bool(command.needed)
         if command.delay_source is not DelaySource.UNKNOWN or is_budget_stop:
             return
+        # With several limits, it is not known which one caused the deferral.
         if command.retry_after_ms and len(run.limits) == 1:
             by = _agent_name(self._sessions.table[run.session])
             error = command.error[:TIMELINE_ERROR_MAX]
@@ -400,6 +424,7 @@ class RunEnds(JobListener):
             return Why.NOT_RETRYABLE
         if job is None:
             return Why.NO_RETRIES
+        # A stopped worker is no failure of the job, so ``on_failure`` does not apply to it.
         if not job.spec.retry.on_failure and not command.worker_stopped:
             return Why.NO_RETRIES
         stopped_before_start = command.worker_stopped and command.nothing_done
@@ -409,7 +434,7 @@ class RunEnds(JobListener):
         """Return why the occurrence gets no further attempt, or "". ``begun`` is false if the last one did nothing."""
         if job.spec.delivery is Delivery.AT_MOST_ONCE and begun:
             return Why.AT_MOST_ONCE
-        if row.despite_pause:
+        if row.despite_pause:  # A trigger that overrides a pause gets only one attempt.
             return Why.DESPITE_PAUSE
         if row.disturbed_in_a_row >= DISTURBED_MAX or row.disturbed >= DISTURBED_TOTAL_MAX:
             return Why.WORKERS_LOST
@@ -424,6 +449,7 @@ class RunEnds(JobListener):
         if not run.interrupt_cause:
             message = f"run {run.run} was not asked to stop: say how it ended"
             return reject(Reason.RUN_STALE, message, run=run.run)
+
         detail = command.detail[:TIMELINE_TEXT_MAX]
         row = self._occurrences.with_timeline_entry(
             self._runs.occurrence_of(run), "acknowledged", run=run.run, session=run.session, reason=detail
@@ -450,6 +476,7 @@ class RunEnds(JobListener):
         run = self._runs.table[name]
         if run.interrupt_cause:
             return
+
         context = self._context
         cause = why.value
         job = self._jobs.table[(run.tenant, run.job)]
@@ -464,6 +491,7 @@ class RunEnds(JobListener):
         self._runs.put(interrupted)
         self._deadlines.disarm(run.token)
         self._deadlines.arm(run.token, interrupted.deadline_ms)
+
         row = self._runs.occurrence_of(run)
         self._occurrences.put(
             self._occurrences.with_timeline_entry(
@@ -512,6 +540,7 @@ class RunEnds(JobListener):
         job = self._jobs.table[(run.tenant, run.job)]
         if self._context.has(Feature.LOST_WORKERS):
             row = _count_disturbed(row)
+
         policy = job.spec.on_holder_loss
         if run.undelivered and row.disturbed_in_a_row < DISTURBED_MAX:
             # The worker never received the run, so even an at-most-once occurrence can safely start again.
@@ -521,6 +550,7 @@ class RunEnds(JobListener):
         if policy is HolderLoss.RETRY and not why_not:
             self._retry(row, run, EndCause.LOST, _wait_after_disturbance(row, job))
             return
+
         reason = reasons.write(Why.HOLDER_LOST, why_not)
         held = policy is HolderLoss.HOLD_FOR_PERSON
         self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, held=held)
@@ -562,6 +592,7 @@ class RunEnds(JobListener):
         self._runs.end(run, end, reason)
         if acknowledged and self._stop_for_doubts(run, error):
             return
+
         row = self._runs.occurrence_of(run)
         job = self._jobs.table.get((run.tenant, run.job))
         if timeout and job is not None:
@@ -572,6 +603,7 @@ class RunEnds(JobListener):
                 return
             if may_retry and acknowledged:
                 reason = reasons.write(cause, "the next due time has come")
+
         state = OccurrenceState.FAILED if timeout else OccurrenceState.CANCELLED
         held = False
         if not acknowledged:

@@ -12,6 +12,10 @@ Rules
     received one, uses job scope even if its next worker still has the older code.
   * A restore forgets the effects that followed the backup, and a new occurrence repeats them. For 30 days, an effect
     that has a lookup therefore starts with attempt 2.
+
+Terms
+  * A *lookup* is the client's check whether an effect has happened. Such an effect has the policy ``OwnerLoss.RETRY``.
+  * A *loan* records that an occurrence has received the outcome of another occurrence's record.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ class JobScope(Part):
             return reject(
                 Reason.RUN_NOT_FOUND, "the effect has job scope, and its key belongs to no run of the session"
             )
+
         occurrence = progress_key(run)
         own = self._records.find(command.tenant, command.key)
         others = self._index.list_others(occurrence, command.key)
@@ -68,18 +73,20 @@ class JobScope(Part):
             self._records.add_job_scope(own)
         for record in others:
             self._records.add_job_scope(record)
+
         if own is not None and own.state is not RecordState.RETRYABLE:
             return self._records.begin(command)  # This starts nothing, and answers from the occurrence's own record.
         if other := self.find_answer(occurrence, command.key):
             return self._share(other, command, occurrence)
         if claim := self._find_claim(run, command.key):
             return claim
-        if command.peek:
+        if command.peek:  # The caller wants only a known outcome, and no new attempt.
             return reject(Reason.RECORD_NOT_FOUND, "no occurrence of the job has an outcome for this effect")
+
         # An attempt number above 1 makes the client look up whether the effect has already happened.
         tries = [each.attempt for each in others if each.needs_lookup]
         if command.owner_loss is OwnerLoss.RETRY and self._was_restored_recently():
-            tries.append(1)
+            tries.append(1)  # The restore may have lost an attempt.
         command = replace(command, retention_ms=max(command.retention_ms, RETENTION_LONG_MS))
         return self._records.begin(command, earlier_tries=max(tries, default=0))
 

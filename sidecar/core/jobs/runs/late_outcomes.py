@@ -56,6 +56,7 @@ class LateOutcomes(Part):
             never_happened = not self._may_have_happened_earlier(before)
             command = replace(command, attempt=before.attempt, rejected=never_happened)
         result = self._store(command)
+        # Only a record that the end of its session has changed (``orphaned``) can have held up its occurrence.
         if before.orphaned and not isinstance(result, Rejected):
             self._continue_occurrence(before)
         return result
@@ -69,10 +70,12 @@ class LateOutcomes(Part):
         if isinstance(session, Rejected):
             return session
         owner = self._sessions.table.get(record.owner)
+        # When a session ends, its records take over this flag.
         begun_by_operator = record.of_operator if owner is None else owner.of_operator
         if begun_by_operator and not session.of_operator:
             message = "an operator's session began the attempt, so an agent cannot report its outcome"
             return reject(Reason.RECORD_OWNED_BY_OTHER, message, owner=record.owner)
+        # These are the times of the last restore, or 0 if there was none.
         if self._restoration.wall_ms and record.begun_ms <= self._restoration.cluster_ms:
             return _leave_to_operator(record, "the cluster was restored from a backup after the attempt began")
         if record.effect is not None and record.effect.placement.stands_for:

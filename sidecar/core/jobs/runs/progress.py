@@ -45,6 +45,8 @@ UNRECORDED = "the cluster was restored from a backup, and the effect may have ha
 
 def _name_answer(command: ResolveRecord, effect: Effect) -> str:
     """Return the kind of timeline entry for an operator's answer about an effect."""
+    # An effect that stands for an earlier one raises the question whether both are the same work. For any other effect,
+    # the question is whether it has happened.
     is_changed = bool(effect.placement.stands_for)
     if command.resolution is Resolution.FORGET:
         return "answered_forget"
@@ -84,9 +86,13 @@ class Progress(Part):
         run = self._runs.owner_of_key(command.session, command.key) if self._context.has(Feature.EFFECTS) else None
         if run is not None and self._scope.is_inherited(progress_key(run), command.key):
             command = replace(command, placement=replace(command.placement, job_scope=True))
+
         begun = self._scope.begin(command, run) if command.placement.job_scope else self._records.begin(command)
+        # A shared record belongs to another occurrence, so it is not linked to this one.
         if run is None or isinstance(begun, Rejected | RecordShared):
             return begun
+
+        # A new effect is progress. A ``whole_path`` record is only a question to an operator.
         if before is None and not command.placement.whole_path:
             self._note_progress(run)
         effect = Effect(
@@ -115,6 +121,7 @@ class Progress(Part):
         """Record the restore as the cause of doubt for the effects that were running in the backup."""
         for _, run in sorted(self._runs.table.items()):
             for record in sorted(self._records.effects(progress_key(run)), key=lambda each: each.key):
+                # An effect with the policy RETRY is safe to try again, so it needs no review.
                 if record.state is RecordState.IN_PROGRESS and record.owner_loss is not OwnerLoss.RETRY:
                     self._records.put_in_doubt(record.tenant, record.key, UNRECORDED)
 
@@ -126,6 +133,9 @@ class Progress(Part):
         resolved = self._records.resolve(command)
         if isinstance(resolved, Rejected) or before is None or before.effect is None:
             return resolved
+
+        # The operator states that the old cluster's run stopped before this effect, so the restore has lost no later
+        # effect either.
         if command.stopped_before and command.resolution is Resolution.RETRY:
             self._trust_records(before.effect.occurrence)
         if self._context.has(Feature.PAST_DOUBTS):
@@ -199,6 +209,7 @@ class Progress(Part):
             if refusal := self._steps.save_page(step):
                 return refusal
             return Done(revision=self._context.revision)
+
         is_new = step.key not in self._steps.of(step.occurrence)
         if refusal := self._steps.save(step, run.run):
             return refusal
@@ -217,10 +228,12 @@ class Progress(Part):
         refusal = self._occurrences.free_bytes_for(row.tenant, len(command.state) - len(row.checkpoint))
         if refusal is not None:
             return refusal
+
         updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)
         # Only new content is progress, which restarts the backoff of deferrals and gives the checkpoint a new revision.
         has_changed = command.state != row.checkpoint
         in_a_row = 0 if has_changed else row.deferrals_in_a_row
+        # A checkpoint from before RECORDED_PATHS has no revision yet.
         needs_revision = has_changed or not row.checkpoint_revision
         if needs_revision and self._context.has(Feature.RECORDED_PATHS):
             updated = replace(updated, checkpoint_revision=self._context.revision + 1)

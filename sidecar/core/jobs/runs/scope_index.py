@@ -7,6 +7,9 @@ Rules
     occurrences, it has only the effects with job scope, unless they are free to be tried as new.
   * A record outlasts its retention while another occurrence that can continue has received its outcome (a *loan*), or
     has tried the same effect without success. Loans count against ``record_bytes_max``.
+
+Terms
+  * A *scope* is that identity of an effect: (tenant, job, the end of the record's key).
 """
 
 from __future__ import annotations
@@ -99,9 +102,11 @@ class ScopeIndex(Part):
         """Add an effect to the index or remove it, depending on whether other occurrences must be able to find it."""
         if record.effect is None:
             return
+        # ``needs_lookup`` means that a failed try may have happened, which other occurrences must know.
         is_free_to_try = record.state is RecordState.RETRYABLE and not record.needs_lookup
         binds_job = record.has_job_scope and not is_free_to_try
         is_relevant = binds_job or self._can_continue(record)
+        # A hold of the whole path is no effect (records.py).
         if record.holds_whole_path or not is_relevant:
             self.on_record_removed(record)
         elif (record.tenant, record.key) not in self._scopes:

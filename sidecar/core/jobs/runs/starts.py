@@ -18,6 +18,9 @@ Rules
     occurrence goes to another worker.
   * An occurrence with a recorded path (progress.py) goes only to a session that has declared that it follows paths.
     It waits for such a session until its starting deadline, and is then held.
+
+Terms
+  * A run is ``claimed`` if a polling session has requested it. Other runs are assigned to workers.
 """
 
 from __future__ import annotations
@@ -85,12 +88,14 @@ class RunStarts(Part):
         if self._assignment.is_idle():
             return
         self._assignment.begin_round()
+        # Each pass starts, delays or ends its occurrence, so ``next`` moves on to another one.
         while True:
             pair = self._assignment.next()
             if pair is None:
                 return
             row, session = pair
             job = self._jobs.table[(row.tenant, row.job)]
+            # A shadow job starts no run, so the start rate does not limit it.
             if job.spec.mode is not Mode.SHADOW and not self._start_rate.allowance(row.tenant):
                 self.held_back = True
                 return
@@ -120,6 +125,7 @@ class RunStarts(Part):
                 if refusal := self._reject_if_all_off(command):
                     return refusal
                 return RunClaimed(run="", token=0, revision=self._context.revision)
+
             job = self._jobs.table[(row.tenant, row.job)]
             shadow = job.spec.mode is Mode.SHADOW
             if not shadow and not self._start_rate.allowance(row.tenant):
@@ -155,6 +161,8 @@ class RunStarts(Part):
         if late_ms > job.spec.starting_deadline_ms and self._has_original_deadline(row):
             self._occurrences.end(row, OccurrenceState.MISSED, Why.STARTING_DEADLINE)
             return False
+
+        # A record under the occurrence's own key shows that a caller has begun the same work.
         if job.spec.mode is Mode.SHADOW or not self._records.table:
             return True
         record = self._find_record(row)
@@ -184,6 +192,7 @@ class RunStarts(Part):
 
     def _start(self, row: Occurrence, job: Job, session: Session, *, claimed: bool) -> Run | None:
         """Start a run. Return None if the occurrence must wait or has ended instead."""
+        # An older client could repeat effects, by ignoring the recorded path or by forming other keys for them.
         if self._would_ignore_path(row, session):
             self._await_newer_client(replace(row, needs_paths=True), job)
             return None
@@ -193,6 +202,7 @@ class RunStarts(Part):
         allowance = start_checks(self._context).admit(row, job)
         if allowance is None:
             return None
+
         context = self._context
         token = self._leases.next_token()
         self._start_rate.count_start()
@@ -215,11 +225,13 @@ class RunStarts(Part):
             deadline_ms=context.now_ms + job.spec.timeout_ms,
             timeout_ms=job.spec.timeout_ms,
             claimed=claimed,
+            # A claimed run is delivered by the response to the claim itself.
             undelivered=tracks_delivery and not claimed,
             limits=needed_limits(job),
             share=allowance,
         )
         self._shared_limits.record_start(run.tenant, run.limits)
+
         row = self._old_keys.mark_start(row, session.session, claimed=claimed)
         row = self._occurrences.without_report_wait(row, job)
         row = self._as_running(row, run)

@@ -86,6 +86,7 @@ class Workers(JobListener):
             plain_keys=command.plain_keys,
             follows_paths=command.follows_paths,
         )
+        # An outdated client forms other keys for effects, so it cannot continue every occurrence.
         if command.plain_keys:
             self.outdated.pop(session.session, None)
         else:
@@ -134,6 +135,7 @@ class Workers(JobListener):
             worker = self.table[session]
             if worker.slots and self._sessions.can_be_given_work(session):
                 workers += 1
+                # A worker that has lowered its slots can have more runs than slots.
                 free_slots += max(0, worker.slots - self._busy.get(session, 0))
         return workers, free_slots
 
@@ -144,6 +146,7 @@ class Workers(JobListener):
             if worker.slots and self._sessions.can_be_given_work(session):
                 tenant = self._sessions.table[session].tenant
                 workers, free, runs = found.get(tenant, (0, 0, 0))
+                # A worker that has lowered its slots can have more runs than slots.
                 found[tenant] = (workers + 1, free + max(0, worker.slots - self._busy.get(session, 0)), runs)
         return found
 
