@@ -118,6 +118,7 @@ def _restore_shape(value: Any, hint: Any) -> Any:
     origin = get_origin(hint) or hint
     inside = get_args(hint)
     if origin in (Union, types.UnionType):
+        # If the value fits several members of the union, its original type is unknown, and it stays as it is.
         fitting = [each for each in inside if _fits(value, get_origin(each) or each)]
         return _restore_shape(value, fitting[0]) if len(fitting) == 1 else value
     if origin in (list, tuple) and isinstance(value, list):

@@ -1,5 +1,7 @@
 """The approval of one call of an effect.
 
+A *verdict* is the answer to a request for approval. Its *subject* is the effect together with its arguments.
+
 Rules (requirement 18 of docs/reference/protocol.md)
   * A verdict is about one effect with exactly the arguments that the approver saw. Every later attempt gets it.
     The public plain data of ``self`` counts as an argument.
@@ -77,6 +79,8 @@ class Approval:
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the arguments of {self._call.name} cannot be shown to an approver ({error})"
             raise run.reject(errors.UnsupportedType(f"{message}. Pass only plain data")) from None
+
+        # WAIT means that there is no verdict yet, and REPLAY that it is a rejection. An approved call just returns.
         action = decisions.decide_approval(subject.verdict, is_needed=True).action
         if action is Action.WAIT:
             self._check_self_is_stable(subject.key)
@@ -87,7 +91,8 @@ class Approval:
 
     def check_not_rejected(self) -> None:
         """Raise ApprovalRejected if exactly this call was rejected, even if other arguments were approved later."""
-        if all(each.approved for each in self._state.decisions.values()):
+        has_no_rejection = all(each.approved for each in self._state.decisions.values())
+        if has_no_rejection:
             return
         try:
             verdict = self._find_subject().verdict
@@ -118,8 +123,11 @@ class Approval:
         self_data = plain_data(public_attributes(instance))
         key = digest([effect, named])
         if self_data:
+            # The first half omits the values of ``self``, so `_check_self_is_stable` can find verdicts about other
+            # values.
             key = digest([key, sorted(self_data)])[:KEY_PART_DIGITS] + digest(self_data)[:KEY_PART_DIGITS]
         verdict = verdicts.get(key)
+        # An older release may have asked for the same call of a method under another key.
         if verdict is None and instance is not None:
             older_verdict = verdicts.get(released_action_key(effect, named, instance))
             if older_verdict is not None and not older_verdict.effect:  # Only older releases omit ``effect``.
@@ -149,6 +157,7 @@ class Approval:
             raise run.reject(
                 errors.InvalidArgument(f"{message}. Put its request or command into an effect or a step of its own")
             )
+
         request = job_pb2.ActionRequest(key=key, function=call.name, arguments=arguments)
         if Feature.JOB_SCOPE.is_in(run.message):
             request.effect = call.key
@@ -156,6 +165,8 @@ class Approval:
         if request.ByteSize() > REQUEST_BYTES_MAX:
             message = f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown"
             raise run.reject(errors.TooLarge(f"{message} {REQUEST_BYTES_MAX:,}. Pass a reference to the data"))
+
+        # If the report is full, the call waits all the same, and a later attempt files its request.
         if len(run.requests) < REQUESTS_MAX:
             size = sum(each.ByteSize() for each in list(run.requests.values()))
             if size + request.ByteSize() <= REQUEST_BYTES_MAX:

@@ -1,5 +1,9 @@
 """Reports the calls of a run to the cluster, which shows them to people.
 
+An *entry* is one call as people see it. It has a *number* only once it has been queued for a report. The handler has an
+entry too, for an error that no call explains. A *notice* is a warning about a call, such as that a replay has skipped
+it.
+
 Rules
   * A report never changes a run. Nothing waits for its response, and nothing here raises into a handler.
   * Changes are sent once a second, and ahead of the run's final report. If too many pile up, the oldest are dropped.
@@ -250,6 +254,8 @@ class CallLog:
             log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
         if not Feature.NOTICES.is_in(self.run):
             return
+
+        # A notice with a kind of its own gets a separate entry. Any other is put on the current call.
         own_kind = NOTICE_KINDS.get(notice)
         entry = self.start(own_kind, name, detail, key) if own_kind else self.current()
         entry.message.notice = notice
@@ -268,11 +274,13 @@ class CallLog:
                 return
             if entry in self.running or entry is self._handler:
                 message.duration_ms = round(age * 1000)
+            # A brief wait and the handler's own entry are left out, unless they are fatal or have been shown before.
             is_brief = message.kind == job_pb2.CALL_KIND_WAIT and age < WAIT_MIN_S
             is_left_out = is_brief or entry is self._handler
             was_queued_before = bool(message.number)
             if was_queued_before or entry is self._fatal or not is_left_out:
                 self._enqueue(entry)
+            # Only the first change starts the timer that sends the queue.
             was_armed = self._is_armed
             self._is_armed = True
         if not was_armed:
@@ -289,6 +297,7 @@ class CallLog:
         self._unsent[entry] = size
         self._unsent_bytes += size
         while self._unsent_bytes > UNSENT_BYTES_MAX:
+            # Drop the oldest call that has no logged notice, or else the oldest of all.
             oldest = next(iter(self._unsent))
             dropped = next((each for each in self._unsent if each not in self._spared), oldest)
             self._unsent_bytes -= self._unsent.pop(dropped)
@@ -314,9 +323,11 @@ class CallLog:
             shown = error
         else:
             found, shown = self._find_origin(error)
+        # No call explains the error, so it is shown on the handler's own entry.
         if found is None or found is self._handler:
             found = self._handler_entry()
             found.fail(error)
+        # A handler that defers by itself has no failure to show.
         is_own_deferral = found is self._handler and found.message.state == job_pb2.CALL_STATE_DEFERRED
         if not is_own_deferral:
             found.message.traceback = format_traceback(shown) if self.is_on else ""
@@ -386,6 +397,7 @@ class CallLog:
                 self._arm()
 
     def send(self) -> None:
+        """Send all queued changes now, without waiting for the responses."""
         with self.lock:
             entries = list(self._unsent)
             self._unsent = OrderedDict()

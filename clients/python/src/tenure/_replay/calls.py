@@ -41,10 +41,12 @@ class Numbers:
     def take(self, step: str, preferred: int, is_reserved: Callable[[int], bool]) -> int:
         """Take the preferred number if it is free, and otherwise the lowest free one."""
         with _counting:
+            # All numbers below ``lowest`` are taken. Remembering that keeps many identical calls from being quadratic.
             lowest = self._lowest.get(step, 0)
             while (step, lowest) in self._taken:
                 lowest += 1
             self._lowest[step] = lowest
+            # A reserved number belongs to a recorded call that has not come yet.
             candidates = itertools.chain([preferred], itertools.count(lowest))
             number = next(each for each in candidates if (step, each) not in self._taken and not is_reserved(each))
             self._taken.add((step, number))

@@ -107,6 +107,7 @@ def decide_failed_call(facts: Facts, entry: Entry, call: FailedCall) -> Decision
         return _RUN
     if entry.outcome == Outcome.CANCELLED:
         return _WAIT  # The handler's own timeout is expected to cancel it again. If not, it runs.
+    # The error cannot be raised, and running the call could add its work to that of its fallback (Caught error).
     if not call.is_rebuilt:
         return Decision(Action.HOLD, holds_path=True)
     if call.is_rejection and entry.owed >= Owed.CALL:
@@ -119,6 +120,7 @@ def must_try_again(facts: Facts, entry: Entry, call: FailedCall) -> bool:
     outdated = is_outdated(facts, entry, is_overcome=call.is_overcome)
     if outdated and call.is_in_effect:
         return True  # Raising it would stop the attempt, and leave the enclosing effect in doubt.
+    # An operator has allowed another try, or an earlier attempt has already made one that succeeded.
     is_allowed = outdated or facts.is_cleared(entry.failed_token) or call.has_later_result
     return is_allowed and entry.outcome == Outcome.ERROR and not call.is_rebuilt
 
@@ -156,7 +158,8 @@ def has_other_arguments(facts: Facts, call: EffectCall) -> bool:
 def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps: bool) -> Decision:
     """Decide whether its key excuses a call that has other arguments than its record."""
     record = facts.effects[call.key]
-    if facts.is_cleared(record.run_token):
+    has_accepted_new_path = facts.is_cleared(record.run_token)
+    if has_accepted_new_path:
         return _REPLAY
     if _follows_loss(facts, record):
         cause = _explain_loss(facts, record)
@@ -172,11 +175,13 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
 
 def may_repeat_doubt(facts: Facts, call: EffectCall) -> bool:
     """Return whether a new effect stops the attempt: it looks like the next try of a doubt, and not the next item."""
+    # A key tells a retry from the next item. The older forms have no digests of their arguments to compare.
     if not facts.doubts or call.key_definition or not call.arguments:
         return False
     own_arguments = set(call.arguments.split(".")[:-1])  # The last digest is that of ``self``.
     for doubt in list(facts.doubts.values()):
         shares_argument = not own_arguments.isdisjoint(doubt.arguments.split("."))
+        # A repeated step may have produced wholly new arguments for the same work, such as another draft.
         if doubt.name == call.name and (shares_argument or facts.has_repeated_step_since_doubt):
             return True
     return False
@@ -257,6 +262,7 @@ def decide_lost_turn(facts: Facts, turn: Named, loop_id: str, lost_ms: int) -> D
     if earlier_hold is not None and earlier_hold.state != RECORD_STATE_UNKNOWN:
         return _RUN  # An operator has settled it.
     for record in facts.list_possible():
+        # An effect may rest on the lost response if it is inside the loop, or has begun after that was saved.
         has_followed = loop_id in enclosing_ids(record) or 0 < lost_ms <= record.begun_ms
         if has_followed and not _is_reached(facts, record):
             why = (
@@ -271,15 +277,21 @@ def decide_lost_turn(facts: Facts, turn: Named, loop_id: str, lost_ms: int) -> D
 def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decision]:
     """Return the holds for a handler that has returned. Without any, the attempt may succeed."""
     skipped = list_skipped(facts)
+
+    # The rules Owed effects and Loss.
     for record in skipped:
         if facts.owes(record) >= Owed.CALL:
             return [_hold_missing(record, AFTER_RETRY)]
         if _follows_loss(facts, record):
             return [_hold_missing(record, _explain_loss(facts, record))]
+
+    # The rule Half-done item. The last effect before the hand-over is the likeliest to belong to that item.
     for hand_over in hand_overs:
         before = [each for each in skipped if each.run_token <= hand_over.token]
         if before:
             return [_hold_half_done(before[-1], hand_over)]
+
+    # The rule Abandoned try. Its hold begins the record without a fingerprint, which a record with one would reject.
     abandoned = [each for each in skipped if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
     return [_hold_abandoned(each) for each in abandoned]
 
@@ -294,6 +306,7 @@ def list_skipped(facts: Facts) -> list[Record]:
 
 def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
     """Yield the earlier effects that the attempt must still reach before ``call`` may start."""
+    # `_is_excused` depends on nothing else of the call, so such calls share one cached list.
     kind = (call.name, call.key_definition, call.is_retry)
     blockers = facts.blockers.get(kind)
     if blockers is None:
@@ -302,11 +315,13 @@ def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
     # An effect stays reached, so the cache can drop it for good.
     while blockers and _is_reached(facts, blockers[0]):
         blockers.popleft()
+
     call_id = facts.id_of(call.key)
     last_try = facts.effects.get(call.key)
     for record in blockers:
         if last_try is not None and _is_after_try(facts, record, last_try):
             continue
+        # An effect inside this call can be reached only after the call has started.
         if call_id not in enclosing_ids(record) and not _is_reached(facts, record):
             yield record
 
@@ -315,6 +330,7 @@ def _is_reached(facts: Facts, record: Record) -> bool:
     """Return whether the attempt has called an effect, replayed a call around it, or loaded a later checkpoint."""
     if record.key in facts.reached:
         return True
+    # The enclosing call has since succeeded without this effect, so replaying that call does not reach it.
     if facts.left_out and facts.id_of(record.key) in facts.left_out:
         return False
     if not facts.replayed.isdisjoint(enclosing_ids(record)):
@@ -339,7 +355,8 @@ def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
     if record.begun_ms >= facts.lost_step_ms or facts.follows_unreached_request(record):
         return False
     definition = record.placement.key_definition
-    if record.name == call.name and definition != call.key_definition:
+    is_key_redefined = record.name == call.name and definition != call.key_definition
+    if is_key_redefined:
         return False
     return facts.is_defined(record.name, definition)
 

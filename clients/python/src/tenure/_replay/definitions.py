@@ -1,4 +1,9 @@
-"""A function that has `tenure.step` or `tenure.effect`: its name, and what identifies each of its calls."""
+"""A function that has `tenure.step` or `tenure.effect`: its name, and what identifies each of its calls.
+
+A call's *identity* selects its record: its ``key=``, or else its arguments. Its `Caller` has what else the call depends
+on, to detect two different calls with one identity. To *stabilize* a value is to replace the parts that differ in every
+attempt.
+"""
 
 from __future__ import annotations
 
@@ -97,6 +102,7 @@ class Definition:
         if yields(function) or yields(inner):
             message = f"{self.name} yields, so calling it does no work that could be recorded. Return a list instead"
             raise errors.UnsupportedType(message)
+
         self.function = function
         self._kind = kind
         self._class = qualified.split(".")[-2:-1]  # the name of a method's class, in a list that may be empty
@@ -105,6 +111,7 @@ class Definition:
         self._key = [key] if isinstance(key, str) else key
         if not (self._key is None or callable(self._key)):
             self._check_names(self._key)
+        # A replay checks here whether the code still defines a recorded effect's key in the same way.
         if kind == "effect" and key is not None:
             _keyed.setdefault(self.name, {})[getattr(function, "__module__", ""), qualified] = self
 
@@ -148,16 +155,20 @@ class Definition:
         except TypeError:
             # Another decorator may supply arguments. Parameter names then no longer match the positions.
             key_names_parameters = self._key is not None and not callable(self._key)
-            if self._inner is self.function or key_names_parameters:
+            has_no_other_decorator = self._inner is self.function
+            if has_no_other_decorator or key_names_parameters:
                 raise
             bound = inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
         bound.apply_defaults()
+
+        # Inside an agent loop, a framework passes its own context object, which differs in every attempt.
         if (parent := current_call.get()) is not None:
             for name, value in bound.arguments.items():
                 if isinstance(value, parent.loop.contexts):
                     bound.arguments[name] = parent.loop.stand_in
         without_self = {name: each for name, each in bound.arguments.items() if name != "self"}
         bound.arguments.update(self._stabilize(without_self))
+
         named = dict(bound.arguments)
         takes_self = next(iter(named), "") == "self"
         instance = named.pop("self") if takes_self else getattr(self.function, "__self__", None)
@@ -184,6 +195,7 @@ class Definition:
             fields = self._stabilize(comparable_fields(instance))
             which: object = self._list_identifying(instance, fields, values)
             detail = summarize(fields | named)
+            # Models and enums are hashed without their classes, so two classes with equal data would share a record.
             arguments = [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
             if not values and not fields:  # Only the object's attributes can distinguish such calls.
                 arguments = _digest_each(list(getattr(instance, "__dict__", {}).values()))
@@ -208,6 +220,7 @@ class Definition:
             remedy = "Return plain data" if self.has_key else "Pass key="
             message = f"the {source} of {self._kind} {self.name!r} cannot identify it ({error}). {remedy} that does"
             raise errors.UnsupportedType(message, facts={"field": "key"}) from None
+
         # Calls of a step with the same key may share its result, so only their functions are compared.
         if self.has_key and self._kind == "step":
             return Identity(which, text, hashed, detail, Caller(self._inner))
@@ -216,6 +229,7 @@ class Definition:
     def _list_identifying(self, instance: object, fields: Mapping[str, object], values: list[object]) -> list[object]:
         """Return the parts that identify a call without a key: its object's subclass and fields, and its arguments."""
         parts: list[object] = []
+        # Subclasses share an inherited method's name. The ``__self__`` of a built-in function is only its module.
         is_subclass = instance is not None and [type(instance).__name__] != self._class
         if is_subclass and not inspect.ismodule(instance):
             parts.append(type(instance).__name__)
@@ -307,6 +321,7 @@ def _describe_code(value: object, seen: set[CodeType], scope: Mapping[str, objec
         return [_describe_code(each, seen, scope) for each in value]
     if isinstance(value, functools.partial):
         return _describe_code((value.func, value.args, tuple(value.keywords.items())), seen)
+    # An ``itemgetter`` or ``attrgetter`` has no code, but its repr shows what it selects.
     if type(value).__module__ == "operator":
         return repr(value)
     return value if isinstance(value, str | int) else getattr(value, "__qualname__", None)
@@ -322,6 +337,7 @@ def _is_same(before: Any, now: Any) -> bool:
         return True
     if isinstance(before, functools.partial) and isinstance(now, functools.partial):
         return _is_same(before.func, now.func)
+    # A nested function is a new object whenever its ``def`` runs, so its code is compared.
     if inspect.isroutine(before):
         return bool(getattr(before, "__code__", before) == getattr(now, "__code__", now))
     try:

@@ -95,6 +95,7 @@ IN_THREAD = InThread()
 def run_blocking(protocol: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that waits only through `IN_THREAD`, and return its value."""
     try:
+        # The coroutine never suspends, so this one step runs it to its end.
         protocol.send(None)
     except StopIteration as stop:
         value: T = stop.value

@@ -1,5 +1,12 @@
 """The protocol of an effect: an action that happens once across all attempts at an occurrence.
 
+Terms
+  * The *record* is the effect's state in the cluster. To *begin* it returns its known outcome, or else starts a *try*.
+    An `Attempt` or `AttemptState` is one such try, and not an attempt at the occurrence.
+  * The *admission* says which record to begin, and whether that is only to hold the occurrence for review (path.py).
+  * A *lookup* is the user's ``in_doubt`` function, which finds out whether an earlier try has happened.
+  * A *request* is a request for approval. The *turn* takes the call through the journal (turns.py).
+
 Rules
   * An effect starts only if decisions.py lets it, and only if the run is still valid at the last moment.
   * Its record is committed as running before its function starts, so a crash after that leaves it in doubt.
@@ -84,10 +91,13 @@ class Effect:
             raise state.reject(errors.InvalidArgument(message))
         try:
             with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
+                # Only a call of `tenure.effect` has digests of its arguments.
                 self._turn = await Turn(state, call.key, is_decorated=bool(call.arguments)).enter(driver)
                 try:
                     return await self._turn.run(driver, call, lambda: self._finish(driver, check))
                 except errors.AwaitingApproval:
+                    # The replay after the verdict must take the same branch. The exception may cancel the run's other
+                    # calls, so they finish first.
                     self._turn.bind_earlier_errors()
                     await state.path.wind_down(driver, call, state.time_left)
                     state.has_raised_wait = True
@@ -125,6 +135,7 @@ class Effect:
             elsewhere = await self._find_in_job(driver)
             if elsewhere is not None:
                 return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
+
         self._check_not_stopped()
         await self._check_may_start(driver)
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
@@ -133,6 +144,7 @@ class Effect:
             await self._check_approval(driver, is_after_request=True)
         # An effect that has come this far before the first request may continue.
         is_after_request = bool(state.requests)
+
         admission = await state.admit(driver, call)
         begun = await self._begin_in_order(driver, admission)
         if not isinstance(begun, Attempt):
@@ -147,6 +159,7 @@ class Effect:
         if not state.facts.has_answer(admission.key):
             await self._turn.wait_for_state(driver, self._call)
             await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
+        # A stored result may belong ahead of the outcomes that already wait, so they wait for this read.
         with state.replay.order.loading() if is_stored else nullcontext():
             begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
         if earlier is not None and is_stored:
@@ -177,14 +190,18 @@ class Effect:
         call = self._call
         changes = self._turn.changes
         options = replace(self._options, attach_changes=changes.attach_to) if call.watch else self._options
+
         found = await self._look_up(driver, attempt)
         if found is not None:
+            # The earlier try has stored nothing, so its changes to a loop's state are unknown unless the lookup made
+            # some.
             if not changes.has_changes:
                 changes.note_unknown()
             state.facts.note_replay(call.key)
             state.replay.has_new_effect = True
             return await keep(driver, options, attempt, found)
         try:
+            # Time has passed since the earlier checks, in which the arguments or the run's state may have changed.
             await self._check_approval(driver, is_after_request)
             check()
             self._check_tools_are_running()
@@ -193,12 +210,15 @@ class Effect:
             # The function has not started, so the record is freed instead of being left in doubt.
             state.connection.io_thread.post(attempt.give_up)
             raise
-        if state.message.attempt > 1 and attempt.number == 1 and not state.facts.has_path:
+
+        is_new_in_later_attempt = state.message.attempt > 1 and attempt.number == 1
+        if is_new_in_later_attempt and not state.facts.has_path:
             warn_once(
                 "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
                 "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
             )
         call.has_begun = True
+        # Take a snapshot of the arguments, because a replay would lack any change that the function makes to them.
         given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
         value = await perform(driver, options, attempt, changes.watch(self._function), call)
         if given is not None:
@@ -217,6 +237,7 @@ class Effect:
         if not isinstance(begun, Completed):
             return begun
         result, stored = detach(begun.result)
+        # An operator has supplied the result, so nobody has recorded what the function changed.
         if stored is None and self._was_settled:
             self._turn.changes.note_unknown()
         await self._turn.changes.load_or_hold(driver, stored)
@@ -237,6 +258,8 @@ class Effect:
     async def _find_in_job(self, driver: Driver) -> Known | None:
         """Return the outcome that another occurrence has, before this one would ask a person or be held for it."""
         state = self._state
+        # Only an occurrence with earlier effects can be held. Without that risk, beginning the record finds the
+        # outcome.
         may_need_a_person = self._approval is not None or state.message.has_effects
         if not may_need_a_person or not await state.path.is_new(driver, self._call):
             return None
@@ -285,7 +308,9 @@ class Effect:
         reports_late = Feature.LATE_OUTCOMES.is_in(state.message)
         # A hold and an effect after a restore are in doubt although they have not started.
         would_start = not (peek or admission.hold or state.message.restored)
+        # If the session is lost before the response, a later one frees the record, which would otherwise be in doubt.
         on_unanswered = functools.partial(report_never_started, state) if reports_late and would_start else None
+
         beginning = records.begin_record(
             state.connection,
             admission.key,
@@ -302,6 +327,7 @@ class Effect:
         )
         try:
             begun = await beginning
+        # The run ends with its session, so the handler gets RunEnded.
         except errors.SessionLost:
             state.raise_if_cancelled()
             raise
@@ -339,9 +365,11 @@ class Effect:
         current_call.reset(token)
         failure = first_error(cancelled, self._call.own_error)
         if failure is not None:
+            # The record stays open for another try, which starts with the lookup again.
             text = "nobody could find out whether it has happened"
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
             raise failure
+
         answer = _classify_lookup(found, self._call)
         action = decisions.decide_lookup(self._state.facts, self._call, answer, attempt.number).action
         if action is Action.HOLD:
@@ -352,6 +380,7 @@ class Effect:
             await driver.finish(self._state.connection.io_thread, lambda: attempt.hold(why))
             self._state.stop_effects(why)
             raise errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
+        # The earlier tries are now accounted for, so a rejection of this one proves that nothing has happened.
         attempt.may_repeat = False
         return found if action is Action.REPLAY else None
 
@@ -370,6 +399,7 @@ class Effect:
             state.calls.current().mark_reused()
             return self._options.replay(begun)
         except errors.RecordUnknown as error:
+            # The handler may catch this error, and start a fallback for work that has happened.
             if decisions.is_earlier_doubt(state.facts, call):
                 state.stop_effects(f"the effect {call} is in doubt")
             raise self._explain_doubt(error, admission) from None
@@ -390,8 +420,11 @@ class Effect:
                 "distinguishes them, or raises an error",
                 call.name,
             )
+
+        # With job scope, the record may come from another occurrence, which `_compare_arguments` does not see.
         if call.has_job_scope and self._recorded_arguments not in ("", call.arguments):
             state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+        # This attempt has called a decorated effect twice with one identity, and it has happened only once.
         if call.arguments and is_repeat:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
 
@@ -420,6 +453,7 @@ def _classify_lookup(found: object, call: Call) -> Lookup:
         return Lookup.NOT_FOUND
     if not call.decorated:
         return Lookup.FOUND  # The older forms take any value for the result.
+    # False or an empty list may be the effect's result, or may be meant as "not found".
     is_empty_collection = isinstance(found, Sized) and not isinstance(found, str | bytes) and len(found) == 0
     return Lookup.UNCLEAR if found is False or is_empty_collection else Lookup.FOUND
 

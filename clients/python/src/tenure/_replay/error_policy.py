@@ -2,6 +2,9 @@
 
 An effect can be tried again only with proof that it has not happened. Any other error leaves it in doubt, because a
 timeout or a bug may follow a request that the receiver has already processed.
+
+A `Failure` that is ``retryable`` and ``rejected`` means "not done", and one without flags is permanent. A call *has
+written* if it has made a request or started a command that may have changed something.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ class ProofPolicy:
         # 307 and 308 ask for the same request at another address, so it has not been processed.
         if status >= 400 or status in (307, 308):
             return error_for(value)
+        # A tool that has only read may describe the failure to the model, as its ordinary result.
         may_report_error = self._is_tool and not call.has_written
         if call.requests.has_only_failures and not may_report_error:
             message = f"{call.name} returned although none of its HTTP requests succeeded, lookups and logins aside"
@@ -71,6 +75,7 @@ class ProofPolicy:
     def failure(
         self, error: BaseException, handled: BaseException | None, call: Call | None, *, may_repeat: bool
     ) -> Failure:
+        # This recognizes `NotNow`, which belongs to a higher layer and cannot be imported here.
         defers = self._is_tool and getattr(error, "not_now", None) is True
         declined = judge_declined(error, call, defers=defers)
         if declined is not None:
@@ -85,6 +90,7 @@ class ProofPolicy:
 
 def judge_declined(error: BaseException, call: Call | None, *, defers: bool = False) -> Failure | None:
     """Return the outcome of a function that was ended by an approval, or has itself declined the call, or else None."""
+    # These are the exceptions with which a tool answers its framework, for example to make the model try again.
     answers = () if call is None else call.loop.answers
     refusals = (errors.AwaitingApproval, errors.ApprovalRejected, *answers)
     has_declined = all(isinstance(each, refusals) for each in errors.flatten_group(error))

@@ -114,6 +114,7 @@ class Facts:
         record = self.effects.get(key)
         if record is None:
             return
+        # Only the record of a hold has this: the key of the earlier effect that the held call may have repeated.
         stands_for = record.placement.stands_for
         if record.state == RECORD_STATE_RETRYABLE:
             self.tried_again.add(self.id_of(key))
@@ -204,6 +205,7 @@ class Facts:
     def is_same_work_confirmed(self, token: int) -> bool:
         """Return whether a person has said that a call of this run, or of a later one, was an effect from before it."""
         for hold in self.effects.values():
+            # A record that is no hold stands for nothing, and finds no effect here.
             effect = self.effects.get(hold.placement.stands_for)
             is_confirmed = hold.state == RECORD_STATE_COMPLETED and not hold.cleared
             if effect is not None and is_confirmed and effect.run_token < token <= hold.run_token:

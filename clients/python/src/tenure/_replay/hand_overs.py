@@ -1,5 +1,8 @@
 """Stops a run between two calls, so that neither a shutdown nor a lost session leaves an effect in doubt.
 
+A run is *overdue* once the shutdown's deadline has passed, and only its begun effects delay its cancellation.
+``stopped_before`` names the first call that was handed over, so it is set once the hand-over is final.
+
 Rules
   * A run on a stopping replica is *handed over* before its next new step or effect. Replays continue, and so do the
     calls inside a begun effect.
@@ -53,6 +56,7 @@ async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> No
         return
     if stopping.is_inside_effect(call) or _blocks_event_loop(driver):
         return
+    # The wait ends when the worker really cancels the handler (_runs/begun_effects.py).
     while stopping.spares_effects and run.facts.has_path and not run.valid and not run.ended:
         await driver.wait(Future(), POLL_S)
 
@@ -76,6 +80,7 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
             turn.bind_earlier_errors()
         return run.reject(HandedOver(f"{call.name} has not started, because another replica continues the run"))
 
+    # Note the stop before the journal is saved. Then let the other calls finish.
     if is_on_path:
         with replay.lock:
             replay.journal.note_stop(turn.entry.group, StoppedCall(run.token, str(call)))
@@ -87,6 +92,8 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
     except BaseException:
         stop()  # The handler's own timeout must not lead to a fallback that only this wait has caused.
         raise
+
+    # Those calls may have left a doubt or an unstored result, so decide again.
     is_at_rest = not stopping.effects and not stopping.streams
     if stopping.stopped_before or (is_at_rest and _can_continue_elsewhere(run, call)):
         raise stop()
@@ -102,6 +109,7 @@ def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     is_written_for_replays = call.decorated or run.facts.has_path or run.stopping.has_loop
     if not is_written_for_replays:
         return False
+    # A doubt, a stop or a request for approval has to end the attempt with its own report.
     if run.replay.why_unreplayable or run.facts.doubts or run.facts.why_no_effects or run.requests:
         return False
     owner = current_owner()

@@ -60,6 +60,7 @@ class EffectOptions:
                     raise
             case Failed(error=text, took_effect=True):
                 raise errors.ResultNotKept(text, reason="RESULT_NOT_KEPT", facts=facts)
+            # An older sidecar stores a doubt as a failure with a mark in its text.
             case Failed(error=text) if not is_interrupted(text):
                 raise errors.RecordFailed(text or f"{where} failed permanently", reason="RECORD_FAILED", facts=facts)
             case InProgress():
@@ -118,6 +119,8 @@ async def perform(
     call: Call | None = None,
 ) -> Any:
     """Call the function of an attempt, and record its outcome. Return or raise what the function did."""
+    # The tracker finds the threads that outlive the function. An exception that the caller is already handling becomes
+    # the context of the function's error, but says nothing about its outcome.
     tracker = SpawnTracker()
     handled = sys.exception()
     leave = tracker.enter()
@@ -125,6 +128,7 @@ async def perform(
         options.policy.prepare(call)
     value, error, cancelled = await driver.call(function)
     leave()
+
     # ``failed`` decides the recorded outcome, also for a returned failure. ``error`` is what the caller gets raised.
     failed = options.policy.error_in(value, call) if error is None else error
     if call is not None and call.requests.may_have_written_twice:
@@ -135,6 +139,7 @@ async def perform(
         )
     if failed is None:
         return await keep(driver, options, attempt, value, cancelled)
+
     if options.policy.raises_returned_errors:
         error = failed
     if call is not None:
@@ -155,6 +160,7 @@ async def perform(
         driver.detach(attempt.connection.io_thread, attempt.ending(end))
         raise error
     _, report_error, cancelled_later = await driver.finish(attempt.connection.io_thread, attempt.ending(end))
+    # A cancellation comes first, because swallowing it would keep the caller's task running.
     raised = first_error(cancelled_later, cancelled, error)
     if raised is None:
         return value

@@ -61,6 +61,7 @@ def _purpose_of(sent: SentRequest) -> _Purpose:
 
 def _identify(sent: SentRequest) -> object:
     """Return a value that is equal for a request and its repeat."""
+    # With such a method, a later request to the URL replaces the earlier one, whatever its body.
     if sent.url and sent.method in IDEMPOTENT_METHODS:
         return sent.method, sent.url
     if sent.body is None:

@@ -3,6 +3,10 @@
 Stored results all arrive at once. Without this order, another task would win a race, a semaphore or the first place in
 ``as_completed`` than in the earlier attempt, and the handler would do something else with the same results.
 
+An outcome's *position* is its place in that order, and it takes its *turn* when it is handed out. A position is
+*expected* if the journal has it, and this attempt has not come to it yet. A *move* is any progress, and a *quiet
+period* is a time without one.
+
 Rules
   * An outcome waits for the recorded ones before it, and a new outcome for all recorded ones.
   * The code or the work list may have changed, so a recorded call may never come. It is given up as soon as no other
@@ -122,6 +126,7 @@ class Order:
             bisect.insort(self._queue, waiter, key=lambda each: each.position)
             self._path.has_queued_outcomes = True
         try:
+            # A plain function that is called in an event loop cannot wait, because it blocks the tasks that come first.
             blocks_event_loop = driver is IN_THREAD and asyncio._get_running_loop() is not None
             if not blocks_event_loop:
                 await self._wait_until_handler_rests(driver, waiter, remaining, submitters, since)
@@ -144,8 +149,10 @@ class Order:
             if driver is IN_THREAD:
                 await self._let_threads_rest(driver, {*self._last_threads, *submitters})
             elif since != turns and self.in_use:
+                # Another task has got an outcome since this call started, and has not come to its next call yet.
                 await _let_tasks_run()
-            if turns == self.turns:
+            is_still_next = turns == self.turns
+            if is_still_next:
                 return
 
     async def _wait(self, driver: Driver, waiter: _Waiter, remaining: Callable[[], float]) -> None:
@@ -163,21 +170,29 @@ class Order:
                     self._polls += 1
                 moves = self._moves
                 polls = self._polls
+
+            # Wait behind the first in the queue. Go ahead if it has stopped polling, as in a blocked event loop.
             if not is_first:
                 await driver.wait(waiter.woken, STALL_S)
                 has_first_stalled = moves == self._moves and polls == self._polls
                 if has_first_stalled:
                     return
                 continue
+
+            # After a quiet period, give up all missing calls. The period must not use up the run's remaining time.
             if quiet >= min(self._quiet_s, remaining() / 4):
                 self._give_up((Rank.NEW,))
                 return
+
+            # If nothing else can run, the calls before this one will never come. Later ones still may.
             is_stuck = await self._is_stuck(driver) and moves == self._moves
             has_threads = count_running_calls() or len(self.threads) > 1
             are_threads_idle = idle >= THREADS_IDLE_S or not has_threads
             if is_stuck and are_threads_idle and self._queue[0] is waiter:
                 self._give_up(waiter.position)
                 return
+
+            # Poll less often the longer nothing moves.
             pause = min(max(quiet, POLL_MIN_S), POLL_MAX_S)
             await driver.wait(waiter.woken, pause)
             has_moved = moves != self._moves
@@ -187,6 +202,7 @@ class Order:
     def _has_earlier(self, waiter: _Waiter) -> bool:
         """Return whether an outcome that belongs before the waiter's is expected, or may just be loading."""
         rank = waiter.position[0]
+        # For a new or an expected outcome, the journal alone says what comes first.
         has_known_place = rank == Rank.NEW or (rank == Rank.JOURNAL and waiter.position[1] in self._expected)
         if self._loading and not has_known_place:
             return True

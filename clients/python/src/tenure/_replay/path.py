@@ -2,6 +2,10 @@
 
 A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay. To
 hold it means to record it as in doubt without trying it.
+
+The *path* is the list of effects that earlier attempts have recorded. An attempt *reaches* one by calling or replaying
+it. A call is *working* while it is open and does not wait for other calls. A *quiet period* is a time in which no call
+makes progress.
 """
 
 from __future__ import annotations
@@ -143,12 +147,15 @@ class Path:
         if not Feature.PATHS.is_in(self._message):
             return Admission(call.key)
         placement = self.place(call)
+        # An occurrence with only the older forms of effects is not checked against its path.
         if not self.facts.has_path:
             return Admission(call.key, placement)
         await self._load_effects(driver)
         self.facts.note_record(call.key)
         if self._choose_action(call) in (Action.REPLAY, Action.RUN):
             return Admission(call.key, placement)
+
+        # Earlier effects are still unreached. Let the other tasks reach them, and then decide for good.
         await self._wait_for_replays(driver, call, remaining)
         with self._lock:
             decision = decisions.decide_effect(self.facts, call, may_wait=False)
@@ -208,6 +215,7 @@ class Path:
                     ended_before = self._ended_calls
                     is_alone = None
                 elif quiet_s >= self._short_quiet_s:
+                    # The short period is enough for a lone task. Any other task may be asleep or in plain code.
                     if is_alone is None:
                         is_alone = self._is_alone()
                     if is_alone or quiet_s >= self._long_quiet_s:
@@ -225,18 +233,22 @@ class Path:
         """
         if driver is IN_THREAD and asyncio._get_running_loop() is not None:
             return  # Waiting would block the tasks that it waits for.
-        if not self._winding_down and self._is_alone():
+        has_nothing_to_wait_for = not self._winding_down and self._is_alone()
+        if has_nothing_to_wait_for:
             return
         self._winding_down = True
         quiet_s = 0.0
         ended_before = self._ended_calls
+        # Keep enough of the run's time for its report.
         reserve_s = min(REPORT_S, remaining() / 2)
         with self.blocked(call):
             while remaining() > reserve_s:
+                # A begun effect is never given up, because cancelling it would leave it in doubt.
                 is_acting = any(each.has_begun for each in list(self._working))
                 if is_acting or self._has_moved(ended_before):
                     quiet_s = 0.0
                     ended_before = self._ended_calls
+                # Once one call has waited out the quiet period, the others need not repeat that.
                 has_waited_enough = self._is_quiet(quiet_s, is_busy) or self._wound_down
                 if has_waited_enough and not is_acting:
                     break

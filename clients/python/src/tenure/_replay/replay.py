@@ -1,4 +1,7 @@
-"""Loads and saves the journal, and holds the state that the calls of one attempt share to follow it."""
+"""Loads and saves the journal, and holds the state that the calls of one attempt share to follow it.
+
+journal/journal.py defines the terms, such as *page*, *bound* and *owed*.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +76,7 @@ class Replay:
             await self._run_alone(driver, self._load)
 
     async def _load(self) -> None:
+        """Read the journal once, and prepare the facts and the order of outcomes from it."""
         if self._is_loaded:
             return
         pages = await self._pages.load() if self._may_have_pages else []
@@ -85,6 +89,7 @@ class Replay:
             self._copy_to_facts()
             self.expected = list(journal.list_expected())
             self.overcome = set(journal.find_overcome())
+            # A sequential handler repeats its order by itself.
             if journal.is_concurrent:
                 timed = (at for entry, at in journal.start_positions.items() if entry.timed_out)
                 self.order.expect(journal.list_expected_positions(), timed)
@@ -95,6 +100,7 @@ class Replay:
         journal = self.journal
         facts = self._path.facts
         for entry in journal.positions:
+            # Several tries of one call have an entry each, and the strongest level counts.
             if entry.owed > facts.owed.get(entry.call, Owed.NO):
                 facts.owed[entry.call] = entry.owed
         facts.left_out = {each.call for each in journal.left_out}
@@ -120,6 +126,7 @@ class Replay:
             log.warning("caught errors and the order of calls are not stored, so a replay may be held: %s", error)
             self._is_full = True
             self.note_unreplayable("caught errors and the order of calls are not stored")
+            # A lost journal counts as a lost step: the next attempt may take another branch.
             self._path.note_step_not_stored()
 
     async def _run_alone(self, driver: Driver, work: Callable[[], Awaitable[None]]) -> None:

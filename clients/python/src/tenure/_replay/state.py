@@ -61,6 +61,7 @@ def owner_of(connection: Connection, key: str) -> RunState | None:
     """Return the run that the cluster will link a record to. The key starts with that run's idempotency key."""
     if not _active:
         return None
+    # An idempotency key can contain separators itself, so try each prefix, longest first.
     for end in range(len(key) - 1, 0, -1):
         if key[end] in KEY_SEPARATORS:
             run = _active.get((connection, key[:end]))
@@ -127,11 +128,13 @@ class RunState(RunRight):
     def end(self) -> None:
         super().end()
         key = (self.connection, self.message.idempotency_key)
+        # The next attempt at the occurrence has the same key, and may already have replaced this one.
         if _active.get(key) is self:
             del _active[key]
         self.unawaited.close()
         self.calls.close()
         self.changes.end()
+        # These refer to the user's objects and exceptions, which must not stay alive with the run.
         for each in (self.callers, self.facts.doubts, self.open_effects, self.root.rejections, self.unstored_results):
             each.clear()
 
@@ -186,6 +189,7 @@ class RunState(RunRight):
             self._record_rejection(call, error)
             raise
         finally:
+            # An exception would keep the variables of its frames alive.
             call.own_error = None
             call.rejections.clear()
             self.path.close(call)
@@ -210,6 +214,7 @@ class RunState(RunRight):
         await self.replay.load(driver)
         admission = await self.path.admit(driver, call, self.time_left)
         with self.replay.lock:
+            # If the effect happens, the errors that the handler has caught so far must be raised in every replay.
             self.replay.journal.note_effect(call_id(call.key))
         record = self.facts.effects.get(admission.key)
         is_completed = record is not None and record.state == dedup_pb2.RECORD_STATE_COMPLETED

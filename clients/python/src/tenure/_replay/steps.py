@@ -1,5 +1,9 @@
 """The protocol of a step: work that is safe to repeat but expensive.
 
+The *turn* takes a call through the journal (turns.py). Tenure's own steps have no ``kind``, and need no turn. A result
+is *dropped* if this attempt cannot store it, and *lost* if an earlier attempt has finished the step, but its result is
+not usable.
+
 Rules
   * A result is committed before the call returns, with one commit. An exception goes into the journal (turns.py).
   * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
@@ -90,6 +94,7 @@ class Step:
         running = self._state.running_steps
         ended = Future[None]()
         while True:
+            # `setdefault` claims the key atomically, also between threads.
             first = running.setdefault(self._key, ended)
             if first is ended:
                 break
@@ -111,6 +116,7 @@ class Step:
         """Return the stored result, or MISSING."""
         state = self._state
         message = self._message
+        # Skip the read if it cannot find anything. An older sidecar does not report whether there are steps.
         may_be_stored = message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps
         if not may_be_stored:
             return MISSING
@@ -123,6 +129,7 @@ class Step:
         if decision.action is Action.REPLAY:
             self._note_replayed(step)
             return value
+        # An earlier attempt may already have run the step again, and stored that result under a further key.
         if lost_changes:
             repeated = await self._load_repeat(driver, step.saved_ms, lost_changes)
             if repeated is not MISSING:
@@ -172,11 +179,14 @@ class Step:
         """Return when the function may start. Raise if the run ends, waits or is stopped before this step."""
         if self.turn is not None:
             await self.turn.wait_for_state(driver, self._call)
+            # A tool that wraps a step or an effect leaves this check to that inner call, which may only be replayed.
             if not self._call.is_wrapper:
                 await check_may_start(self._state, driver, self._call, self.turn)
         self._state.raise_if_cancelled()
+        # The handler may have caught AwaitingApproval, and this step could rest on the missing result.
         if self._state.has_raised_wait:
             self._state.check_not_waiting(self._call)
+        # This attempt has replayed an error that an operator has since settled, so the next may not need this step.
         if self._state.replay.outdated:
             self._state.check_not_stopped(self._call)
         # Only the journal can show a replay which of several identical calls this result belongs to.
@@ -191,9 +201,12 @@ class Step:
         arguments = CallArguments(self._state, self._call, self._function)
         function = self._function if self.turn is None else self.turn.changes.watch(self._function)
         value, self._call.own_error, cancelled = await driver.call(function)
+        # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
         failure = first_error(self._call.own_error, self._call.rejection)
         if failure is not None:
             raise cancelled or failure
+
+        # The step's creator can exclude a result from storage, so that the next attempt calls the function again.
         if cancelled is None and not self._keeps(value):
             return value
         request = self._request(value, started)
@@ -206,6 +219,7 @@ class Step:
         raised = first_error(cancelled_later, cancelled, error)
         if raised is not None:
             raise raised
+        # Only the journal tells a replay in which order to restore the changes of parallel calls.
         if self.turn is not None and self.turn.changes.depends_on_order:
             await self._state.replay.save(driver)
         return value
@@ -256,6 +270,7 @@ class Step:
                 await self._save(request)  # Saving the result failed, so try to record the step without its result.
         else:
             self._state.saved_steps.add(self._key)
+            # Repeating a lost step, or saving one without its result, is no progress (_runs/endings.py).
             self._state.replay.has_new_step |= not (self.lost_ms or self.is_dropped)
 
     async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:

@@ -31,6 +31,7 @@ class Stopping:
     @contextmanager
     def performing(self, call: Call, owner: object, *, is_repeatable: bool) -> Iterator[None]:
         """Enclose a begun effect. ``owner`` is its task or thread."""
+        # Only a task can be cancelled, so an effect in a thread is never listed as repeatable.
         if isinstance(owner, asyncio.Task):
             self._tasks_with_effects.add(owner)
             if is_repeatable:

@@ -52,5 +52,6 @@ def list_causes(error: BaseException) -> list[BaseException]:
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         cause = first_error(each.__cause__, each.__context__)
         linked = [other for other in (*members, cause) if other is not None]
+        # The list grows while it is read. Its limit also ends a cycle of causes.
         found += linked[: CAUSES_MAX - len(found)]
     return found

@@ -1,4 +1,9 @@
-"""Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome."""
+"""Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome.
+
+A call's *turn* is the moment at which the handler gets its outcome (order.py), and is unrelated to a model's turn. A
+call is *recorded* if its entry has an outcome to replay. Its *trail* is its place in its task. journal/journal.py
+defines the other terms.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,7 @@ class Turn:
         self._is_in_effect = parent is not None and any(each.has_begun for each in parent.with_parents())
         self._trail = find_trail()
         *self._parent_tasks, self._task = self._trail.lineage
+        # `Trail.branch` adds "/NAME" to the place of a new task, until that task finishes a call.
         self._is_first_of_task = "/" in self._trail.place
         self._position: Position = (Rank.NEW,)
         self._children: list[Entry] = []
@@ -74,6 +80,7 @@ class Turn:
             await self._replay.load(driver)
         except errors.TenureError as error:
             raise self._run.reject(error) from None
+        # The order has to know the handler's plain threads, to see whether any of them can still run.
         if driver is IN_THREAD and asyncio._get_running_loop() is None:
             self._replay.order.threads.update(self._trail.submitters, [threading.get_ident()])
         # Concurrent tasks can make identical decorated calls, so a guess waits until the others have claimed their
@@ -90,6 +97,7 @@ class Turn:
         journal = self._journal
         with self._replay.lock:
             journal.note_site(self._site)
+            # If an earlier attempt was handed over before this call, its item is no longer half done.
             journal.note_reached(self._group, before=journal.token)
             entry = journal.find(self._group, self._trail.place, self._site)
             if entry is None:
@@ -101,12 +109,15 @@ class Turn:
             else:
                 journal.claim(entry)
                 self._run.path.has_swapped_steps |= journal.follows_other_step(entry, self._trail)
+
             self.entry = entry
             entry.site = self._site
             self._is_retry = entry.outcome == Outcome.RETRY
             self._is_recorded = not entry.is_new_work
             self._owns_number = entry in journal.positions and entry.holds_number
             self._started = journal.start(entry, self._trail)
+
+        # The call has started, so no outcome has to wait for that any longer.
         self._replay.order.forget(journal.start_positions.get(entry))
         if self._is_recorded:
             self._position = (Rank.JOURNAL, journal.positions[entry])
@@ -117,6 +128,7 @@ class Turn:
         entry = self.entry
 
         def is_reserved(number: int) -> bool:
+            # A failed call has passed its number on to its next try, whose stored result it may now take.
             is_own = number == entry.number and (self._owns_number or entry.has_failed)
             return not is_own and self._journal.is_reserved(self._group, number)
 
@@ -124,7 +136,8 @@ class Turn:
             if self._may_store_result():
                 entry.number = numbers.take(step, entry.number, is_reserved)
                 self.has_number = True
-            if entry.number > 0:
+            follows_identical_call = entry.number > 0
+            if follows_identical_call:
                 self._journal.needs_saving = True
                 facts = self._run.facts
                 facts.has_repeated_step_since_doubt |= bool(facts.doubts)
@@ -187,6 +200,7 @@ class Turn:
         except asyncio.CancelledError as error:
             self._record(call, error)
             raise
+        # The run stops here and continues in another attempt, so the call has no outcome to record.
         except Suspension:
             self.changes.note_failure()
             raise
@@ -212,6 +226,8 @@ class Turn:
         with replay.lock:
             self.entry.call = call_id(call.key)
             self.entry.handling = sys.exception() is not None
+            # If no outcome has just woken this task, and its subtasks are still at work, a timeout has ended its wait.
+            # A replay then has to wait for that timer too.
             is_unprompted = self._opened_at - replay.last_outcome_at > REACTION_S
             has_open_subtasks = replay.open_below[self._task] > 0
             self.entry.timed_out |= is_unprompted and has_open_subtasks
@@ -224,13 +240,16 @@ class Turn:
     def _note_concurrency(self, call: Call) -> None:
         """Mark the journal as concurrent if this call shows that, and note when its task has last started a call."""
         replay = self._replay
+        # Any open call other than this one and those around it runs in parallel.
         own_turns = sum(each.has_turn for each in call.with_parents())
         overlaps = replay.open_turns > own_turns
         if self._is_in_loop:  # Frameworks also start tasks for work that is sequential.
             self._journal.is_concurrent |= overlaps
         elif self._is_decorated:
+            # A call outside the handler's first task can race with others, even if none is open right now.
             self._journal.is_concurrent |= overlaps or bool(self._trail.task)
         self._journal.needs_saving |= self._journal.is_concurrent
+        # _runs/endings.py uses these times to tell whether any call has followed an error.
         if not overlaps and self._is_first_of_task:
             replay.last_fresh_start = self._started
         replay.last_starts[self._task] = self._started
@@ -242,6 +261,7 @@ class Turn:
             return
         inner = self._journal.find_first_start_inside(self.entry.call)  # Later outcomes wait for that call.
         latest: Position = (Rank.GUESS,) if inner is None else (Rank.JOURNAL, inner)
+        # Wait for all stored outcomes at most, and never for new ones, which restore nothing.
         position = min(self._position, latest)
         with self._run.path.blocked(call):
             await order.take_turn(driver, position, lambda: None, self._patience)
@@ -268,6 +288,7 @@ class Turn:
     async def _fail_again(self, driver: Driver, call: Call) -> None:
         """Raise the recorded error. Return if the call has to be made after all."""
         run = self._run
+        # The effect's record answers such a call, by raising its doubt.
         if decisions.is_still_in_doubt(run.facts, self.entry, call.key):
             return
         action = decisions.decide_failed_call(run.facts, self.entry, self._describe_failure()).action
@@ -333,13 +354,15 @@ class Turn:
         if error is not None and is_new_error and self.records_errors and self._replay.is_on:
             self._stored_error = encode_error(error)
         record = functools.partial(self._record, call, error)
-        if order.is_idle and not self._journal.is_concurrent:
+        has_no_order_to_keep = order.is_idle and not self._journal.is_concurrent
+        if has_no_order_to_keep:
             record()
         else:
             with self._run.path.blocked(call):
                 await order.take_turn(
                     driver, self._position, record, self._patience, self._trail.submitters, self._turns_before
                 )
+        # `_record` could not restore the call's changes, and cannot await the hold itself.
         if self._misfit:
             await self.changes.hold(driver, self._misfit)
 
@@ -355,10 +378,12 @@ class Turn:
         self._replay.order.forget(self._journal.positions.get(entry))
         self._replay.order.in_use = entry.label
         self._replay.last_outcome_at = self._run.session.clock()
+
         outcome = entry.outcome if self._replays_error else self._classify(call, error)
         was_cut_short = not self._replays_error and outcome in (Outcome.OPEN, Outcome.CANCELLED)
         if self._is_recorded and was_cut_short:
             return  # The recorded outcome stays for the next attempt.
+
         self._misfit = self.changes.restore()
         with self._replay.lock:
             if not self._replays_error:
@@ -384,9 +409,11 @@ class Turn:
 
     def _classify(self, call: Call, error: BaseException | None) -> Outcome:
         """Return the outcome for the journal. OPEN keeps nothing, so the next attempt makes the call again."""
+        # The cluster gives such an answer again in every attempt, so the journal treats it like a result.
         is_stored_answer = isinstance(error, errors.RecordFailed | errors.ApprovalRejected)
         if error is None or (is_stored_answer and error is not call.own_error):
             return Outcome.RESULT
+        # An error that follows from Tenure's rejection, or from the end of the run, is not the call's own outcome.
         if not self.records_errors or call.rejection is not None or not self._run.valid:
             return Outcome.OPEN
         if not self._is_decorated and isinstance(error, (errors.RecordUnknown, *call.loop.answers)):
@@ -408,6 +435,7 @@ class Turn:
             entry.error = self._stored_error
             self._absorb_inner_errors(error)
         if outcome == Outcome.CANCELLED:
+            # From this duration, a replay derives how long it waits for the handler to cancel the call again.
             started_at = self.timed_since or self._opened_at
             entry.duration_ms = round((self._run.session.clock() - started_at) * 1000)
 
@@ -419,6 +447,7 @@ class Turn:
         last_call = self._journal.entries.get(find_trail().place)
         for cause in list_causes(error):
             for inner in self._replay.raised.get(identify_error(cause), ()):
+                # If the function made another call after the error, that call may rest on it, so the error stays.
                 was_followed = last_call is not None and last_call.started > inner.ended
                 if inner.has_failed and inner.started > self._started and not was_followed:
                     self._journal.discard_error(inner)

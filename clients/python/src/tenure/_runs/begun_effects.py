@@ -1,5 +1,7 @@
 """Delays the cancellation of a handler until its begun effects have ended, which would otherwise be in doubt.
 
+A run is *spared* while its cancellation is delayed in this way.
+
 Rules
   * At the default deadline of a shutdown, such a run stays valid, so that the calls inside its effects can finish.
   * A run that loses its session is invalid at once. Its effects report their outcomes in the next session.
@@ -37,6 +39,7 @@ def is_spared(run: RunState) -> bool:
     stopping = run.stopping
     if not (stopping.spares_effects and stopping.effects and run.facts.has_path):
         return False
+    # Another replica may already be trying all of these effects again.
     if run.cancelled and stopping.effects.issubset(stopping.repeatable.copy()):
         return False
     # A lost run gets no interrupt, but the next session knows the switches.
@@ -62,6 +65,7 @@ async def cancel_when_overdue(run: RunState, over: asyncio.Event) -> None:
         log.warning("the shutdown waits for %s in run %s of %s; a second signal cancels it", names, run.run_id, run.job)
     while is_spared(run):
         await _wait_while_spared(run)
+        # Give the handler a moment to return, or to be handed over at its next call.
         with suppress(TimeoutError):
             await asyncio.wait_for(over.wait(), AFTER_EFFECTS_S)
     run.cancel(causes.STOPPED)

@@ -69,6 +69,7 @@ def _to_local(run: ActiveRun, deadline_ms: int, remaining_ms: int) -> float:
     session = run.session
     if deadline_ms and session.cluster_clock.known:
         return session.cluster_clock.earliest(deadline_ms, session.clock())
+    # After a pause, the message may have waited unread, but it is no older than the last confirmed keepalive.
     paused = session.confirmed_at < run.connection.woke_at
     counted_from = session.confirmed_at if paused else session.clock()
     return counted_from + remaining_ms / 1000
@@ -113,6 +114,7 @@ async def confirm(run: ActiveRun) -> None:
         if has_new_keepalive:
             _record_confirmation(run, session.confirmed_at)
         elif session.jeopardy is None:
+            # A session in jeopardy, whose renewals are not being confirmed, already sends frequent keepalives.
             session.renew_now()
         await asyncio.sleep(CONFIRM_RETRY_S)
 
@@ -140,6 +142,7 @@ async def _fetch_run(run: ActiveRun) -> None:
 
     async def get_run(channel: grpc.aio.Channel) -> job_pb2.GetRunResponse:
         nonlocal sent_at
+        # Connecting may have taken time, which would otherwise be deducted from the run's deadline.
         sent_at = session.clock()
         return await job_pb2_grpc.JobServiceStub(channel).GetRun(request, timeout=CONFIRM_TIMEOUT_S)
 
@@ -155,6 +158,7 @@ async def _fetch_run(run: ActiveRun) -> None:
     if found.interrupted:
         interrupt(run, interrupt_of(found))
     elif not run.started:
+        # Counting from the request errs on the early side. The run's own message gives the upper bound.
         run.deadline = min(run.latest_deadline, sent_at + found.remaining_ms / 1000)
 
 

@@ -47,6 +47,7 @@ class _Failures:
 
 async def check_success(run: ActiveRun) -> BaseException | None:
     """Return the error that keeps a handler's return from being a success, or None."""
+    # No earlier attempt has come to a decorated effect, so this one cannot have skipped any.
     if not run.message.has_path:
         return None
     try:
@@ -67,6 +68,7 @@ async def _hold_unfinished(run: ActiveRun) -> None:
         assert record is not None
         if hold.holds_path:
             raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), hold.why)
+        # This is an abandoned try. Beginning its record with a hold puts it in doubt, and the cluster then holds.
         admission = Admission(record.key, record.placement, hold.why)
         with suppress(errors.RecordInProgress):  # Another occurrence has taken the effect over.
             await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
@@ -83,6 +85,7 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
             is_uncounted = _release_errors(run, error)
         _release_inside_doubts(run)
         replay.journal.is_uncounted = is_uncounted
+        # The next attempt reads the last page as this attempt's, so an existing journal always gets a new one.
         replay.journal.needs_saving |= replay.has_pages
         # After a success without any failed call, no later attempt needs the journal.
         may_continue = error is not None or any(each.has_failed for each in replay.journal.entries.values())
@@ -92,6 +95,7 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
         is_saved = await replay.save(IN_LOOP)
     except errors.TenureError:
         return False  # The saved pages still cover every effect, as they do after a crash.
+    # Without the saved journal, the next attempt would do the same again, so this one has to count.
     return is_saved and is_uncounted
 
 
@@ -119,6 +123,7 @@ def _release_errors(run: ActiveRun, error: BaseException) -> bool:
         return True
     failures = _classify_failures(run, error)
     released = _choose_released(run, failures)
+    # The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
     journal.release((each for each in failures.uncaught if each.has_failed), Owed.BESIDE)
     journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
     return _is_uncounted(run, error, failures, released)
@@ -131,6 +136,7 @@ def _choose_released(run: ActiveRun, failures: _Failures) -> set[Entry]:
         return set()
     replay = run.replay
     caught = failures.caught
+    # The handler has continued after these errors, and has raised them at its end, as a batch does.
     raised_later = caught & failures.ending
     if not failures.is_own_failure:
         return raised_later
@@ -152,6 +158,7 @@ def _is_uncounted(run: ActiveRun, error: BaseException, failures: _Failures, rel
     follows_uncounted = run.replay.journal.last_page.uncounted
     if follows_uncounted and failures.new:
         return False  # Calls that keep failing must use up the attempts.
+    # The next attempt really tries calls whose errors this one has only replayed.
     if released or failures.replayed & failures.ending:
         return True
     if follows_uncounted or not failures.is_own_failure:
@@ -170,6 +177,8 @@ def _classify_failures(run: ActiveRun, error: BaseException) -> _Failures:
     collectors = {call for each in replay.replayed for call in _enclosing_calls(each)}
     raised = {each for entries in replay.raised.values() for each in entries}
     new = {each for each in raised if each not in replay.replayed and each.call not in collectors}
+
+    # The failure is the handler's own unless a call's error, a doubt or a stop by Tenure explains it.
     is_from_a_call = any(each.call not in collectors for each in ending & uncaught)
     is_from_a_call |= _is_raised_again(replay, ending)
     is_own_failure = not (is_from_a_call or run.facts.doubts or _is_stop(run, error, ending))
@@ -212,6 +221,7 @@ def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
         elif each.__context__ is not None and not entries:
             # A fallback runs in an `except` block, so its own errors have the caught one as their context.
             handled = replay.raised.get(identify_error(each.__context__), [])
+            # A bound error was followed by an effect, so the handler had dealt with it.
             if not any(entry.bound for entry in handled):
                 pending.append(each.__context__)
     return found
@@ -223,6 +233,7 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
 
     def is_followed(entry: Entry) -> bool:
         """Return whether a call has started after this one failed, in a task that may have seen the error."""
+        # The lineage is the call's task and those that started it. A fresh start is the first call of a new task.
         starts_in_lineage = [replay.last_starts.get(task, 0) for task in replay.lineages[entry]]
         if entry.label in predecessors:
             return True
@@ -231,6 +242,7 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
     uncaught = {each for each in ending if not is_followed(each)}
     if not uncaught:
         return uncaught
+    # Parallel calls that failed or were cancelled after that, as in a task group, were not caught either.
     first = min(each.ended for each in uncaught)
     later = [each for each in replay.lineages if each.has_failed and each.ended > first]
     return uncaught | {each for each in later if not is_followed(each)}
@@ -251,6 +263,7 @@ def _is_stop(run: ActiveRun, error: BaseException, ending: set[Entry]) -> bool:
     """Return whether Tenure has ended the attempt, and not the handler."""
     if run.root.rejection is not None or not isinstance(error, Exception):
         return True
+    # A call's own error is no stop, even if it is one of Tenure's exceptions.
     if any(each.has_failed for each in ending):
         return False
     return any(isinstance(run.extensions.unwrap(each), errors.TenureError) for each in errors.flatten_group(error))
@@ -263,5 +276,6 @@ def _has_progressed(run: ActiveRun) -> bool:
         return True
     # A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
     last_run = replay.journal.last_page.token
+    # An entry that this attempt has reached has this attempt's token.
     has_skipped_a_call = any(each.token == last_run for each in replay.expected)
     return replay.has_new_step and not has_skipped_a_call

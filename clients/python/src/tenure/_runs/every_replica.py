@@ -72,6 +72,7 @@ class EveryReplica:
         contextvars.Context().run(post, self._call_once, message.job, message.due_wall_ms, message.sequence)
 
     def _call_once(self, job: str, due_wall_ms: int, sequence: int) -> None:
+        """Call the job's function, unless the event or the run's handler has already done so for this occurrence."""
         occurrence = (job, due_wall_ms, sequence)
         if job not in self._calls or occurrence in self._called:
             return

@@ -41,11 +41,13 @@ class Retry(Exception):
         self._verdict: Verdict | None = None
         # Anything but a duration is a provider's response or exception.
         if after is not None and not isinstance(after, (int, float, str, timedelta)):
+            # A limit has already seen this error, so the deferral must not choose another one to back off.
             if isinstance(after, BaseException) and has_left_limit(after):
                 mark_left_limit(self)
             delay, self._verdict = find_delay(after)
             after = None if delay is None else delay.seconds
             is_permanent = self._verdict is not None and self._verdict.permanent
+            # A provider that names a delay turns the retry into a deferral, which uses up no attempt.
             self.not_now = delay is not None and not is_permanent
         self.after = durations.seconds(after or 0, "after")
         """The minimum delay before the next attempt, in seconds."""
@@ -115,6 +117,7 @@ def is_deferred(error: BaseException, unwrap: Callable[[BaseException], BaseExce
 def is_deferral(error: BaseException) -> bool:
     """Return whether one unwrapped error defers the run, rather than failing it."""
     if isinstance(error, errors.LimitReached):
+        # Waiting helps only for a shared limit that states when it has capacity again, and not for a quota.
         return error.reason == "LIMIT_REACHED" and error.retry_delay > 0
     if isinstance(error, errors.OverBudget | Suspension):
         return True

@@ -1,4 +1,8 @@
-"""Registers job handlers, and starts them in the user's event loop or in their own threads."""
+"""Registers job handlers, and starts them in the user's event loop or in their own threads.
+
+A `HandlerCall` is *settled* with the handler's result or error. A *mailbox* passes calls to the user's event loop, and
+the synchronous client has none. A run needs *confirmation* if its message may be outdated (deadlines.py).
+"""
 
 from __future__ import annotations
 
@@ -99,6 +103,7 @@ class HandlerCall:
             task.cancel()
 
     def _cancel(self) -> None:
+        """Cancel the handler's task. If that has ended, or there is none, cancel the tasks that it has started."""
         self._is_cancel_requested = True
         if self.task is not None and not self.task.done():
             self.task.cancel()
@@ -189,6 +194,7 @@ class Handlers:
                 if inspect.isawaitable(value):
                     if mailbox is None:
                         raise _reject_awaitable(value)
+                    # The handler was only a plain wrapper, and its coroutine expects to await the run's methods.
                     make_asynchronous(run)
                     if mailbox.post(_start_in_loop, lambda _: value, run, call, value):
                         return  # The new task settles the call.
@@ -222,6 +228,7 @@ class Handlers:
         until = time.perf_counter() + STARTING_S
         while self._unstarted:
             thread, run, call = self._unstarted.popleft()
+            # The thread joins the queue again once the cluster has confirmed its run.
             if deadlines.needs_confirmation(run):
                 run.connection.spawn(self._queue_confirmed(thread, run, call))
                 continue
@@ -259,6 +266,7 @@ def is_redefinition(old: Handler, new: Handler) -> bool:
 
 
 async def _run_async(handler: Callable[[RunView], Awaitable[Any]], run: RunView) -> Any:
+    """Await the handler in the run's context and span, once the run is known to be still valid."""
     state = state_of(run)
     try:
         enter(run)
@@ -284,6 +292,7 @@ async def _run_async(handler: Callable[[RunView], Awaitable[Any]], run: RunView)
 
 
 def _run_sync(handler: Handler, run: RunView) -> Any:
+    """Call the handler in the run's context and span, once the run is known to be still valid."""
     state = state_of(run)
     try:
         enter(run)
@@ -317,6 +326,7 @@ def _start_in_loop(handler: Handler, run: RunView, call: HandlerCall, awaitable:
 
     mailbox = call.caller.mailbox
     assert mailbox is not None
+    # While a loop has active scopes, the I/O thread warns if it is blocked.
     mailbox.active_scopes += 1
     state_of(run).connection.io_thread.watch_for_stalls()
 

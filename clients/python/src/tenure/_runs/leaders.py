@@ -1,5 +1,8 @@
 """Leader election for `Agent.leader`: wait for a lease, call a function, release the lease, and start again.
 
+A *campaign* is that cycle for one function, and a *term* is one call of it. A *standby* is a replica that waits for the
+lease.
+
 Rules:
 
 * The function is stopped before the lease can expire, when the lease is lost, by a kill switch, and at shutdown. The
@@ -55,6 +58,7 @@ class Leader:
 
 def leader_name(name: str) -> str:
     """Return the normalized name. It must be valid for a job too, because a switch could not name it otherwise."""
+    # The decorator was used without parentheses, so it got the function.
     if callable(name):
         raise TypeError('a leader needs a name: write @agent.leader("NAME")')
     name = normalize_name(name)
@@ -103,6 +107,7 @@ class Leaders:
         self._start_campaigns()
 
     def _start_campaigns(self) -> None:
+        """Start a campaign for each leader that has none, if the worker is serving."""
         started = {each.leader for each in self._campaigns.values() if not each.is_stopped}
         for leader in list(self.registered.values()):
             if self._caller is not None and leader not in started:
@@ -186,6 +191,7 @@ class _Campaign:
         timeout = self._connection.options.timeout
         acquiring = self._connection.spawn(self._leases.acquire(request, math.inf, timeout, self._stop_term))
         self._acquiring = acquiring
+        # `_leave_queue` cancels that task. Awaiting it directly would end the campaign too.
         await asyncio.wait({acquiring})
         self._acquiring = None
         try:
@@ -211,6 +217,7 @@ class _Campaign:
             # An ended term would keep its connection alive, and a forked child could then not use gRPC.
             if not leader.is_running:
                 leader.last_term = None
+            # Releasing the lease of a stuck function would let another replica lead beside it at once.
             if self.term is not None and self.term.is_running:
                 lease.leave_to_expire()
             else:

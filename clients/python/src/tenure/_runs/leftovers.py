@@ -1,5 +1,7 @@
 """Waits for leftovers before a run is reported. Leftovers are tasks and executor calls that a handler leaves running.
 
+Below, *calls* are executor calls, which cannot be cancelled. A run is *lost* if it has already ended in the cluster.
+
 Rules:
 
 * The handler alone decides the outcome. Leftovers can delay the report, but never turn a success into a failure.
@@ -61,9 +63,11 @@ class Leftovers:
         was_interrupted: bool | None = None  # An interrupt changes the time left, so `reserved_s` is computed again.
         while unfinished := call.tracker.list_unfinished(since):
             since = time.perf_counter()
+            # Cancel the tasks only once, so that they can clean up, and not while begun effects may still finish.
             if run.cancelled and not has_cancelled_tasks and not run.stopping.spares_effects:
                 has_cancelled_tasks = True
                 call.cancel()
+
             if was_interrupted != run.interrupted_by_sidecar:
                 was_interrupted = run.interrupted_by_sidecar
                 reserved_s = min(REPORT_S, run.remaining() / 2)
@@ -71,6 +75,8 @@ class Leftovers:
             if not self._keeps_waiting(lost=is_lost(), has_time=spare_s > 0, tasks_have_time=clock() < tasks_until):
                 log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(unfinished))
                 return unfinished
+
+            # Poll less and less often, but wake up when the time for the report has come.
             self._changed.clear()
             timeout = delay
             if spare_s > 0:
@@ -100,6 +106,7 @@ class Leftovers:
         # stopped.
         if run.interrupted_by_sidecar:
             return has_calls or not run.grace_over
+        # The next attempt must not overlap with a thread of this one.
         if has_calls:
             return True
         return tasks_have_time and (has_time or run.cancelled)
@@ -112,6 +119,7 @@ class Leftovers:
         error = outcome.exception()
         if error is None:
             return True
+        # An interrupted run is reported as stopped, even if its error is permanent.
         if self._run.interrupted_by_sidecar:
             return False
         return any(isinstance(each, Permanent) for each in errors.flatten_group(error))

@@ -1,5 +1,8 @@
 """Reports the outcome of each run to the cluster.
 
+A run is *disturbed* if it has failed through no fault of its handler. A ``suffix`` names the work that it has left
+running.
+
 Rules:
 
 * A handler that returns is reported as successful, even after an interrupt, because its work is done. If its result
@@ -90,6 +93,8 @@ class Reports:
         await self._wait_for_effects(run)
         if not outcome.cancelled():
             run.calls.blame(first_error(outcome.exception(), run.root.rejection))
+
+        # Requests for approval and a hand-over override the handler's outcome, and an interrupt overrides both.
         if run.requests and not run.interrupted_by_sidecar:
             await self._report_requests(run)
             return
@@ -102,6 +107,8 @@ class Reports:
             cause = run.interrupt_cause or "by its own code"
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
+
+        # A return is a success only if no call was rejected, left unawaited or wrongly skipped.
         error = first_error(outcome.exception(), run.root.rejection)
         if error is None:
             error = _check_awaited(run)
@@ -126,6 +133,7 @@ class Reports:
             text = _format_message(error, "the handler failed for good")
             await self.report_failure(run, text + suffix, retryable=False)
         elif any(isinstance(each, errors.InvalidArgument) for each in found) and not asks_for_retry:
+            # Every attempt would pass the same invalid argument.
             log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
             await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
         elif asks_for_retry or all(map(is_deferral, found)):
@@ -142,12 +150,16 @@ class Reports:
         """Report a deferral, or a request for another attempt. ``found`` has the unwrapped members of ``error``."""
         retries = [each for each in found if isinstance(each, Retry)]
         not_now = all(map(is_deferral, found))
+        # A single error is shown without the SDK's wrapper around it.
         shown = error if isinstance(error, BaseExceptionGroup) else found[0]
         default_text = "not now" if not_now else "the handler asked for another attempt"
         text = _format_message(shown, default_text) + suffix
+        # The longest delay satisfies all members of a group.
         after = max((each.after for each in retries), default=0)
         needed = _compute_needed(found) if not_now else None
         nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
+
+        # A deferral for a budget or a limit alone has no `Retry`, and needs none of the following.
         source = job_pb2.DELAY_SOURCE_UNSPECIFIED
         provider_failed = False
         if not_now and retries:
@@ -155,6 +167,7 @@ class Reports:
             longest = max(retries, key=lambda each: each.after)
             source = run.extensions.delay_source(longest)
             await run.extensions.before_deferral(run, retries)
+            # A handler that defers because of a stored result gets that result again, and would defer forever.
             has_only_replayed = run.replayed_step and not run.account.has_performed
             if has_only_replayed and not provider_failed:
                 warn_once(ONLY_REPLAYED, run.job)
@@ -203,6 +216,7 @@ class Reports:
 
     async def _wait_for_effects(self, run: ActiveRun) -> None:
         """Wait until the run's open effects have reported their outcomes, while there is time."""
+        # An effect leaves ``attempts`` once the cluster has its outcome.
         while any(effect in self._connection.attempts and effect.at_work for effect in list(run.open_effects)):
             if run.remaining() < EFFECTS_MARGIN_S or run.session.ended is not None:
                 return
@@ -271,6 +285,7 @@ class Reports:
         request = job_pb2.CompleteRunRequest(run_id=run.run_id, token=run.token, result=result)
         if isinstance(value, (str, bytes, bytearray, memoryview)) and Feature.RESULT_TYPES.is_in(run.message):
             request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
+
         if not problem:
             try:
                 await self._send(run, COMPLETE_RUN, request)
@@ -278,6 +293,7 @@ class Reports:
             # A cluster on an older release has a lower size limit for results. Report the success without the result.
             except errors.TooLarge as error:
                 problem = error.message
+
         log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
         request.result = b""
         request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
@@ -306,6 +322,7 @@ class Reports:
                 return
             except (errors.SessionLost, errors.ClientClosed) as error:
                 log.warning("run %s of %s has ended (%s), and so has the session", run.run_id, run.job, kind.field)
+                # The report would have carried the run's cost, so that is sent separately.
                 if isinstance(error, errors.SessionLost):
                     run.account.settle_lost()
                 return
@@ -321,7 +338,8 @@ class Reports:
             except (errors.Unavailable, errors.Overloaded) as error:
                 log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
             except errors.TenureError as error:
-                if run.account.fall_back(request, error):
+                is_simplified_for_older_sidecar = run.account.fall_back(request, error)
+                if is_simplified_for_older_sidecar:
                     continue
                 log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
                 return
@@ -363,6 +381,7 @@ def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:
     rejections = [each for each in found if isinstance(each, errors.OverBudget)]
     if not rejections:
         return None
+    # The next attempt must be able to afford the largest of the rejected reservations.
     usd, tokens = (max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS)
     return job_pb2.Cost(usd_micros=usd, tokens=tokens)
 

@@ -88,6 +88,7 @@ class SlotWarning:
             self._checking = self._connection.spawn(self._check(load))
 
     async def _check(self, load: Load) -> None:
+        """Warn about the first job that waits for a slot, if any, and schedule the next check."""
         delay = CHECK_AGAIN_S
         with suppress(errors.TenureError):  # the warning is optional, so skip it if a read fails
             candidates = await self._find_candidates(load)
@@ -106,6 +107,7 @@ class SlotWarning:
 
     async def _find_candidates(self, load: Load) -> list[str]:
         """Return served jobs that have queued occurrences and are allowed to start another run."""
+        # Each check reads only a few names, and the next one continues with the rest.
         if not self._unchecked:
             self._unchecked = deque(load.served)
         count = min(len(self._unchecked), NAMES_MAX)
@@ -125,8 +127,10 @@ class SlotWarning:
             page = await fetch_jobs(self._connection, name[:-1], JOBS_PER_PREFIX_MAX, token, timeout)
             self._page_tokens[name] = page.next_page_token
             return list(page.jobs)
+        # A name sorts first among those that start with it, so one result is enough.
         page = await fetch_jobs(self._connection, name, 1, "", timeout)
         jobs = [job for job in page.jobs if job.name == name]
+        # Remember a job that runs one occurrence at a time, so that later checks can skip its read.
         if jobs and jobs[0].spec.concurrent_max <= 1:
             self._serial_jobs.add(name)
         else:

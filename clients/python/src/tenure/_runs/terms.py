@@ -51,7 +51,8 @@ class Term:
     def stop(self, why: str) -> None:
         """Ask the function to stop. Only the first call has an effect, so that its cleanup is not cancelled."""
         lease = self._lease
-        if lease.dismissal is not None or self.call.outcome.done():
+        was_asked_before = lease.dismissal is not None
+        if was_asked_before or self.call.outcome.done():
             return
         log.info("leader %s must stop: %s", lease.name, why)
         lease.dismissal = errors.LeaseLost(lease.name, lease.token, causes.INTERRUPTED)
@@ -65,6 +66,7 @@ class Term:
         outcome = self.call.outcome
         while not outcome.done() and self._keeps_waiting():
             await asyncio.wait({outcome}, timeout=POLL_S)
+            # A task in a closed event loop would never report its end.
             self.call.check_loop_closed()
             if not self._lease.valid:  # No loss is reported if the function itself releases or transfers the lease.
                 self.stop("it no longer holds the lease")
@@ -90,6 +92,7 @@ class Term:
     def _log_failure(self) -> None:
         lease = self._lease
         error = None if self.call.outcome.cancelled() else self.call.outcome.exception()
+        # Raising the loss of its own lease is a normal way for the function to stop.
         is_own_loss = isinstance(error, errors.LeaseLost) and error.token == lease.token
         if error is not None and not is_own_loss:
             log.error("leader %s failed, and steps down", lease.name, exc_info=as_exc_info(error))
@@ -106,6 +109,7 @@ class Term:
         def waits_for_tasks() -> bool:
             return time.monotonic() < deadline and bool(tracker.tasks())
 
+        # Executor calls cannot be cancelled, and may still act under the lease, so the deadline does not apply to them.
         while waits_for_tasks() or tracker.calls():
             if not self._keeps_waiting():
                 return

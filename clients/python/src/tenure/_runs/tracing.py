@@ -98,12 +98,14 @@ def in_span(view: RunView) -> Iterator[None]:
         set_status_on_exception=False,
     ) as span:
         outcome = "succeeded"
+        # Steps and effects get spans of their own only in a sampled run.
         if span.is_recording():
             run.calls.in_span = functools.partial(_in_call_span, trace, tracer, span)
         try:
             yield
         except BaseException as error:
             outcome = _outcome(run, error)
+            # A deferral, a cancellation after an interrupt and ``sys.exit(0)`` do not mark the span as failed.
             is_error = isinstance(error, Exception) and outcome != "deferred"
             if is_error or outcome == "failed":
                 span.record_exception(error)

@@ -1,5 +1,9 @@
 """A client's worker: announces the jobs that it serves, starts assigned runs, and cancels runs that must stop.
 
+An *announcement* tells the cluster which jobs this worker serves, and with how many *slots* (concurrent runs).
+``_slots`` is 0 unless it is serving. A run is *lost* if it has ended in the cluster without a report. A *guard* is a
+``with`` block that a kill switch stops.
+
 Rules:
 
 * A run starts only once in this process, even if it arrives both in a push and in the run list of a newly attached
@@ -186,6 +190,7 @@ class Worker(Feed):
     async def serve(self, slots: int, stop: asyncio.Event | None, finish_timeout: Seconds | None) -> None:
         """Serve jobs, running async handlers in the caller's event loop. Cancellation starts a graceful shutdown."""
         self._begin_serving(slots, finish_timeout, CallerContext(self._connection.io_thread.mailbox()))
+        # This task requests the shutdown when the caller sets ``stop``.
         stopping = None if stop is None else asyncio.ensure_future(self._stop_with(stop))
         try:
             with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT):
@@ -210,6 +215,7 @@ class Worker(Feed):
             nonlocal has_ctrl_c
             has_ctrl_c |= number == signal.SIGINT
             self.hand_over()
+            # Passing a signal allows a forced exit. Ctrl-C must instead reach the caller, as `Interrupted`.
             self._request_stop(None if number == signal.SIGINT else number)
 
         try:
@@ -243,6 +249,8 @@ class Worker(Feed):
             raise ValueError("no handler: decorate a function with client.job(...) or agent.leader(...) first")
         if self._serving:
             raise RuntimeError("work() is already running on this client")
+
+        # Reset what an earlier call of `work` has left.
         self._serving = True
         self._caller = caller
         self._stop_requests = 0
@@ -263,7 +271,8 @@ class Worker(Feed):
         ``number`` is the signal that caused the request, if any.
         """
         self._stop_requests += 1
-        if number is not None and self._signal is None:
+        is_first_signal = number is not None and self._signal is None
+        if is_first_signal:
             self._exit_deadline = time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S
             self._signal = number
             self.hand_over()
@@ -290,6 +299,8 @@ class Worker(Feed):
         self._adjust_keepalives(self._connection.session)
         self._announce()
         await self._stopping.wait()
+
+        # The shutdown starts here.
         if self._runs:
             message = "stopping: %d runs have %g s to finish or to be handed over; a second signal cancels them"
             log.info(message, len(self._runs), finish_timeout)
@@ -299,6 +310,8 @@ class Worker(Feed):
             running.run.stopping.wants_hand_over |= self._hands_over  # It may have started during the signal.
             running.leftovers.wake(shutting_down=True)
         await self._finish(finish_timeout)
+
+        # The signal would have ended the process. Force that exit in case `work` cannot return, as in a blocked loop.
         if self._signal is not None and techniques.enabled("exit"):
             left = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
             if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
@@ -339,6 +352,7 @@ class Worker(Feed):
 
     async def _finish(self, timeout: float) -> None:
         """Stop taking runs and wait for running handlers. Cancel them after ``timeout`` or on a second stop request."""
+        # `close` gives handlers no time to finish. Otherwise, announce that no slots are left, and wait for them.
         if not self._closing:
             self._announce()
             waits = [asyncio.ensure_future(each) for each in (self._drain(timeout), self._cancel_now.wait())]
@@ -346,6 +360,7 @@ class Worker(Feed):
             for each in waits:
                 each.cancel()
         self._taking = False
+        # `begin_close` may already have set a longer deadline.
         if not self._cancel_deadline:
             self._cancel_deadline = time.monotonic() + CANCEL_TIMEOUT_S
         # Begun effects may have outlasted the timeout, and that must not shorten the rest of the shutdown.
@@ -394,6 +409,8 @@ class Worker(Feed):
         await self.leaders.wait_until_stopped((self._cancel_deadline or 0) - time.monotonic())
         for running in self._runs.values():
             self._log_stuck(running)
+
+        # A handler that is still active ignores its cancellation, so its report is not waited for.
         deadline = loop.time() + FLUSH_TIMEOUT_S
         await self._wait_for_announcement(deadline)
         stuck = {running.task for running in self._runs.values() if running.active}
@@ -411,6 +428,7 @@ class Worker(Feed):
         self._closing = True
         self._taking = False
         if not self._cancel_deadline:
+            # Wait longer than `work` does, because these handlers have had no time to finish.
             self._cancel_deadline = time.monotonic() + 5 * CANCEL_TIMEOUT_S
         self.stop()
         self._cancel_all(causes.CLIENT_CLOSED)
@@ -443,6 +461,7 @@ class Worker(Feed):
         """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
         if not self.handlers.names or self._closing:
             return
+        # A task that is still running picks up the change by itself.
         if self._announcing is None or self._announcing.done():
             self._announcing = self._connection.spawn(self._announce_until_known())
             self._announcing.add_done_callback(self._announcing_ended)
@@ -461,6 +480,7 @@ class Worker(Feed):
         """Send the definitions that this session lacks, and then announcements until the cluster has the latest."""
         while not self._closing:
             session = self._connection.session
+            # A new session may belong to a recreated cluster, which lacks the jobs.
             if session.id != self._defined_in and self._slots:
                 self._defined_in = session.id
                 self._undefined = dict(self._definitions)
@@ -482,6 +502,7 @@ class Worker(Feed):
                 await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
                 self._announced = wanted
                 self._log_served(wanted.jobs, wanted.slots)
+            # The connection has already replaced the session, so start again with the new one.
             except errors.SessionLost:
                 continue
             except errors.ClientClosed:
@@ -532,6 +553,7 @@ class Worker(Feed):
             self._on_assigned(session, push.run_assigned.run)
         elif kind == "switches":
             self._switches.update(session, push.switches)
+            # This push also shows the cluster's features. After an upgrade, the announcement may have to change.
             self._follows_paths = Feature.PATHS.is_in(push.switches)
             if self._slots:
                 self._announce()
@@ -556,7 +578,8 @@ class Worker(Feed):
         mine = [each.run for each in self._runs.values() if each.run.session is session]
         nearest = float("inf")
         if mine or self.guards or self.leaders.leading:
-            if self._switches.stops():
+            is_switch_state_too_old = self._switches.stops()
+            if is_switch_state_too_old:
                 for run in mine:
                     # Do not cancel a run that has just arrived for an unknown switch state. The cluster checked the
                     # switches before it assigned the run.
@@ -565,6 +588,7 @@ class Worker(Feed):
                 self._check_guards()
             elif not self._switches.fail_open:
                 nearest = self._switches.stops_at()
+
         in_danger = now >= session.validity.cancel_at
         for run in mine:
             if in_danger:
@@ -606,6 +630,7 @@ class Worker(Feed):
     def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
         """Start a new run. For a known one, only apply the allowance or the interrupt that its message carries."""
         known = self._runs.get((session, message.run_id))
+        # The share is the run's allowance from a budget. Version 0 means that the message has none.
         if known is not None and message.share.version:
             known.run.account.apply_share(message.share)
         if known is not None and message.interrupted:
@@ -614,6 +639,7 @@ class Worker(Feed):
             return  # the handler was already started
         if not message.job or session.ended is not None:
             return  # An entry without a job name is only a summary, and the full run follows in a push.
+        # Remember the run beyond its end, so that a late copy of its message does not start it again.
         self._started[message.run_id] = message.session_id
         self._started.move_to_end(message.run_id)
         if len(self._started) > STARTED_REMEMBERED_MAX:
@@ -621,6 +647,7 @@ class Worker(Feed):
         self._start_run(session, message)
 
     def _start_run(self, session: Session, message: job_pb2.Run) -> None:
+        """Start the handler of a new run, or report at once why it does not start."""
         view = self._create_view(self._connection, session, message)
         run = state_of(view)
         deadlines.set_deadline(run)
@@ -634,6 +661,7 @@ class Worker(Feed):
         elif handler is None or not self._taking:
             why = "has no handler for the job" if handler is None else "has stopped working"
             text = f"not started: this agent {why}"
+            # A shutdown uses up no attempt (``disturbed``), but a missing handler does.
             self._spawn(self._reports.report_failure(run, text, disturbed=handler is not None, nothing_done=True))
         else:
             log.info(
@@ -663,12 +691,15 @@ class Worker(Feed):
         try:
             await asyncio.wait({call.outcome})
             left = await running.leftovers.wait(lambda: running.lost)
+            # A delayed cancellation is still waiting for the run's begun effects.
             if running.sparing is not None:
                 await running.sparing
             await run.extensions.after_handler(run)
             running.over.set()
+
             not_started = _never_started(run, call.outcome)
             if not_started:
+                # Without a reported cost, the run's whole budget allowance would count as spent.
                 run.account.spend(0, 0)
             elif _ran_out_of_time(run, call.outcome):
                 # The local deadline is slightly earlier than the cluster's. Wait for the interrupt, so that the attempt
@@ -689,6 +720,7 @@ class Worker(Feed):
             run.end()
             del self._runs[run.session, run.run_id]
             self._adjust_keepalives(self._connection.session)
+            # A lost run was deducted from the announced slots while its handler kept running.
             if running.lost and self._slots:
                 self._announce()
 

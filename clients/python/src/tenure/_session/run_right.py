@@ -57,6 +57,7 @@ class RunRight:
             return False
         if now >= session.validity.safe_until or now >= self.deadline:
             return False
+        # The first test is a shortcut for the usual case.
         return switches.none_in_force(now) or switches.forbids_continuing(self.job) is None
 
     @property

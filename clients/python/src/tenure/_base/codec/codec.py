@@ -38,7 +38,8 @@ def decode(data: bytes, hint: Any = Any) -> Any:
 
     ``hint`` is the expected type. It helps to find classes, and never converts or validates the value.
     """
-    if is_tagged(data) and not data.startswith(PREFIX):
+    has_newer_format = is_tagged(data) and not data.startswith(PREFIX)
+    if has_newer_format:
         raise ValueError("The stored result was written by a newer Tenure client. Upgrade this client.")
     try:
         if not is_tagged(data):

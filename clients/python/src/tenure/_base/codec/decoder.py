@@ -1,4 +1,7 @@
-"""Builds a value from the JSON tree that the encoder produced. codec.py describes the format."""
+"""Builds a value from the JSON tree that the encoder produced. codec.py describes the format.
+
+A *stand-in* (stand_in.py) offers the stored data of an object whose class is missing or has changed too much.
+"""
 
 from __future__ import annotations
 
@@ -54,10 +57,14 @@ class Decoder:
         cls = self._finder.find(stored.reference)
         if cls is None:
             return self._substitute_instance(stored)
+
+        # These library objects were not stored by their attributes (`_split_special` in encoder.py).
         if cls is find_loaded("pydantic_core", "ValidationError"):
             return create_error(cls, parts)
         if form := find_result_form(cls):
             return form.build(cls, state)
+
+        # The class may have changed since the value was stored, so check that the data still fits it.
         if cls not in self._layouts:
             self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
         layout = self._layouts[cls]
@@ -66,6 +73,7 @@ class Decoder:
         items = _in_field_order(cls, names, parts) if names else parts
         if items is None:
             return self._substitute_instance(stored)
+
         value = base.build(cls, *items)
         object_state.add_defaults(cls, state)
         layout.write(value, state)
@@ -76,8 +84,11 @@ class Decoder:
         tag, parts, state, *names = stored.parts
         base = BY_TAG[tag]
         fields = {**dict(zip(names, parts, strict=False)), **state}
+        # pydantic keeps extra and private fields in dicts of their own. A stand-in offers them like any other field.
         for name in _MODEL_INTERNALS:
             fields.update(fields.pop(name, None) or {})
+
+        # The content is the value that the object wraps or derives from, such as the items of a list subclass.
         is_root_model = set(state) == {"root", "__pydantic_fields_set__"}
         content = fields.get("root") if is_root_model else None
         if base.cls is not object:
@@ -95,9 +106,11 @@ class Decoder:
         if cls is not None and issubclass(cls, Enum):
             if name in cls.__members__:
                 return cls.__members__[name]
+            # A combination of flags is not among the members.
             if issubclass(cls, Flag):
                 return cls(value)
             for member in cls.__members__.values():
+                # None may stand for a value that could not be stored, so it matches no member.
                 if value is not None and member.value == value:
                     return member
         return self._stand_in(stored, {"name": name, "value": value}, value)
@@ -111,6 +124,7 @@ class Decoder:
         value = base.__new__(cls)
         base.__init__(value, stripe_account=account, stripe_version=version)
         vars(value)["_retrieve_params"] = filters
+        # Depending on the SDK's version, a Stripe object is a dict or keeps one in ``_data``.
         dict.update(value if isinstance(value, dict) else vars(value)["_data"], data)
         return value
 
@@ -153,6 +167,7 @@ def _same_kind(cls: type, state: dict[str, Any]) -> bool:
     """
     if issubclass(cls, Enum):
         return False
+    # pydantic 2 keeps ``__pydantic_fields_set__`` in each instance, and pydantic 1 keeps ``__fields_set__``.
     if object_state.has(cls, "__pydantic_fields_set__"):
         return "__pydantic_fields_set__" in state
     return "__pydantic_fields_set__" not in state and object_state.is_model(cls) == ("__fields_set__" in state)

@@ -81,6 +81,7 @@ class Encoder:
         """Encode one part of the value. ``form.format(key)`` names the part in error messages."""
         self._count += 1
         if self._count > VALUES_MAX:
+            # No single part is at fault, so the message names the whole value.
             del self._path[1:]
             raise Unbounded(f"it contains more than {VALUES_MAX:,} values")
         cls = type(value)
@@ -90,6 +91,8 @@ class Encoder:
             return value
         if cls is float and math.isfinite(value):
             return value
+
+        # The path is shortened again only after a success, so that an error can name the part that has failed.
         self._path.append((form, key))
         if id(value) in self._open:
             raise Unbounded("it refers back to an object that contains it. Remove the cycle")
@@ -127,6 +130,7 @@ class Encoder:
             with suppress(_Omitted):
                 content = self._optional("value", value._value_)
             return ["enum", self._index(reference_to(cls)), value._name_, content]
+        # A stand-in is stored as it was read, so that a process that has its class gets the real object.
         stored = stored_form_of(value) if cls is StandIn else _split_special(value, cls)
         if stored is None:
             return self._instance_or_plain_value(value, cls)
@@ -148,6 +152,8 @@ class Encoder:
             is_in_items = self._path[depth : depth + 1] == [("", None)]
             if not is_plain or is_in_items or object_state.holds_access(value) or self._count > VALUES_MAX:
                 raise
+
+        # Forget where the first try has failed, and encode a copy that has only the base type.
         del self._path[depth:]
         node = self._encode(base.build(base.cls, *base.split(value)), "", None)
         if _name(cls) not in self._reported:
@@ -167,8 +173,10 @@ class Encoder:
             raise Unsupported(f"{_name(cls)} is a client or a request, which can hold credentials. Leave it out")
         if private := state.get("__pydantic_private__"):
             state["__pydantic_private__"] = _select_private(cls, private)
+
         attributes = {}
         for name, each in state.items():
+            # A cached property can be computed again, so it may be left out.
             if name in layout.cached:
                 with suppress(_Omitted):
                     attributes[name] = self._optional(name, each)
@@ -176,8 +184,10 @@ class Encoder:
                 attributes[name] = self._private(name, each, optional=layout.is_model)
             else:
                 attributes[name] = self._encode(each, ".{}", name)
+
         base = layout.base
         parts = self._encode(list(base.split(value)), "", None)
+        # A named tuple's field names let the decoder cope with fields that were reordered since.
         names = getattr(cls, "_fields", ()) if base.cls is tuple else ()
         return ["instance", self._index(reference_to(cls)), base.tag, parts, attributes, *map(str, names)]
 
@@ -238,6 +248,7 @@ def _split_special(value: Any, cls: type) -> Stored | None:
         return Stored("protobuf", reference_to(cls), [value.SerializePartialToString()])
     is_numpy = cls is find_loaded("numpy", "ndarray") or derives(cls, "numpy", "generic")
     if is_numpy and value.dtype.kind in "biufcmMSU":  # booleans, numbers, times and fixed-width texts
+        # A numpy scalar is stored without a shape.
         shape = list(value.shape) if cls.__name__ == "ndarray" else None
         array = value.__array__()
         return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
@@ -245,6 +256,7 @@ def _split_special(value: Any, cls: type) -> Stored | None:
         return Stored("url", ("pydantic_core", cls.__name__), [str(value)])
     if cls is find_loaded("pydantic_core", "ValidationError"):  # LangChain returns one beside the raw answer.
         return Stored("instance", reference_to(cls), ["BaseException", read_parts(value), {}])
+    # A Slack response holds its client, so only a few of its fields are stored.
     if form := find_result_form(cls):
         (fields,) = form.split(value)
         headers = fields["headers"] or {}

@@ -1,4 +1,8 @@
-"""Finds the class of a stored error, so that the handler's ``except`` clause matches it again."""
+"""Finds the class of a stored error, so that the handler's ``except`` clause matches it again.
+
+If several classes have the stored name, a *combined* class derives from all of them, so that it matches any such
+clause.
+"""
 
 from __future__ import annotations
 
@@ -75,9 +79,11 @@ def _find_aws_class(reference: Reference) -> type:
 
 def _list_definitions(reference: Reference) -> list[type]:
     """Return the exception classes of this name, latest first."""
+    # Walk all exception classes. The list grows while it is read.
     classes: list[type] = [BaseException]
     for cls in classes:
         subclasses: list[type] = type.__subclasses__(cls)
+        # The first test spares most classes the slow search of the list. Duplicates are removed below.
         classes += [each for each in subclasses if each.__base__ is cls or each not in classes]
     named = (each for each in dict.fromkeys(reversed(classes)) if each.__qualname__ == reference[1])
     return [each for each in named if reference_to_error(each) == reference and _COMBINED not in vars(each)]

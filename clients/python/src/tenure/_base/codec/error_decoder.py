@@ -52,6 +52,7 @@ class ErrorDecoder(Decoder):
             try:
                 self._fill(error, record)
             except Exception:
+                # The caller may ignore this failure, and a later reference must not get the half-built error.
                 del self._built[number]
                 raise
         return self._built[number]

@@ -1,4 +1,8 @@
-"""Converts an error into JSON records, without credentials. exceptions.py describes the format."""
+"""Converts an error into JSON records, without credentials. exceptions.py describes the format.
+
+Each part has a kind of *content*, which its inner parts inherit: the application's OWN data, a service's ANSWER, or a
+SECRET. A secret text is masked there, and wherever else the error quotes it.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,8 @@ class ErrorEncoder(Encoder):
         required = len(records)
         # Causes are appended in the same way. They are optional, so one that cannot be stored gets an empty record.
         for number, error in enumerate(self._errors):
-            if number >= required:
+            is_only_a_cause = number >= required
+            if is_only_a_cause:
                 records.append({})
                 with suppress(Exception):
                     records[number] = self._record(error, is_cause=True)
@@ -85,6 +90,7 @@ class ErrorEncoder(Encoder):
     def _record(self, error: BaseException, *, is_cause: bool) -> dict[str, Any]:
         reference = reference_to_error(type(error))
         self.error_classes[reference] = type(error)
+        # Set the state for `_encode`. Only the application's own error must keep all of its data.
         self._message = str(error)
         is_from_library = is_library(reference[0])
         self._may_omit = is_cause or is_from_library
@@ -108,6 +114,8 @@ class ErrorEncoder(Encoder):
         name = key if isinstance(key, str) and key is not value else ""
         if _is_client(name, value):
             return self._omit(value)
+
+        # These settings apply to this part and to those inside it, and are restored afterwards.
         content = self._content
         may_omit = self._may_omit
         depth = len(self._path)
@@ -144,6 +152,7 @@ class ErrorEncoder(Encoder):
         if found := find_form(cls):
             base, form = found
             if form.is_request:
+                # A request's headers are not stored, but a message may quote the credentials in them.
                 self._find_secrets(value.headers or {})
             self._content = _Content.ANSWER
             return ["library", self._index(reference_to(base)), self._encode(form.split(value), "", None)]
@@ -153,6 +162,7 @@ class ErrorEncoder(Encoder):
         if name and self._content_of(name) is _Content.SECRET:
             # In a pair such as ("Authorization", "..."), the first item names the second, which is then masked.
             return [cls.__name__, self._encode(value[0], "", None), self._encode(value[1], "", name)]
+        # A named tuple is encoded by position, so `_encode` never sees the names that reveal its credentials.
         if isinstance(value, tuple):
             self._find_secrets(dict(zip(getattr(cls, "_fields", ()), value, strict=False)))
         return super()._compound(value, cls)
@@ -189,6 +199,7 @@ class ErrorEncoder(Encoder):
             return value
         if self._content is _Content.SECRET:
             self._secrets.add(value)
+        # A secret is never cut, because its remainder would no longer be recognized.
         if len(value) <= self._limit or value in self._secrets:
             return self._mask(value)
         self.has_cut = True
@@ -197,6 +208,7 @@ class ErrorEncoder(Encoder):
         return self._cut_text(value)
 
     def _cut_json(self, value: object) -> object:
+        """Shorten the lists and texts in JSON data, and keep its structure."""
         count = self._limit // ITEM_LENGTH
         if isinstance(value, dict):
             return {name: self._cut_json(each) for name, each in value.items()}

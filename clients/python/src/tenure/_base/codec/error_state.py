@@ -80,6 +80,7 @@ def write_state(error: BaseException, state: dict[str, Any]) -> None:
 
 
 def _list_slots(cls: type) -> dict[str, MemberDescriptorType]:
+    """Return the descriptors of the attributes that an error keeps outside its ``__dict__``, by name."""
     members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         members.update(vars(base))

@@ -67,6 +67,7 @@ def _check_message(error: Exception, stored: str, encoder: ErrorEncoder, secrets
     for record in records:  # Restoring them takes time, and does not affect the message.
         record.pop("outcomes", None)
     rebuilt = ErrorDecoder(classes, records, encoder.error_classes).build(0)
+    # If texts were cut, only the start of the message can still be equal.
     length = CUT_MESSAGE_COMPARED if encoder.has_cut else None
     if _comparable_message(rebuilt, secrets)[:length] != _comparable_message(error, secrets)[:length]:
         raise ValueError("the rebuilt error has another message")

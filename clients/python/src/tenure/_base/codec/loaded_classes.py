@@ -1,4 +1,8 @@
-"""Names classes in stored results, and finds them again among the classes that this process has loaded."""
+"""Names classes in stored results, and finds them again among the classes that this process has loaded.
+
+A *reference* is the tuple of a class's module, its name, and the references to its type arguments. The *hint* is the
+type that the caller expects, such as a step's return annotation.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +31,14 @@ def reference_to(hint: Any) -> Reference:
     if origin in (Union, UnionType):
         return (*_UNION, *map(reference_to, arguments))
     if _is_class(hint):
+        # ``Model[int]`` is a real class in pydantic, which keeps its origin and arguments where `typing` misses them.
         generics = vars(hint).get(_GENERICS) or {}
         origin = generics.get("origin") or hint
         arguments = generics.get("args", ())
     if hint is None:
         origin = NoneType
     if not _is_class(origin):
+        # This is no class, as with a ``Literal``. Nothing has the empty name, so a lookup finds nothing.
         return ("", "")
     return (*_name_of(origin), *map(reference_to, arguments))
 
@@ -125,11 +131,13 @@ class ClassFinder:
         cls = self.find(reference)
         if cls is None:
             raise LookupError(reference)
+        # `find` has already applied the arguments of a pydantic model. Others, as in ``list[int]``, are applied here.
         if not arguments or _GENERICS in vars(cls):
             return cls
         return GenericAlias(cls, tuple(map(self._argument, arguments)))
 
     def _find_by_name(self, module: str, name: str) -> Any:
+        """Search the hinted classes, then the module's attributes, and then all classes. Return None if none fits."""
         for each in self._hinted:
             if _name_of(each) == (module, name):
                 return each

@@ -39,6 +39,7 @@ def obstacle(cls: type) -> str | None:
     The decoder makes this check too. Otherwise, stored data could name a class with a finalizer and so cause that
     finalizer to run.
     """
+    # A file is an iterator too. Its ``__enter__`` leaves it to the next test, which has the better advice.
     if any(has(cls, name) for name in ("__next__", "__anext__", "__await__")) and not has(cls, "__enter__"):
         return "produces its values later. Await it, or collect its items in a list"
     if _is_resource(cls):
@@ -84,6 +85,7 @@ def _own_classes(cls: type) -> list[type]:
 
 def _is_native(cls: Any) -> bool:
     """Return whether a class is compiled, and so may have state that no attribute shows."""
+    # These classes and the built-in exceptions may be compiled, but all of their state can be stored.
     if cls in (Generic, SimpleNamespace):
         return False
     if issubclass(cls, BaseException) and cls.__module__ == "builtins":
@@ -98,6 +100,7 @@ class Layout:
     def __init__(self, cls: type) -> None:
         members: list[tuple[str, Any]] = []
         for each in reversed(_own_classes(cls)):
+            # Every class that is written in Python is a heap type. The members of built-in types are left out.
             if each.__flags__ & _HEAP_TYPE:
                 members += vars(each).items()
         self.base = base_of(cls)
@@ -115,6 +118,7 @@ class Layout:
         for name, slot in self._slots.items():
             with suppress(AttributeError):
                 state[name] = slot.__get__(value)
+        # `typing` adds this to an object that was created as ``Box[int]()``. It is a type, and not data.
         state.pop("__orig_class__", None)
         if _CACHED_HASH in state:  # Clear a cached hash, because it would be wrong in another process.
             state[_CACHED_HASH] = None
@@ -182,6 +186,7 @@ def _add_dataclass_defaults(cls: Any, state: dict[str, Any]) -> None:
 
 def _add_attrs_defaults(cls: Any, state: dict[str, Any]) -> None:
     for field in inspect.getattr_static(cls, "__attrs_attrs__", ()):
+        # attrs is not imported, so its classes are recognized by name. ``_Nothing`` means that there is no default.
         if field.name in state or type(field.default).__name__ == "_Nothing":
             continue
         if type(field.default).__name__ != "Factory":
@@ -191,6 +196,7 @@ def _add_attrs_defaults(cls: Any, state: dict[str, Any]) -> None:
 
 
 def _add_private_defaults(cls: Any, state: dict[str, Any]) -> None:
+    """Add the defaults of the private attributes that a pydantic 2 model has gained since it was stored."""
     for name, attribute in cls.__private_attributes__.items():
         private = state.get("__pydantic_private__") or {}
         state["__pydantic_private__"] = private

@@ -32,6 +32,7 @@ class StandIn:
         self._content = content
 
     def __getattr__(self, name: str) -> Any:
+        # `copy` and `pickle` look up attributes before the slots are set, and reading those below would recurse.
         if name.startswith("__") or name in StandIn.__slots__:
             raise AttributeError(name)
         if name in self._fields:
@@ -81,6 +82,7 @@ class StandIn:
 
 
 def _dump(value: Any) -> Any:
+    """Convert the stand-ins and models in a value to plain data, as pydantic's ``model_dump`` does."""
     if isinstance(value, StandIn) or hasattr(type(value), "model_dump"):
         return value.model_dump()
     if type(value) is dict:

@@ -117,6 +117,7 @@ def _build_zone(key: str | None, offset: timedelta | None, name: str | None) -> 
             log.warning("The time zone %s is not installed. A stored time keeps its UTC offset instead.", key)
     if offset is None:
         return None
+    # Do not pass a name that Python has only derived from the offset, such as "UTC+01:00".
     unnamed = timezone(offset)
     return unnamed if name in (None, unnamed.tzname(None)) else timezone(offset, str(name))
 

@@ -3,6 +3,9 @@
 Libraries are recognized by class and module names, so this module imports none of them. If the exception alone does not
 show whether the request was sent, the frames of its traceback are examined. docs/reference/effect-errors.md lists the
 rules. If a library's attribute or local variable is not where this module expects it, the effect is in doubt.
+
+A *rejection* proves that a request was not processed. A *restored* error was rebuilt for a replay. It has no traceback,
+so it carries the outcomes of its original. `outcome_of` explains ``handled``, ``retries_known`` and ``strict``.
 """
 
 from __future__ import annotations
@@ -262,8 +265,11 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
         if (id(error), connecting) in seen:
             continue
         seen.add((id(error), connecting))
+        # The errors that are not examined could hide a doubt.
         if len(seen) > ERRORS_MAX:
             return True
+
+        # A restored outcome already covers the linked errors.
         if _RESTORED in vars(error):
             if _restored_outcome(error, retries_known, strict) == IN_DOUBT:
                 return True
@@ -279,6 +285,7 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
             if _states_not_done(error):  # The function's statement overrides the errors behind it.
                 continue
             connecting = outcome == NOT_DONE and _failed_to_connect(error)
+
         pending += [(other, connecting) for other in _linked_errors(error) if other is not handled]
         if not retries_known:
             pending += [(entry.error, False) for entry in _urllib3_history(error) if entry.error is not None]
@@ -295,6 +302,7 @@ def _is_not_done(error: BaseException, handled: BaseException | None, strict: bo
     causes = error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,)
     if depth <= 0:
         return False
+    # A group is a rejection only if all of its members are.
     for cause in causes:
         if cause is None or cause is handled:
             return False
@@ -309,21 +317,27 @@ def _classify(
     """Classify one error, without regard to earlier tries."""
     if _RESTORED in vars(error):
         return _restored_outcome(error, True, strict)
+    # The callers examine a group's members.
     if isinstance(error, BaseExceptionGroup):
         return None
-    if isinstance(error, RecordInProgress) and error.reason == "EFFECT_CLAIMED":
+    is_claimed_by_other_occurrence = isinstance(error, RecordInProgress) and error.reason == "EFFECT_CLAIMED"
+    if is_claimed_by_other_occurrence:
         return NOT_DONE
     if not isinstance(error, Exception):  # cancellation, KeyboardInterrupt, SystemExit
         return IN_DOUBT
     classes = _class_names(error)
     functions = _function_names(error)
     packages = {name.partition(".")[0] for name in classes}
+
+    # How far the request has come counts first. Even a failure to connect is a doubt if it follows a redirect.
     if functions & AFTER_RESPONSE_FUNCTIONS:
         return IN_DOUBT
     if _failed_to_connect(error) or _states_not_done(error):
         return NOT_DONE
     if strict and Mark.STOPPED_A_REQUEST.is_on(error):
         return NOT_DONE
+
+    # These protocols and SDKs have their own codes.
     if "grpc.RpcError" in classes:
         return _classify_grpc(error)
     if classes & {"psycopg.Error", "asyncpg.PostgresError"}:
@@ -339,7 +353,10 @@ def _classify(
         if inner is not None and depth and _is_not_done(inner, handled, strict, depth - 1):
             return NOT_DONE
         return IN_DOUBT
+
+    # For any other error, the HTTP status decides.
     status = _http_status(error, classes)
+    # Slack reports its errors in the body of a successful response.
     if status == 200 and "slack_sdk.SlackApiError" in classes:
         return _classify_slack(error)
     if status is not None:
@@ -351,6 +368,8 @@ def _classify(
             return IN_DOUBT
     elif isinstance(error, ErrorResponse) or _has_unreadable_status(error, classes):
         return IN_DOUBT
+
+    # No status has decided, which leaves the wrappers of other errors, timeouts and broken connections.
     if classes & WRAPPERS:
         inner = next(_linked_errors(error), None)
         if inner is None or inner is handled or depth == 0:
@@ -460,6 +479,7 @@ def _classify_postgres(error: BaseException, classes: set[str]) -> Outcome | Non
     """Classify by the SQLSTATE. Without one, the server has not answered, and a connection error is a doubt."""
     if sqlstate := _get(error, "sqlstate") or _get(error, "pgcode"):
         return IN_DOUBT if sqlstate.startswith(SQLSTATES_IN_DOUBT) else NOT_DONE
+    # If neither attribute exists, the driver has changed, and nothing shows whether the server has answered.
     readable = hasattr(error, "sqlstate") or hasattr(error, "pgcode")
     return IN_DOUBT if not readable or classes & {"psycopg.OperationalError", "psycopg.InterfaceError"} else None
 
@@ -478,6 +498,7 @@ def _classify_smtp(error: Any) -> Outcome:
 
 def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
     """Return whether a library may have sent an earlier request that was processed."""
+    # The SDKs of OpenAI and Anthropic count their retries in this header.
     if _get(error, "request", "headers", RETRY_HEADER) not in (None, "0") or Mark.STOPPED_A_RETRY.is_on(error):
         return True
     # A response history means that the library followed a redirect, so the server answered an earlier request.
@@ -502,6 +523,7 @@ def _signs_of_earlier_tries(error: BaseException, library: str) -> list[object]:
     frames = [frame.f_locals for frame in _frames(error) if _frame_package(frame) == library]
 
     def local(name: str, *path: str) -> list[Any]:
+        """Return a local variable, or its part at ``path``, from each of the library's frames that has it."""
         values = (_get(variables.get(name), *path) for variables in frames)
         return [value for value in values if value is not None]
 
@@ -528,6 +550,7 @@ def _signs_of_earlier_tries(error: BaseException, library: str) -> list[object]:
             return [number > 1 for number in local("retry_state", "attempt_number")]
         case "urllib3":  # The caller judges each entry of a history.
             return [False for _ in local("retries", "history")]
+    # No hidden retries are known for any other case.
     return [False]
 
 
@@ -538,6 +561,7 @@ def _urllib3_history(error: BaseException) -> list[Any]:
     histories = [policy.history for policy in policies if policy is not None]
     frames = (frame for frame in _frames(error) if _frame_package(frame) == "urllib3")
     histories += [_get(frame.f_locals.get("retries"), "history") or () for frame in frames]
+    # Each try extends a copy of the last history, so the longest one has all tries.
     return list(max(histories, key=len, default=()))
 
 
@@ -563,6 +587,7 @@ def _stripe_may_have_retried(error: Any) -> bool:
         return False
     if status == 409:  # another request with this idempotency key is in progress
         return True
+    # Read whether retries were enabled: for this request, or else for its client. Assume so if neither is readable.
     for frame in _frames(error):
         if _frame_module(frame) == "stripe._api_requestor" and "options" in frame.f_locals:
             retries = _get(frame.f_locals["options"], "max_network_retries")
@@ -593,6 +618,7 @@ def _get(value: Any, *path: str) -> Any:
     """Follow attributes, or the keys of dictionaries and headers. Return None if one is missing."""
     for name in path:
         try:
+            # A name with a hyphen is a header's, and the classes that hold headers are usually no dicts.
             value = value[name] if isinstance(value, dict) or "-" in name else getattr(value, name)
         except Exception:  # noqa: BLE001 - httpx, for one, raises RuntimeError for an unset property
             return None

@@ -1,5 +1,7 @@
 """Decides whether waiting helps after a provider's error, without importing the provider's client.
 
+A *chain* is an exception with its causes, outermost first. A *deferral* makes the run wait, and uses up no attempt.
+
 Rules:
 
 * A billing error, a request that can never fit, and a response with ``x-should-retry: false`` are failures, whatever
@@ -157,9 +159,11 @@ def is_own_error(status: int | None, headers: Mapping[str, str]) -> bool:
 
 def is_unanswered(error: BaseException) -> bool:
     """Return whether an error comes from a timeout, a failed connection or a gateway."""
+    # The innermost cause is closest to the provider, so it decides first.
     for each in reversed(list(_causes_of(error))):
         status = status_of(each) or 0
         if status >= 400:
+            # 408 is a request timeout, and 499 is a proxy's status for a closed connection.
             return status >= 500 or status in (408, 499)
         if _is_network_error(each):
             return True
@@ -185,6 +189,7 @@ def classify(error: BaseException) -> Verdict | None:
 
 
 def _classify(error: BaseException, depth: int) -> Verdict | None:
+    """Return the verdict, or None if no cause has a status or a code. ``depth`` limits the nesting of groups."""
     chain = list(_causes_of(error))
     if chain and isinstance(chain[-1], BaseExceptionGroup):
         return _classify_group(chain[-1], depth)
@@ -226,9 +231,13 @@ def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
     # Name only the host, because the full URL could contain an API key.
     answer = f"answers {shown.status}" if (shown.status or 0) >= 400 else "reports an error"
     reason = f"{provider.host or 'the provider'} {answer}: {shown.text[:MESSAGE_MAX]}"
+
+    # A metered client makes up a response with one of these codes for a request that it has not sent.
     for code in (RETRY_WITHHELD, WITHHELD):
         if any(code in each.text or code in each.headers.values() for each in chain):
             return Verdict(True, None, "the model has not answered recent requests, so this one waits", withheld=code)
+
+    # ``failed`` means the model provider's own server error, for which the wait is bounded.
     failed = has_response and not overload and inner_first[0].is_model_failure
     is_temporary = overload or failed
     if permanent or not is_temporary:
@@ -286,6 +295,7 @@ def mark_left_limit(error: BaseException) -> None:
 def has_left_limit(error: BaseException) -> bool:
     """Return whether ``error`` or one of its causes has left a limit's block, or a metered client with a limit."""
     chain = [each for cause in (error, *_causes_of(error)) for each in errors.flatten_group(cause)]
+    # A limit's block marks the exception. A metered client sees only the response, and marks its ``extensions``.
     extensions = [attribute(attribute(each, "response"), "extensions") for each in chain]
     return any(isinstance(marks, dict) and LEFT_LIMIT in marks for marks in (*map(vars, chain), *extensions))
 
@@ -300,6 +310,7 @@ def _causes_of(error: BaseException) -> Iterator[BaseException]:
             return
         yield error
         cause = first_error(error.__cause__, attribute(error, "original_exception"))
+        # The first frame of a traceback is the one that has caught the error.
         if cause is None and error.__context__ is not None and _FRAMEWORK.match(_frame_modules(error.__context__)[0]):
             cause = error.__context__
         if isinstance(error, BaseExceptionGroup) or not isinstance(cause, BaseException):
@@ -316,12 +327,16 @@ def _read_error(error: BaseException) -> _Facts:
     if facts.text not in text:
         text = f"{facts.text} {text}"
     module = raiser if _FRAMEWORK.match(raiser) else type(error).__module__
+
+    # Search the text only in an HTTP error or a framework's error. Any other message could match by chance.
     if facts.status is not None or _FRAMEWORK.match(module):
         found = _normalize("".join(groups) for groups in _CODE_IN_TEXT.findall(text))
         # The message of a rejected request may quote that request, so it cannot turn the rejection into a deferral.
         rejected = 400 <= (facts.status or 0) < 500
         temporary_codes = () if rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
         codes |= {code for code in found if _PERMANENT_CODE.search(code) or code in temporary_codes}
+
+    # The remaining rules are for single libraries.
     class_name = type(error).__name__.lower()
     if module.startswith("litellm") and _PERMANENT_CODE.search(class_name):
         codes.add(class_name)
@@ -332,6 +347,7 @@ def _read_error(error: BaseException) -> _Facts:
         get_code = attribute(error, "code")
         if callable(get_code):
             codes |= _normalize([attribute(get_code(), "name")])
+    # botocore raises the errors of all AWS services, so only the operation shows that this one is a model's.
     if attribute(error, "operation_name") in _BEDROCK_OPERATIONS:
         module = "bedrock"
     return replace(facts, codes=frozenset(codes), text=text.strip(), module=module)
@@ -345,6 +361,7 @@ def _read(answer: object, response: object) -> _Facts:
     status = status_of(answer)
     codes = list(_codes_in(body))
     if status is not None:
+        # Unrelated exceptions have these attributes too, so they count only beside an HTTP status.
         codes += [attribute(answer, "code"), attribute(answer, "type")]
     requests = (attribute(response, "request"), attribute(answer, "request_info"), attribute(answer, "request"), answer)
     url = next(filter(None, (attribute(each, "url") for each in requests)), "")

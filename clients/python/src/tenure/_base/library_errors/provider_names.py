@@ -44,6 +44,7 @@ class Provider:
         """Return the one limit that is named after this provider, or None if there is none or there are several."""
         words = {limit: set(re.findall(r"[a-z]+", limit.lower())) for limit in limits}
         found = [limit for limit in limits if words[limit] & self.names]
+        # Fall back to a limit that is named after models in general, unless its name has another provider's.
         if not found and self.serves_models:
             found = [limit for limit in limits if words[limit] & _MODEL_WORDS and not words[limit] & _PROVIDER_WORDS]
         return found[0] if len(found) == 1 else None
@@ -57,6 +58,7 @@ def identify_provider(url: str, modules: Sequence[str], header_names: Sequence[s
             return Provider(host, frozenset(words), serves_models=True)
     # Use the domain without its ending, such as "slack" for hooks.slack.com.
     names = set(host.split(".")[-2:-1])
+    # An unknown host may be a gateway or a self-hosted model. The SDK, the path or the headers then show that.
     clients = [words for _, package, words in _MODEL_PROVIDERS if package and _uses(modules, package)]
     is_from_framework = any(module.startswith(_MODEL_PACKAGES) for module in modules)
     limits_tokens = any("ratelimit" in name and "tokens" in name for name in header_names)

@@ -62,6 +62,7 @@ def read_delay(status: int | None, headers: Mapping[str, str], text: str) -> Del
         found = _seconds(named[1], now)
         if found is not None:
             return Delay(min(found, LONGEST))
+    # No delay is stated. The reset time of a rate limit is a useful guess only if such a limit may be the cause.
     found = _exhausted_reset(headers, text, now) if status in (429, None) else None
     return None if found is None else Delay(min(found, GUESS_MAX_S), guessed=True)
 
@@ -80,6 +81,7 @@ def _exhausted_reset(headers: Mapping[str, str], text: str, now: float) -> float
             hit = [name for name in resets if kind in name]
         elif list(remaining.values()) == [None]:  # There is only one limit, and it states no remainder.
             hit = list(resets)
+    # The request can pass only when all exhausted limits have reset.
     return max((resets[name] for name in hit), default=None)
 
 
@@ -90,7 +92,8 @@ def _seconds(text: str, now: float) -> float | None:
         number = float(text)
     except ValueError:
         parts = _PART.findall(text)
-        if parts and "".join(map("".join, parts)) == text:
+        has_only_numbers_with_units = parts and "".join(map("".join, parts)) == text
+        if has_only_numbers_with_units:
             return sum(float(number) * _UNITS[unit] for number, unit in parts)
         moment = _moment(text)
         return None if moment is None else max(moment - now, 0.0)
@@ -123,6 +126,7 @@ def headers_of(answer: object) -> Mapping[str, str] | None:
         attribute(response, "headers"),
         _aws_metadata(response).get("HTTPHeaders"),
     )
+    # Each library has its own class for headers, but all of them have ``items``.
     methods = (attribute(each, "items") for each in candidates)
     found = [items() for items in methods if callable(items)]
     if not found:

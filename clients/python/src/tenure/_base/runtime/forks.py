@@ -119,6 +119,7 @@ def _initialize_grpc() -> None:
     if not _initialized and FORK_SUPPORT not in os.environ:
         os.environ[FORK_SUPPORT] = "0"
         try:
+            # This channel never connects. The variable is removed afterwards, so that subprocesses do not inherit it.
             grpc.insecure_channel("unix:/not/used").close()
         finally:
             del os.environ[FORK_SUPPORT]
@@ -152,9 +153,11 @@ def close_in_child(peer_name: object) -> None:
 def _before_fork() -> None:
     """Let gRPC shut down if all clients are closed. gRPC stops only when its last object is garbage collected."""
     global _used, _grpc_shared
-    if _used and not clients and not _grpc_shared:
+    can_grpc_stop = _used and not clients and not _grpc_shared
+    if can_grpc_stop:
         gc.collect()
-        if not _wire_objects:
+        are_grpc_objects_collected = not _wire_objects
+        if are_grpc_objects_collected:
             give_up_at = time.monotonic() + GRPC_EXIT_TIMEOUT_S
             while _grpc_running() and time.monotonic() < give_up_at:
                 time.sleep(POLL_S)

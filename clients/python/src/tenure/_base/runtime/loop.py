@@ -76,6 +76,7 @@ class Deadlines:
         self._timer = self._loop.call_later(max(until - time.monotonic(), 0.0), self._expire)
 
     def _expire(self) -> None:
+        """Call the function of each deadline that has passed, and set the timer for the next one."""
         now = time.monotonic()
         self._next = math.inf
         self._timer = None
@@ -84,6 +85,7 @@ class Deadlines:
             _, end = self._ends.pop(what)
             end()
         nearest = min((at for at, _ in self._ends.values()), default=math.inf)
+        # One of those functions may have added a deadline, and so have set the timer already.
         if nearest < self._next:
             self._wait(nearest)
 
@@ -192,6 +194,7 @@ class IOThread:
         loop = asyncio.get_running_loop()
         found = self._mailboxes.get(loop)
         if found is None:
+            # Nothing reports that a loop has closed, so old mailboxes are dropped whenever a new one is added.
             for closed in [each for each in list(self._mailboxes) if each.is_closed()]:
                 self._mailboxes.pop(closed, None)
             forks.keep_from_child(loop=loop)
@@ -351,6 +354,8 @@ class IOThread:
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.writer.flush(EXIT_TIMEOUT_S)
+
+        # The I/O thread has exited, so this thread runs its loop to clean up the remaining tasks.
         left = asyncio.all_tasks(self.loop)
         for task in left:
             task.cancel()

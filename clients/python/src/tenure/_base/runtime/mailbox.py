@@ -53,6 +53,7 @@ class Mailbox:
         if self._woken or not self._calls:
             return True
         self._woken = True
+        # Let the I/O thread finish its iteration first, so that the two threads do not compete for the GIL.
         if self._io_loop is not None and asyncio._get_running_loop() is self._io_loop:
             self._io_loop.call_soon(self._wake)
             return not self.loop.is_closed()

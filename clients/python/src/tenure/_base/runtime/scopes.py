@@ -54,6 +54,7 @@ class BlockScope:
         if self.running:
             self._mailbox.active_scopes -= 1
         self.running = False
+        # Take back the cancellation of `stop`. If more remain than before the block, someone else has cancelled too.
         ours = self.stopped and self.task.uncancel() <= self._cancelling
         return ours and isinstance(error, asyncio.CancelledError)
 
@@ -69,6 +70,8 @@ async def wait_uninterrupted(
     owner = forks.Owner()
     while not work.done():
         try:
+            # anyio repeats its cancellation at every await, so after the first one this loop would spin without a
+            # shield.
             with nullcontext() if first is None else _shield():
                 await asyncio.wait({work})
         except asyncio.CancelledError as error:

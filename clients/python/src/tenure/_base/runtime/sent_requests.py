@@ -39,6 +39,7 @@ def note_bytes(connection: object, data: object) -> None:
     if isinstance(data, bytes | bytearray | memoryview) and len(request.body) + len(data) <= BODY_BYTES_MAX:
         request.body += data
     else:
+        # A stream or a large body is not kept. None marks it as unknown, also for the data that follows.
         request.body = None
 
 
@@ -47,6 +48,7 @@ def _parse_head(line: re.Match[bytes], data: bytes) -> SentRequest:
     fields = (each.partition(": ") for each in head.decode("latin-1").split("\r\n")[1:])
     headers = {name.lower(): value for name, _, value in fields}
     target = line[2].decode("latin-1")
+    # A request to a proxy has the whole URL as its target. Any other has only the path.
     url = f"//{headers.get('host', '')}{target}" if target.startswith("/") else target
     return SentRequest(line[1].decode(), url, headers, bytearray(body))
 

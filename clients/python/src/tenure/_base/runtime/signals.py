@@ -85,16 +85,19 @@ if hasattr(os, "register_at_fork"):
 @contextmanager
 def handle_signals(listener: Callable[[int], object], *numbers: int) -> Iterator[None]:
     """Call ``listener`` when one of the signals arrives during the ``with`` block. The listener must not block."""
+    # Python lets only the main thread install signal handlers.
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     main = _in_main_task()
     _signals.listeners.append(listener)
-    if len(_signals.listeners) == 1:
+    is_first_listener = len(_signals.listeners) == 1
+    if is_first_listener:
         _signals.install(numbers)
     try:
         yield
     finally:
+        # In a forked child, `reset_after_fork` has already removed it.
         if listener in _signals.listeners:
             _signals.listeners.remove(listener)
             if not _signals.listeners:

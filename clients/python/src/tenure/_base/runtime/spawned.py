@@ -85,10 +85,12 @@ class SpawnTracker:
         return [*self.calls(), *self._task_names(since)]
 
     def _task_names(self, since: float) -> list[str]:
+        """Return the names of this tracker's tasks, from a scan that has started after ``since``."""
         if self._loop is None or self._loop.is_closed():
             return []
         scanned_at, names = _last_scans.get(self._loop, (-math.inf, {}))
-        if scanned_at <= since:
+        is_scan_outdated = scanned_at <= since
+        if is_scan_outdated:
             scanned_at = time.perf_counter()
             names = {}
             for task in asyncio.all_tasks(self._loop):
@@ -132,6 +134,7 @@ def runs_alone() -> bool:
     if (tracker := _current.get()) is None:
         return False
     *_, handler = tracker._with_parents()
+    # The outermost tracker is the handler's. It lists the calling task too, but not a handler's own thread.
     own = [asyncio.current_task()] if asyncio._get_running_loop() is not None else []
     return not handler.calls() and handler.tasks() == own
 

@@ -42,6 +42,7 @@ class StallDetector:
             self._where = current_line(self._thread)
 
     def _pong(self) -> None:
+        """Answer a ping in the application's event loop, and warn if it has waited too long."""
         blocked_for = time.monotonic() - (self._pinged_at or 0)
         where = self._where
         self._where = ""

@@ -1,4 +1,9 @@
-"""Describes how one object has changed, and makes the same change to another."""
+"""Describes how one object has changed, and makes the same change to another.
+
+An object's *parts* are its items or attributes, as `read_parts` returns them. An *edit* is one `Operation` on them,
+with a key and a value. A *root* is an object that an adapter has named as a loop's state, and a *counter* is a root
+that only adds up usage.
+"""
 
 from __future__ import annotations
 
@@ -68,9 +73,11 @@ class Footprint:
         place = edit.place
         if edit.operation in ("count", "omit"):
             return False
+        # Additions to one collection can come in any order, and do not disturb a reference to that collection.
         harmless = {"link", edit.operation} if edit.operation in ("append", "add") else set()
         if place in self._above or self._has_other_use(place, harmless):
             return True
+        # A change to an enclosing object matters too, unless it leaves the existing parts where they are.
         outer_places = (place[:end] for end in range(len(place)))
         return any(self._has_other_use(each, {"append", "link"}) for each in outer_places)
 
@@ -112,6 +119,7 @@ def count(before: Any, now: Any) -> Iterator[Found]:
         try:
             yield "count", key, value - (old or 0)
         except TypeError:
+            # The value is no number, so it is assigned.
             yield "put", key, value
 
 
@@ -141,6 +149,7 @@ def _compare_fields(
         old = before.get(key)
         if key in before and is_same(old, value):
             continue
+        # Setting a client to None, as after closing it, is no change of data either.
         if is_client(old if value is None else value):
             continue
         if is_secret(key, value):
@@ -164,7 +173,8 @@ def _find_addition(old: Any, new: Any) -> Any:
         return None
     if type(old) is str:
         return new[len(old) :] if len(old) >= GROWING_TEXT_MIN and new.startswith(old) else None
-    if _count_same(list(old), list(new)) < len(old):
+    starts_with_old = _count_same(list(old), list(new)) >= len(old)
+    if not starts_with_old:
         return None
     if type(old) is dict:
         return {key: each for key, each in list(new.items()) if key not in old or not is_same(old[key], each)}
@@ -209,6 +219,7 @@ def apply(target: Any, edit: Edit, value: Any) -> None:
         case "splice" if not is_present(target, edit, value):
             start, end, length = key
             _check_length(parts, length)
+            # A deque has no slice assignment, so the whole content is replaced.
             target.clear()
             target.extend([*parts[:start], *value, *parts[end:]])
         case "add":
@@ -253,4 +264,5 @@ def is_present(target: object, edit: Edit, value: Any) -> bool:
                 return bool(parts.issuperset(value))
             case "discard":
                 return bool(parts.isdisjoint(value))
+    # The object cannot show whether a move or an increment was made, so those count as present.
     return edit.operation in ("move", "count")

@@ -1,4 +1,8 @@
-"""Reads and writes the parts of the user's objects, without calling their properties or validators."""
+"""Reads and writes the parts of the user's objects, without calling their properties or validators.
+
+An object's *parts* are its items or its public attributes. Where they cannot be listed, an int stands for them: a
+checksum, or the length of a huge collection. None means that the object is not watched.
+"""
 
 from __future__ import annotations
 
@@ -164,7 +168,8 @@ def write_part(target: Any, key: Any, value: object) -> None:
         base.__setitem__(target, key, value)
         return
     attributes = layout.read(target)
-    if key not in attributes and attributes.get(_EXTRA) is not None:
+    is_extra_field = key not in attributes and attributes.get(_EXTRA) is not None
+    if is_extra_field:
         attributes[_EXTRA][key] = value
     else:
         layout.write(target, {key: value})
@@ -215,6 +220,7 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
         for key, value in list_parts(siblings):
             if type(value) in SCALARS or id(value) in found:
                 continue
+            # The root itself is watched even if it looks like a client.
             if parent_path is not None and (is_secret(key, value) or is_client(value)):
                 continue
             if (parts := read(value)) is None:

@@ -1,6 +1,9 @@
 """Runs a call's function, and tells the tracker where its code can be running.
 
 An async function runs in *slices*, from one suspension to the next. Between them, only its tasks and threads can act.
+
+Each `_switch` compares the state, and then records where the call's code can run from now on. Comparisons use up the
+call's *budget*. Without any left, the call counts as running all the time, like a thread.
 """
 
 from __future__ import annotations
@@ -105,6 +108,7 @@ class _Slices:
         error: BaseException | None = None
         try:
             while True:
+                # Run one slice, and then pass the future that the coroutine waits for to the event loop.
                 awaited = self._coroutine.send(None) if error is None else self._coroutine.throw(error)
                 error = None
                 self._suspend()

@@ -55,6 +55,7 @@ class Stored:
 
     @classmethod
     def decode(cls, text: str) -> Stored:
+        # Further items and fields are ignored, so that a later release can add some.
         occurrence, token, rows, *_ = codec.decode(zlib.decompress(b64decode(text)))
         changes = [StoredChange(*(row[each.name] for each in fields(StoredChange))) for row in rows]
         for change in changes:
@@ -79,10 +80,12 @@ def list_changes(watch: Watch) -> list[StoredChange]:
             change.keeper = watch
         is_keeper = change.keeper is not None and watch.encloses(change.keeper)
         stored.values = change.values if is_keeper or not stored.others else None
+
         footprint = later.setdefault(root.name, Footprint())
         stored.is_needed = is_own or any(map(footprint.meets, stored.edits))
         if stored.is_needed:
             footprint.add(stored.edits, stored.links)
+        # A change that is not needed only keeps the order in a replay, which is not worth a large copy.
         if stored.is_needed or len(stored.values or "") <= COPIED_BYTES_MAX:
             listed.append(stored)
     return listed[::-1]
@@ -107,12 +110,14 @@ def attach(result: bytes, changes: str) -> bytes:
 
 def detach(data: bytes) -> tuple[bytes, Stored | None]:
     """Return a stored result for its serializer, and its changes."""
+    # Most results have no changes, and this test saves parsing them.
     if not data.startswith(codec.PREFIX) or b'["tenure-changes:' not in data:
         return data, None
     classes, _ = _parse(data[len(codec.PREFIX) :])
     if not classes or classes[-1][0] not in (PLAIN, TAGGED):
         return data, None
     form, changes = classes[-1]
+    # A plain JSON result was tagged only to carry the changes, and its serializer expects plain JSON again.
     result = _dump(codec.decode(data)) if form == PLAIN else data
     return result, Stored.decode(changes)
 

@@ -1,5 +1,12 @@
 """Watches the state of one run's loops while their calls are open, and decides which call has made each change.
 
+Terms
+  * A *root* is an object that an adapter has named as state. A *counter* is a root that only adds up usage.
+  * A *watch* is one open call. It lists each change with True if it *owns* it, and with False if it only keeps its
+    order.
+  * Two calls are *beside* each other if neither encloses the other.
+  * A *wrapper* is a tool whose work is an inner step or effect. A *turn* is a model's response with its tool calls.
+
 Rules
   * A change belongs to the calls whose code can have run since the state was last compared (slices.py). Calls in
     parallel threads own it together. A change that no call can have made is plain code's, which a replay runs again.
@@ -181,8 +188,10 @@ class Tracker:
     def is_shared(self, values: Iterable[object]) -> bool:
         """Return whether another run may use one of these objects."""
         ids = set(map(id, values))
-        if not self.older.keys().isdisjoint(ids):
+        is_older_than_run = not self.older.keys().isdisjoint(ids)
+        if is_older_than_run:
             return True
+        # Otherwise, check the objects with which the loops of other runs have started.
         for reference in _roots.copy():
             root = reference()
             if root is None or root.run is self.identity:
@@ -212,6 +221,7 @@ class Tracker:
         for root in watch.roots:
             if not root.watches:
                 self._walk(root)
+        # Compare before the call joins its roots, so that it cannot own a change from before its start.
         self.collect(watch)
         for root in watch.roots:
             for other in filter(watch.is_beside, root.watches):
@@ -231,6 +241,8 @@ class Tracker:
         watch.ended_tools[watch.key] = own
         if not watch.has_failed:
             return
+
+        # A failed tool may run again, so every call that watches the same roots has to know its changes.
         others: set[Watch] = set()
         for change in own:
             for root in change.edits:
@@ -306,15 +318,18 @@ class Tracker:
                 before[object_id] = node.parts
                 node.parts = parts
                 groups.setdefault(frozenset(node.roots), []).append(node)
+
         # Edits refer to the paths from before the change, which the next walk replaces.
         old_paths = {root: root.paths for roots in groups for root in roots}
         for root in old_paths:
             self._walk(root)
+
         # Inner objects come first, because an edit further out may move them.
         for roots in sorted(groups, key=len, reverse=True):
             watches = list({each: None for root in roots for each in root.watches})
             is_counter = all(each.is_counter for each in roots)
             owners = [watch] if restored else _find_owners(watches, is_counter=is_counter)
+            # Plain code has made the change, and makes it again in a replay.
             if not owners:
                 continue
             change = self._describe(groups[roots], before, {root: old_paths[root] for root in roots}, owners)
@@ -323,6 +338,7 @@ class Tracker:
             if restored:
                 change.label = restored
                 change.is_restored = True
+                # A stored result is final, so its change needs no owner. A failed call may still run again.
                 change.owners = [watch] if watch.has_failed else []
             self.mark(change.label, list(roots), [each.value for each in groups[roots]])
             for owner in owners:
@@ -337,6 +353,7 @@ class Tracker:
         found = [each for node in nodes for each in _list_edits(node, before, list(paths))]
         if not found:
             return None
+        # An object that was already under all of these roots is stored as a link to its path, and not as a copy.
         encoder = ValueEncoder(self._read, lambda value: all(id(value) in each for each in paths.values()))
         try:
             values = encoder.encode([each.value for each in found])
@@ -347,6 +364,8 @@ class Tracker:
             values = "[]"
         if encoder.has_omitted:
             found.append(_Found(found[0].target, "omit", None, None))
+
+        # The same object has a different path under each root.
         edits = {}
         links = {}
         for root, path_by_id in paths.items():
@@ -374,6 +393,7 @@ def _explain_unstored(found: list[_Found], error: Exception) -> str:
 
 
 def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Iterator[_Found]:
+    """Return the edits of one changed object. ``before`` has the old parts of all changed objects, by their ids."""
     object_id = id(node.value)
     if all(each.is_counter for each in roots):
         found = count(before[object_id], node.parts)
@@ -391,6 +411,7 @@ def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
         running = [each for each in watches if each.in_tasks or each.in_threads]
     if is_counter:
         running = list(filter(_may_own_count, running))
+    # Prefer the calls that do work themselves to those that only wrap or await an inner call.
     best = min(map(_rank_as_owner, running), default=None)
     likely = [each for each in running if _rank_as_owner(each) == best]
     enclosing = {outer for each in likely for outer in each.with_parents() if outer is not each}
@@ -420,5 +441,6 @@ def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
         if is_stored and any(each.get(change) is False for each in listed_outside):  # False: listed as another's
             continue
         root = owner.find_root(change)
+        # A counter's increments can be repeated in any order, so they need not be listed.
         if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):
             owner.changes.setdefault(change, False)

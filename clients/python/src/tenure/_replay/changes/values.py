@@ -57,7 +57,8 @@ class ValueEncoder:
                 self.links.append(value)
                 return {LINK: len(self.links) - 1}
             first_path = self._seen.setdefault(id(value), path)
-            if first_path is not path:
+            is_seen_before = first_path is not path
+            if is_seen_before:
                 return {SAME: first_path}
         if type(parts) is list:
             return _with_parts(value, [self._convert(each, (*path, at)) for at, each in enumerate(parts)])
@@ -69,12 +70,15 @@ class ValueEncoder:
 def _with_parts(value: Any, parts: Any) -> Any:
     """Return an object like ``value`` that has these parts."""
     cls: type = type(value)
-    if cls is type(parts):
+    is_plain_collection = cls is type(parts)
+    if is_plain_collection:
         return parts
     if has_same_parts(read_parts(value), parts):
         return value
     if isinstance(value, tuple):
         return tuple.__new__(cls, parts)
+
+    # The user's object must not change, so the parts are written to a copy.
     layout = layout_of(cls)
     if layout.base.cls is not object or isinstance(value, SimpleNamespace):
         twin = copy.copy(value)
@@ -83,6 +87,7 @@ def _with_parts(value: Any, parts: Any) -> Any:
     else:
         twin = object.__new__(cls)
         attributes = layout.read(value).items()
+        # Dicts are copied too, because `write_part` writes pydantic's extra fields into one.
         layout.write(twin, {name: dict(each) if type(each) is dict else each for name, each in attributes})
     for key, each in list_parts(parts):
         write_part(twin, key, each)
@@ -105,6 +110,7 @@ def _resolve(value: Any, path: Path, links: list[object], seen: dict[Path, objec
     seen[path] = value
     parts = read_parts(value)
     resolved = {key: _resolve(each, (*path, key), links, seen) for key, each in list_parts(parts)}
+    # A tuple has to be built again. Any other object is changed in place, because ``seen`` already refers to it.
     if isinstance(value, tuple) and resolved:
         return _with_parts(value, list(resolved.values()))
     for key, each in resolved.items():

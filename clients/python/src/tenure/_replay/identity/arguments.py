@@ -71,6 +71,7 @@ def describe_arguments(arguments: object) -> str:
     with suppress(Exception):  # The user's objects can raise anything, and other threads can change them.
         if isinstance(arguments, functools.partial):
             arguments = _arguments_of(arguments)
+        # Try less and less detail until the text fits.
         for depth, length in _DETAIL_LEVELS:
             text = json.dumps(_summary(arguments, depth, length, "..."), ensure_ascii=False)
             if len(text.encode(errors="replace")) <= ARGUMENTS_BYTES_MAX:
@@ -109,6 +110,7 @@ def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str 
         return [_summary(each, depth - 1, length, more) for each in value[:ITEMS_SHOWN_MAX]] + rest
     # Show only the type name of a non-standard object, because its `str()` may contain credentials.
     standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
+    # The margin lets a credential that spans the cut be recognized and masked.
     text = mask_text(str(value)[: length + MASK_MARGIN]) if standard else f"<{type(value).__name__}>"
     return text if len(text) <= length else f"{text[:length]}..."
 
@@ -121,6 +123,7 @@ def exactly(value: object) -> object:
     if fields is not None:
         return {str(name): exactly(each) for name, each in fields.items()}
     if isinstance(value, Set | Sequence) and not isinstance(value, str | bytes | bytearray | memoryview):
+        # A set's order differs between processes.
         items = sorted(value, key=repr) if isinstance(value, Set) else value
         return [exactly(each) for each in items]
     value = repr(bytes(value)) if isinstance(value, bytes | bytearray | memoryview) else _comparable(value)
@@ -200,6 +203,7 @@ def _comparable(value: object) -> object:
         return {"$float": str(value)}
     if isinstance(value, (bytes, bytearray, memoryview)):
         return {"$bytes": hashlib.sha256(value).hexdigest()}
+    # A name with "<lambda>" or "<locals>" does not identify a function.
     if isinstance(value, type) or (inspect.isfunction(value) and "<" not in value.__qualname__):
         return {"$name": value.__qualname__}
     if type(value).__module__ == "tenure.run":  # a run differs in every attempt, and does not distinguish calls

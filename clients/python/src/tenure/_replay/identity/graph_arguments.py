@@ -112,6 +112,7 @@ def _stabilize_part(value: Any) -> Any:
         context = _data_in(value.context)
         others = {name: _data_in(each) for name, each in parts.items() if each}
         return {"context": context, **others}
+    # Any other object that LangGraph passes in, such as a store, becomes a constant, and so does not count.
     return "LangGraph" if is_injected(value) else DESCEND
 
 
@@ -148,6 +149,7 @@ def _describe_object(value: Any) -> Any:
     if isinstance(value, list | tuple | dict):
         return DESCEND
     with suppress(TypeError, ValueError, RecursionError):
+        # This raises for a value that cannot be compared as it is.
         digest(value)
         return value
     if holds_access(value) or derives(type(value), "langchain_core.runnables.base", "Runnable"):

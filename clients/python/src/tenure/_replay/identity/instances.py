@@ -1,4 +1,7 @@
-"""The public plain data of the object whose method is an effect. It is as much part of a call as the arguments are."""
+"""The public plain data of the object whose method is an effect. It is as much part of a call as the arguments are.
+
+A *tally* is an attribute that the object's methods only count up or append to.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ def public_attributes(instance: Any) -> dict[str, object]:
     if isinstance(instance, tuple) and hasattr(instance, "_asdict"):
         attributes |= instance._asdict()
     elif layout.base.cls is not object:
+        # The class derives from a standard type, such as str or dict, whose content no attribute shows.
         attributes["$value"] = layout.base.build(layout.base.cls, *layout.base.split(instance))
     declared = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
     not_compared = {each.name for each in declared if not each.compare}
@@ -42,6 +46,7 @@ def plain_data(fields: Mapping[Any, object], enclosing: tuple[int, ...] = ()) ->
     for name, value in list(fields.items()):
         with suppress(TypeError, ValueError, RecursionError):
             digest(name)  # raises for a key that is no plain data
+            # A number is taken for a setting or a count, whatever its name.
             is_secret = isinstance(name, str) and is_credential(name) and not isinstance(value, int | float)
             found[name] = MASK if is_secret else _plain_value(value, enclosing)
     return found
@@ -62,6 +67,7 @@ def _plain_value(value: object, enclosing: tuple[int, ...]) -> object:
     if is_credential(name):
         return [name, MASK]
     if isinstance(value, list | tuple):
+        # Going through `plain_data` drops only the items that are no plain data, and not the whole list.
         return list(plain_data(dict(enumerate(value)), enclosing).values())
     digest(value)  # raises for a value that is no plain data
     return value
@@ -81,6 +87,7 @@ def _find_tallies(cls: type) -> frozenset[str]:
         except (OSError, SyntaxError, TypeError):
             if method.__name__.startswith("__"):  # generated, as for a dataclass
                 continue
+            # A method without source may read any attribute.
             return frozenset()
         nodes = list(ast.walk(tree))
         updated = set(map(_updated_by, nodes))
@@ -89,6 +96,7 @@ def _find_tallies(cls: type) -> frozenset[str]:
             return frozenset()
         tallied |= {each.attr for each in uses if each in updated}
         read |= {each.attr for each in uses if each not in updated and isinstance(each.ctx, ast.Load)}
+    # A method that reads ``self.__dict__`` reads every attribute.
     return frozenset() if "__dict__" in read else frozenset(tallied - read)
 
 

@@ -37,6 +37,7 @@ class MessageIds:
         if is_message(value):
             self._ids.append(value.id)
         elif is_runtime(value):
+            # Of the objects that LangGraph passes in, only a runtime's state is searched for messages.
             replace_parts(getattr(value, "state", None), self._collect)
         elif not is_injected(value):
             return DESCEND
@@ -73,7 +74,8 @@ class MessageIds:
         if type(value) is not str:
             return DESCEND
         recorded, _, position = value.partition(SEPARATOR)
-        if not (position.isdecimal() and is_generated(recorded)):
+        is_marked_id = position.isdecimal() and is_generated(recorded)
+        if not is_marked_id:
             return value
         # A call with a key can get another conversation.
         if recorded in self._positions or int(position) >= len(self._ids):

@@ -63,6 +63,7 @@ def _list_parts(value: Any) -> list[tuple[Any, Any]]:
 
 def _copy_with(value: Any, changes: dict[Any, Any]) -> Any:
     if isinstance(value, tuple):
+        # This also works for a named tuple, whose constructor takes its items one by one.
         return tuple.__new__(type(value), (changes.get(at, each) for at, each in enumerate(value)))
     result = copy.copy(value)
     for name, each in changes.items():
@@ -71,5 +72,6 @@ def _copy_with(value: Any, changes: dict[Any, Any]) -> Any:
         elif name in (getattr(result, "__pydantic_extra__", None) or ()):
             result.__pydantic_extra__[name] = each
         else:
+            # This also works for a frozen dataclass or model.
             object.__setattr__(result, name, each)
     return result

@@ -23,6 +23,7 @@ _NAMES = re.compile(r"(^|_)(id|uuid|name|email)$")
 def plain_values(data: object, depth: int = DEPTH_MAX) -> object:
     """Return the names, numbers and IDs in ``data``. Omit clocks, and the changing state of clients and fakes."""
     if isinstance(data, str | int | UUID | Decimal | Enum | date):
+        # A datetime is a date too, but usually comes from a clock.
         return None if isinstance(data, datetime) else data
     if not depth or isinstance(data, type | ModuleType):
         return None
@@ -48,8 +49,10 @@ def _choose_attributes(data: object, *, is_nested: bool) -> dict[str, object]:
     """Return the attributes that count in an object that declares no fields."""
     chosen = {}
     for name, value in getattr(data, "__dict__", {}).items():
+        # A nested object may be a connection, so only its IDs and names count.
         if is_nested and not _NAMES.search(name):
             continue
+        # Clients and fakes collect their changing state in lists and sets.
         if name and not isinstance(value, list | set):
             chosen[name] = value
     return chosen

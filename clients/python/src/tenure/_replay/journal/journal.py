@@ -4,6 +4,16 @@ Stored results alone do not bring a handler to the same place again. It also dep
 the order in which concurrent calls ended, and on which task got which of several identical steps. This module holds
 those facts and the decisions that follow from them. It has no lock, clock or I/O.
 
+Terms (entries.py has the fields)
+  * An *entry* is one call, and its *label* is unique. Identical calls form a *group*, in which steps are numbered.
+  * A *page* is one saved batch of changed entries.
+  * A *token* identifies an attempt, and a later one is higher. Each attempt counts its *events*, such as the starts and
+    ends of calls. ``started`` and ``ended`` are such counts, so they can be compared only within one token.
+  * A call's *predecessor* is the call before it in its task. That and the task give its *place*. Its *site* is the line
+    that has made it.
+  * A group is *shared* if its arguments do not say which item a call is for. A *bare* step has no arguments at all.
+  * A *fallback* is a call in an `except` block. An error is *overcome* if the handler's own retry has succeeded.
+
 Rules
   * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
     error is raised again. Nothing outside depends on any other error, so its call is tried again.
@@ -78,19 +88,27 @@ class Journal:
             group: each for group, each in self.last_page.stopped_before.items() if group not in happened
         }
         self.needs_saving = True
+
+        # Keep the last version of each entry. The latest attempt comes first, in the order in which its calls ended.
         latest: dict[str, Entry] = {}
         for page in pages:
             latest.update((entry.label, entry) for entry in page.entries)
         in_order = sorted(latest.values(), key=lambda entry: (-entry.token, entry.ended))
         self.entries = {entry.label: entry for entry in in_order}
+
+        # Decide which errors are raised again. That can remove entries, so the rest get their positions afterwards.
         self._bind_recorded(pages, happened)
         self._keep_replaced_doubts(happened)
         self._drop_unbound_tries()
         self._number_events()
+
+        # All other failed calls are tried again. The attempt's first page will have every entry.
         for entry in self.entries.values():
             if entry.has_failed and not entry.bound:
                 _mark_for_retry(entry)
             self._unsaved[entry] = None
+
+        # Index the entries in their final form. `_find_left_out` needs the index of children.
         self._index_entries()
         self._find_left_out()
 
@@ -120,6 +138,8 @@ class Journal:
 
     def _bind_recorded(self, pages: list[Page], happened: dict[str, int]) -> None:
         """Bind the errors that an effect has followed. A page is saved before that effect's outcome is known."""
+        # Only the last attempt's errors can still lack the flag. That attempt has bound the earlier ones when it
+        # loaded.
         last_writer_token = self.last_page.token
         reached_at: dict[str, int] = {}
         for page in pages:
@@ -150,6 +170,7 @@ class Journal:
         for entry in in_order:
             before = self.entries.get(entry.predecessor)
             if before is not None and entry.handling:
+                # A further call in the same block inherits the failure from the call before it.
                 fallbacks[entry] = before if before.has_failed else fallbacks.get(before, before)
         return fallbacks
 
@@ -174,6 +195,7 @@ class Journal:
 
     def list_expected(self) -> Iterator[Entry]:
         """Yield, in order, the recorded outcomes that an unchanged handler reaches without any new outcome."""
+        # A call that follows new work in its task comes only after that work's outcome, and so do its successors.
         behind_new_work: set[str] = set()
         for entry in self.positions:
             if entry.is_new_work or entry.predecessor in behind_new_work:
@@ -224,6 +246,8 @@ class Journal:
             entry = self.find(group, earlier.place, site)
             if entry is not None:
                 return entry
+
+        # Otherwise take any entry of the group that no other call is likely to come for.
         free = [each for each in unclaimed if not self._is_owed_to_another_line(each, site)]
         if group in self._shared:
             free = [each for each in free if not self._is_for_a_later_call(each, trail)]
@@ -233,6 +257,7 @@ class Journal:
 
     def _is_for_a_later_call(self, entry: Entry, trail: Trail) -> bool:
         """Return whether a call is new work after a released error, which must not take the result of a later item."""
+        # Only an owed entry has followed a released error. A retried task also leaves those of parallel tasks alone.
         owed_min = Owed.BESIDE if trail.is_retry else Owed.CALL
         if entry.owed < owed_min:
             return False
@@ -240,10 +265,12 @@ class Journal:
         if before is not None:
             is_before_reached = before.token == self.token
             has_followed_fallback = before.label != entry.predecessor
+            # A successful retry skips the fallback, so the entry is due once the call before that is reached.
             if has_followed_fallback and entry.task == trail.task:
                 return not is_before_reached
             if is_before_reached and not trail.is_retry:
                 return False  # Another worker has taken the next item, while the first one tries its call again.
+        # The calls after a retry are the new work. Any other call may take the entry only after the same predecessor.
         return trail.is_retry or entry.predecessor != trail.predecessor
 
     def _find_before_fallback(self, entry: Entry) -> Entry | None:
@@ -370,6 +397,7 @@ class Journal:
         """Return the failed tries that the handler itself has repeated until they succeeded, each with that success."""
         overcome: dict[Entry, Entry] = {}
         next_tries: dict[tuple[str, str], Entry] = {}
+        # Walk the order of `restore` backwards, so that the fate of each later try is already known.
         last_first = sorted(self.entries.values(), key=lambda each: (each.token, -each.ended))
         for entry in last_first:
             later = next_tries.get((entry.group, entry.task))
@@ -383,7 +411,8 @@ class Journal:
 
     def _is_next_try(self, entry: Entry, later: Entry) -> bool:
         """Return whether an identical later call retries a failed one, rather than being parallel or other work."""
-        if later.token == entry.token and later.started < entry.ended:
+        has_overlapped = later.token == entry.token and later.started < entry.ended
+        if has_overlapped:
             return False
         if not entry.bare or self._find_before_fallback(later) is entry:
             return True
@@ -400,6 +429,7 @@ class Journal:
             now_owed = owed
             if entry in released:
                 _mark_for_retry(entry)
+                # The failed call has nothing that a success must come back to, so it gets the weakest level.
                 now_owed = Owed.BESIDE
             elif entry.call in with_other_arguments:
                 now_owed = min(owed, Owed.CALL)  # Its arguments differ already, so the retry is not the cause.

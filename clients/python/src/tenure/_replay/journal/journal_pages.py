@@ -41,6 +41,7 @@ class JournalPages:
             pages.append(_decode(step.result))
 
     def add(self, page: Page) -> None:
+        """Queue the requests that store a page. `send` commits them."""
         parts = _encode(page)
         # An attempt's first page is complete. It replaces the earlier ones if that takes only one commit.
         if not self._has_added and len(parts) == 1:
@@ -71,6 +72,7 @@ def _encode(page: Page) -> list[bytes]:
     if len(data) <= PAGE_BYTES_MAX or len(page.entries) <= 1:
         return [data]
     middle = len(page.entries) // 2
+    # The pages' effects are merged when they are read, so one half is enough to carry them.
     first = dataclasses.replace(page, entries=page.entries[:middle], effects={})
     second = dataclasses.replace(page, entries=page.entries[middle:])
     return _encode(first) + _encode(second)

@@ -24,6 +24,7 @@ class UnreachedRequests:
 
     def expect(self, starts: dict[Entry, int], ends: dict[Entry, int], last_token: int) -> None:
         """Read the positions of the journal. ``last_token`` is that of the run that wrote its last page."""
+        # Only a model request whose response the handler has seen can have led to an effect.
         answered = {entry: at for entry, at in ends.items() if entry.answered}
         if answered:
             self._ends = {entry.call: at for entry, at in answered.items()}

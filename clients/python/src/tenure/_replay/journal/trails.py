@@ -2,6 +2,8 @@
 
 A task's place is the call that it finished last. A new task has not finished any, so its place is that of its parent
 plus a digest of its own plain arguments. A place only breaks ties (journal.py), and is no part of any key.
+
+A *trail* is a task's present place, linked to its earlier ones.
 """
 
 from __future__ import annotations
@@ -96,6 +98,7 @@ def _branch_for_pool(trail: Trail, arguments: Sequence[object]) -> Trail:
         trail.submitted = Counter()
     trail.submitted[name] += 1
     branch = trail.branch(f"{name}-{trail.submitted[name]}", None)
+    # A plain thread probably waits for this result, so order.py has to know it. An event loop's thread does not.
     if asyncio._get_running_loop() is None:
         branch.submitters = (*trail.submitters, threading.get_ident())
     return branch

@@ -35,6 +35,7 @@ class CallArguments:
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
         if not given:
             return
+        # `walk` skips clients unless they are its root, so the method's own object may need a walk of its own.
         instance = given[0]
         if id(instance) not in self._before and _has_method(instance, function):
             self._before |= walk(instance, OBJECTS_MAX, self._read).found  # An API key makes it look like a client.
@@ -65,6 +66,7 @@ def _find_change(value: object, path: Path, before: Any) -> str:
     now = read_parts(value)
     if has_same_parts(before, now):
         return ""
+    # The first edit is enough. There is none if parts were only replaced by equal values.
     for _, key, _ in compare(value, before, now, (), is_root=False):
         place = (*path, key) if type(now) is dict else path
         name = ".".join(each for each in place if type(each) is str)

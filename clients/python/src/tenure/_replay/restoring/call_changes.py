@@ -1,5 +1,8 @@
 """The changes of one call inside an agent loop, as a part of its outcome.
 
+changes/tracker.py defines *root*, *counter*, *watch* and *beside*. Here, a *trail* is the list of objects along an
+edit's path, as far as they exist. A *notice* tells people that the replay may lack a change.
+
 Rules
   * Changes are committed with the result, and restored when the caller gets that. No object gets a change twice.
   * An object that other runs may use is never overwritten. If it lacks a change, the call gets a notice.
@@ -65,6 +68,7 @@ class CallChanges:
         call.watch = self._watch
         with self._tracker.lock:
             if parent is not None and call.is_model:
+                # The enclosing call turns out to run a sub-agent. Assign its changes so far before that takes effect.
                 self._tracker.collect(parent)
                 parent.has_loop = True
             self._tracker.open(self._watch)
@@ -142,6 +146,7 @@ class CallChanges:
         stored = Stored(self._run.message.idempotency_key, self._run.token, changes)
         try:
             text = stored.encode()
+            # The text is compressed, and the limit applies to the uncompressed values too.
             size = max(len(text), sum(len(each.values or "") for each in changes))
             why = f"it has {size:,} bytes, and {max(limit, 0):,} are left" if size > limit else ""
         except (TypeError, ValueError):
@@ -153,6 +158,7 @@ class CallChanges:
         return text
 
     def _warn_if_lost(self, stored: Stored) -> None:
+        """Report the first lost edit that a replay would need."""
         for change in stored.changes:
             if not change.is_needed or self._roots[change.root].is_counter:
                 continue
@@ -181,9 +187,11 @@ class CallChanges:
         is_in_loop = self._call.loop.stand_in is not None
         if stored is None or not is_in_loop:
             return ""
-        if stored.occurrence != self._run.message.idempotency_key:
+        is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
+        if is_from_other_occurrence:
             self.note_unknown()
             return ""
+
         overlaps = Overlaps(self._run, stored, self._matters)
         await overlaps.load(driver)
         self._token = stored.token
@@ -210,6 +218,7 @@ class CallChanges:
     def _matters(self, change: StoredChange, edit: Edit) -> bool:
         """Return whether this attempt would repeat an edit. One in a shared object only gets a notice."""
         root = self._roots.get(change.root)
+        # The loop no longer has this state, so nothing shows that the edit is harmless.
         if root is None:
             return True
         if root.is_counter or self._has_been_made(self._call.key, root):
@@ -233,6 +242,7 @@ class CallChanges:
             return ""
         with self._tracker.lock:
             self._tracker.collect(self._watch)
+            # Choose all due changes before restoring any. One that does not fit does not stop the others.
             rooted = [(each, self._roots[each.root]) for each in changes if each.root in self._roots]
             due = [(each, root) for each, root in rooted if not self._is_done(each, root)]
             misfits = [self._restore(self._watch, change, root) for change, root in due]
@@ -250,6 +260,7 @@ class CallChanges:
         edit = change.edits[0]  # An error before the loop is reported at the first edit.
         try:
             values = decode_values(change.values or "[]", [_find(root, each) for each in change.links])
+            # An "omit" or "lost" edit may have no value.
             for edit, trail, value in itertools.zip_longest(change.edits, trails, values):
                 if id(trail[-1]) not in done:
                     self._repeat(root, edit, trail, value, beside)
@@ -266,6 +277,7 @@ class CallChanges:
         An edit that was not stored, or is in an object that other runs may use, gets at most a notice.
         """
         target = trail[-1]
+        # A complete trail has the root, and one more object for each key of the path.
         exists = len(trail) > len(edit.path)
         if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):
             if root.is_counter:
@@ -312,8 +324,10 @@ def _as_lost(changes: list[StoredChange], why: str) -> list[StoredChange]:
         if not change.is_needed:
             continue
         for edit in change.edits:
+            # Cut the path at the first key that is no plain data, which may be the reason for the loss.
             storable_path = tuple(itertools.takewhile(lambda key: type(key) in SCALARS, edit.path))
             places[change.root, storable_path] = change.label
+    # Too many places would not fit either, so each whole root counts as lost.
     if len(places) > LOST_PLACES_MAX:
         places = {(root, ()): label for (root, _), label in places.items()}
     return [StoredChange(label, 0, root, [Edit(path, "lost", why)]) for (root, path), label in places.items()]

@@ -2,6 +2,9 @@
 
 A call without a stored outcome runs again, and makes its changes again. A change that it has made, or may have made,
 must therefore not be restored. A call that needs such a change cannot be replayed, which can spread to further calls.
+
+The *owners* of a change are the calls that may have made it. Each stores a *copy* of it, but only one stores its
+values.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class Overlaps:
                 self._calls[key] = other
                 if other is not None:
                     group.append(other)
+        # A call that cannot be replayed runs again, which can make the changes of further calls lost.
         while newly_lost := self._find_newly_lost(group):
             self._lost |= newly_lost
 
@@ -84,6 +88,7 @@ class Overlaps:
                 if is_stored and is_known:
                     continue
                 if self._matters(change, edit):
+                    # The key of a "lost" edit is its reason.
                     why = "a parallel call that runs again may have a part in it" if is_stored else edit.key
                     return f"{describe_place(change, edit)} ({why})"
         return ""
@@ -122,6 +127,7 @@ class Overlaps:
             with run.replay.order.loading():
                 result = await driver.io(run.connection.io_thread, fetch)
             _, with_result = detach(result)
+            # Another call may have loaded it during the wait. A failed call has its changes in the journal.
             run.changes.loaded.setdefault(which, with_result or self._find_with_error(key))
         stored: Stored | None = run.changes.loaded.get(which)
         return stored

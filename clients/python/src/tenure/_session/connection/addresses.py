@@ -158,8 +158,10 @@ def open_channel(address: Address, credentials: grpc.ChannelCredentials | None) 
     target = address.target if address.path is None else f"unix:{quote(address.path)}"
     if address.path is not None:
         options += SOCKET_OPTIONS
+        # A unix socket never uses TLS.
         credentials = None
     elif found_at:
+        # gRPC dials the IP address that the probe has found, but requests must still name the host.
         options.append(("grpc.default_authority", address.target))
     if token := os.environ.get(TOKEN_VARIABLE, ""):
         # gRPC refuses to send an access token over an insecure channel. Without TLS, use its credentials for local
@@ -172,6 +174,7 @@ def open_channel(address: Address, credentials: grpc.ChannelCredentials | None) 
     if credentials is None:
         return grpc.aio.insecure_channel(found_at or target, options=options)
     if found_at and address.path is None:
+        # The certificate is checked against the host name, and not against that IP address.
         options.append(("grpc.ssl_target_name_override", address.host))
     return grpc.aio.secure_channel(found_at or target, credentials, options=options)
 
@@ -207,6 +210,7 @@ async def probe(address: Address, timeout: float) -> ProbeResult:
         problem = f"{address}: no answer to a connection attempt within {timeout:g} s"
         return ProbeResult(listening=False, gone=False, problem=problem)
     except OSError as error:
+        # Only these errors prove that no sidecar is there. After any other, it may just be unreachable.
         gone = error.errno in (errno.ECONNREFUSED, errno.ENOENT)
         return ProbeResult(listening=False, gone=gone, problem=advice(address, error))
     return ProbeResult(listening=True, gone=False, found_at=found_at)
@@ -258,11 +262,13 @@ _lookups: dict[Address, _Lookup] = {}
 
 async def _resolve(address: Address) -> _Candidates:
     """Resolve the host name. If the lookup is slow or fails, return the cached result if there is one."""
+    # Share a lookup that is still running, unless it belongs to another event loop.
     lookup = _lookups.get(address)
     if lookup is None or lookup.loop is not asyncio.get_running_loop():
         lookup = _lookups[address] = _Lookup(address)
     cached = _cache.get(address)
     await asyncio.wait({lookup.candidates}, timeout=LOOKUP_TIMEOUT if cached is None else LOOKUP_KNOWN)
+    # A failed lookup raises its error here only if there is no cached result to fall back to.
     if lookup.candidates.done() and (cached is None or lookup.candidates.exception() is None):
         return lookup.candidates.result()
     if cached is None:

@@ -1,5 +1,11 @@
 """Keeps a session attached to a sidecar for as long as the client is open.
 
+Terms
+  * To *dial* is to open a stream, and to *attach* is to open or resume the session on it. The stream then *carries* it.
+  * A stream is *direct* if its other end is the sidecar itself, and not a forwarder.
+  * The *grace period* replaces the longer TTL when a sidecar sees the stream end, because the client has probably died.
+  * A session is in *jeopardy* while its renewals are not confirmed. A *unary* call is a gRPC call outside the stream.
+
 Rules (numbered requirements refer to docs/reference/protocol.md):
 
 * One stream carries the session. When the stream breaks, the session resumes on a new stream, within milliseconds if
@@ -195,6 +201,8 @@ class Connection:
             # Ignore a failure to close the session, because the session then expires after its grace period or TTL.
             with suppress(errors.TenureError):
                 await self.call(CLOSE, session_pb2.CloseSessionRequest, timeout=CLOSE_TIMEOUT, session=self.session)
+
+        # Calls are rejected from here on, so this comes after the call that closes the session.
         self._closed = True
         self.session.end(causes.CLIENT_CLOSED)
         if self._timer is not None:
@@ -230,7 +238,8 @@ class Connection:
         self._background.discard(task)
         if task.cancelled() or task.exception() is None or not self.owner.is_current:
             return
-        if not isinstance(task.exception(), errors.TenureError):
+        is_unexpected = not isinstance(task.exception(), errors.TenureError)
+        if is_unexpected:
             if task is self._supervisor:
                 self._failed = True
                 self.session.end(causes.CLIENT_FAILED)
@@ -341,6 +350,7 @@ class Connection:
         self._tick_requested = False
         if self._closed:
             return
+        # The event loop that opened the client has closed, so nobody else would close the client.
         if self.orphaned:
             self.on_orphaned()
         was_paused = self.options.clock() - self._tick_due_at > PAUSE_THRESHOLD
@@ -352,7 +362,9 @@ class Connection:
                 session.renew_now()
             self._schedule_tick(PAUSE_RECOVERY)
             return
+
         delay = session.tick(attached=self._carried is session)
+        # Wake the supervisor, which dials a second stream.
         if session.ended is None and session.stalled:
             self._wakeup.set()
         # Check the deadlines at least every second. Event loop timers stop while the machine is suspended, but leases
@@ -376,6 +388,7 @@ class Connection:
                 return  # The session stays in `_retired`, so closing it is tried again after the next attach.
             except errors.TenureError as error:
                 log.debug("session %s was not closed: %s", session_id, error)
+            # Each attach starts such a task, so another one may have removed the id during the call.
             if self._retired and self._retired[0] == session_id:
                 self._retired.popleft()
 
@@ -384,6 +397,7 @@ class Connection:
     async def _keep_attached(self) -> None:
         """Keep the current session on a working stream until the client closes. This is the supervisor task."""
         while True:
+            # The stream has ended, or belongs to a session that has.
             if self._stream is not None and self._carried is not self.session:
                 await self._drop_stream()
             if self._stream is None:
@@ -437,6 +451,7 @@ class Connection:
         """Wait until the stream or the session ends, and return None. If the stream stalls, return a replacement."""
         session = self.session
         has_one_address = len(self.options.addresses) == 1
+        # Leave the stalled address only once. After that, each failed dial moves on by itself.
         rotated = has_one_address
         while session.ended is None and not stream.ended.is_set():
             if session.stalled:
@@ -444,6 +459,7 @@ class Connection:
                     # Dial the next address, which is more likely to answer than the address of the stalled stream.
                     self._dials += 1
                     rotated = True
+                # The timeout only serves to move on to another address.
                 timeout = None if has_one_address else self._dial_timeout()
                 replacement = await self._attempt_replacement(stream, session, timeout)
                 if replacement is not None:
@@ -485,6 +501,7 @@ class Connection:
     def _on_stream_end(self, stream: Stream) -> None:
         """Handle the end of a stream at once, because the disconnect grace period may already have started."""
         session = self._carried
+        # The end of a replaced stream, or of one whose session is over, changes nothing.
         if stream is self._stream and session is self.session and session.ended is None:
             self._carried = None
             self.last_error = stream.error
@@ -514,6 +531,7 @@ class Connection:
             stream = await self._attempt(session, self._dial_timeout())
             if stream is not None:
                 return stream
+            # A new session has replaced this one, and is dialed without a backoff.
             if session.ended is not None:
                 continue
             failures += 1
@@ -523,6 +541,7 @@ class Connection:
                 self._log_lost(session, error)
             if error is not None and self._is_fatal(error):
                 raise error
+            # Jitter only shortens the backoff and only lengthens the sidecar's delay, so that both bounds hold.
             backoff = negative_jitter(min(BACKOFF_FIRST * 2 ** min(failures, 10), BACKOFF_MAX))
             retry_delay = error.retry_delay if error is not None else 0.0
             self._wakeup.clear()
@@ -578,9 +597,11 @@ class Connection:
         if not session.id:
             attach.open.CopyFrom(self._open_request())
         stream, attached = await self._attach(address, session, attach, timeout, direct=found.direct)
+        # A sidecar agrees to the grace period only for a stream that it knows to be direct.
         stream.direct = found.direct or stream.has_grace
         if session.ended is None:
             if self._stream is not None:
+                # Ignore the old stream's remaining messages, which may be older than the state in this attach.
                 self._stream.supersede()
             # Count the TTL from this attach request, because every attach renews the session. That holds even if the
             # session was opened by an earlier request whose response was lost.
@@ -705,6 +726,7 @@ class Connection:
 
     def timed_out(self, kind: Kind[Any, Any], sent: bool, timeout: float) -> errors.TenureError:
         """Return the error for a call without an answer. If a change was sent, its outcome is unknown."""
+        # The last connection error explains the timeout only while the session has no stream.
         why = f": {self.last_error.message}" if self.last_error is not None and self._carried is None else ""
         if kind.mutating and sent:
             return errors.OperationTimeout(
@@ -777,6 +799,7 @@ class Connection:
             log_if_exhausted(error)
             raise error from None
         except asyncio.CancelledError:
+            # gRPC also raises CancelledError when the channel is closed, although nobody has cancelled this task.
             if is_task_cancelled():
                 raise
             message = "the client was closed during the call"
@@ -817,7 +840,8 @@ class Connection:
         """Leave the address that ``dials`` selected. Calls that fail together move on only once, and so skip none."""
         if dials != self._unary_dials:
             return
-        if len(self.options.addresses) > 1 or self._unary_found_at:
+        may_have_other_target = len(self.options.addresses) > 1 or self._unary_found_at
+        if may_have_other_target:
             self._unary = None
             self._unary_found_at = ""
             self._unary_dials += 1

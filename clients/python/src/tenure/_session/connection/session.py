@@ -1,5 +1,9 @@
 """The client side of one session: a state machine for the stream protocol, with no sockets or tasks.
 
+A session is in *jeopardy* while its renewals are not confirmed. Its work is cancelled at ``cancel_at``, a margin before
+``safe_until``. The *hooks* lead to the connection: ``wake`` makes the stream send, ``rearm`` requests a `tick`, and
+``feed`` is the worker.
+
 Rules:
 
 * Operation ids count up from 1. An operation is pending until its response has been processed. A pending operation is
@@ -273,6 +277,7 @@ class Session:
             self._pending.pop(operation.id, None)
             operation.settle(None)
         elif operation.kind is ACQUIRE:
+            # An acquire may be queued in the cluster for a long time, so the sidecar is asked to end that wait.
             self._cancelled.append(operation.id)
             self.hooks.wake()
 
@@ -302,6 +307,7 @@ class Session:
             operation = self._pending.get(self._outbox.popleft())
             if operation is not None:
                 operation.sent += 1
+                # An abandoned operation is sent only to learn its outcome, so its caller's deadline no longer applies.
                 left_ms = UNDO_TIMEOUT_MS if operation.abandoned else int((operation.expires_at - loop_time) * 1000)
                 fields: dict[str, Any] = {operation.kind.field: operation.request}
                 operations.add(id=operation.id, timeout_ms=max(left_ms, 1), **fields)
@@ -352,6 +358,7 @@ class Session:
     def _reconcile_leases(self, attached: session_pb2.Attached) -> None:
         """Find the leases that were lost or granted to this session while it was disconnected (requirement 14)."""
         held = {(lease.name, lease.token) for lease in attached.held}
+        # A lease that is missing from an incomplete list may still be held.
         if attached.held_complete:
             # The sidecar does not list a lease that a kill switch has invalidated, although the lease still occupies
             # its slot. If such a switch is active, report the missing leases as "killed".
@@ -400,8 +407,10 @@ class Session:
         sent_at = self._keep_alives.sent_at.pop(ack.id, None)
         if sent_at is None:
             return
+        # This answer covers the earlier keepalives too, which must not count as overdue.
         for older in [number for number in self._keep_alives.sent_at if number < ack.id]:
             del self._keep_alives.sent_at[older]
+        # Never rely on a longer TTL than the attach has granted.
         self.validity.renewed(sent_at, min(ack.ttl_ms, self.validity.ttl_ms))
         self.cluster_clock.observe(sent_at, ack.cluster_ms)
         self.confirmed_at = max(self.confirmed_at, sent_at)
@@ -441,6 +450,7 @@ class Session:
             return
         del self._pending[operation.id]
         operation.settle(None, error)
+        # After a close, the connection ends the session itself, with its own cause.
         if isinstance(error, errors.SessionLost) and operation.kind is not CLOSE:
             self.end(causes.SESSION_ENDED)
 
@@ -486,6 +496,7 @@ class Session:
         self._losses[key] = (lost.cause or causes.LOST, lost.current_token)
         while len(self._losses) > LOSSES_REMEMBERED_MAX:
             self._losses.popitem(last=False)
+        # The cluster keeps a killed lease's slot until it is released, even if no caller ever gets the lease.
         if lost.cause == causes.KILLED:
             self.hooks.unknown_killed(self, *key)
 
@@ -520,6 +531,7 @@ class Session:
         """Handle expired deadlines, and return the seconds until the next deadline."""
         now = self.clock()
         if self.ended is not None:
+            # An ended session has no deadline, so any long delay will do.
             return 3600.0
         # A session that is not open yet cannot expire, and needs no keepalives.
         if not self.id:
@@ -527,6 +539,7 @@ class Session:
         if now >= self.validity.safe_until:
             self.end(causes.EXPIRED)
             return 3600.0
+
         nearest = self.validity.safe_until
         if now >= self.validity.cancel_at:
             for lease in list(self.leases.values()):
@@ -553,6 +566,7 @@ class Session:
                 period = min(period, max(self.timing.keep_alive_timeout_ms // 2, 50) / 1000)
             alive.due_at = now + period
             self.hooks.wake()
+        # A time that has already passed would make the timer fire again at once.
         return alive.due_at if now >= overdue_at else min(alive.due_at, overdue_at)
 
     def _keep_alive_period(self) -> float:
@@ -603,6 +617,7 @@ class Session:
         if self.ended is not None:
             return
         self.ended = cause
+        # Each collection is emptied before its callbacks run, because they may call back into the session.
         leases = list(self.leases.values())
         self.leases = {}
         for lease in leases:

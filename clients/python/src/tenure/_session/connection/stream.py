@@ -86,6 +86,7 @@ class Stream:
             await self._call.write(session_pb2.ConnectRequest(attach=attach))
             answer = await self._call.read()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            # The call has ended. `_failure` reads the reason from its status.
             answer = grpc.aio.EOF
         if not isinstance(answer, session_pb2.ConnectResponse):
             raise await self._failure()
@@ -139,6 +140,7 @@ class Stream:
                 message = await self._call.read()
                 if not isinstance(message, session_pb2.ConnectResponse):
                     break
+                # Once a newer stream has attached, this one's messages may be outdated.
                 if not self._superseded:
                     session.on_message(message)
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
@@ -167,6 +169,7 @@ class Stream:
         error = grpc.aio.AioRpcError(code, await self._call.initial_metadata(), metadata, details=details)
         found = errors.from_rpc_error(error, metadata, read_only=True)
         log_if_exhausted(found)
+        # A sidecar's rejection has a reason code, so this error comes from the transport.
         if isinstance(found, errors.Unavailable) and not found.reason:
             return errors.ConnectError(f"{self.address}: {details or 'the connection broke'}", reason="DISCONNECTED")
         return found

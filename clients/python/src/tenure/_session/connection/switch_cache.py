@@ -118,6 +118,7 @@ class Switches:
         """Return the error that forbids work, for an unknown switch state or for ``switch``. None allows the work."""
         what = f"job {job}" if job else "this tenant"
         if self.stops():
+            # By default, work stops some time after the cache became stale, and the message includes that time.
             unknown_s = self.staleness + max(self.stops_at() - self.stale_at(), 0)
             message = f"the switch state of {what} has been unknown for {round(unknown_s, 1):g} s"
             return errors.SwitchStateUnknown(message, reason="SWITCH_STATE_UNKNOWN")

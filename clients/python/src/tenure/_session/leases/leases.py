@@ -79,6 +79,7 @@ class Leases:
             return self._new_lease(session, name, response.token, response.already_held, stop_block)
 
         def undo(leave: Callable[[], None], lease: LeaseState | None) -> None:
+            """Free the name in the local queue after a failed call, by a release if the lease was granted."""
             if lease is None:
                 leave()
             else:
@@ -99,6 +100,7 @@ class Leases:
                     timeout=time_left,
                     accept=accept,
                     undo=functools.partial(undo, leave),
+                    # A caller that does not wait for the lease still gets the whole timeout to reach a sidecar.
                     wait=wait_left() if wait else math.inf,
                 )
                 return lease
@@ -136,7 +138,8 @@ class Leases:
 
     def _accept_transfer(self, session: Session, name: str, token: int) -> None:
         """Pass a lease that was granted without a request to ``on_granted``, or else release it."""
-        if (name, token) in session.leases:
+        is_already_held = (name, token) in session.leases
+        if is_already_held:
             return
         if not self._queue.try_enter(name):
             self._unclaimed.add(session, name, token)  # A pending acquire of this name usually receives the grant.

@@ -23,6 +23,7 @@ class LocalQueue:
         """Wait for the caller's turn at ``name``. Return False if the turn does not come within ``wait`` seconds."""
         with self._lock:
             queue = self._waiting.get(name)
+            # A name has a queue exactly while someone has the turn, even if nobody waits behind it.
             if queue is None:
                 self._waiting[name] = deque()
                 return True

@@ -10,6 +10,10 @@
 * Within one client, only one handle holds a name at a time. Other tasks queue locally before they queue in the cluster.
 * State changes only on the I/O thread (runtime/loop.py), but any thread may read it. Blocks and callbacks run in the
   user's threads and event loops.
+
+The *phase* goes from HELD to LOST, or through ENDING (a release or transfer is under way) to ENDED. The *slot* is the
+holder's place in the cluster, and the *name* its turn in the local queue. The *block* is the ``with`` block that holds
+the lease.
 """
 
 from __future__ import annotations
@@ -145,6 +149,7 @@ class LeaseState:
             return
         self._lost = errors.LeaseLost(self.name, self.token, cause, current_token)
         self._end(LOST)
+        # A running block keeps the slot until it has ended, so that the next holder cannot overlap with it.
         if self.block_done is None:
             self._free_slot(cause)
         self.notify("lost")
@@ -190,6 +195,7 @@ class LeaseState:
         self._stop_block = None
         self._check_expiry()
         lost = self.lost
+        # Executor calls that the block has left running may still act under the lease.
         left = [] if tracker is None else tracker.calls()
         if tracker is not None and left:
             log.info("lease %r is released only after these calls have finished: %s", self.name, ", ".join(left))
@@ -279,6 +285,7 @@ class LeaseState:
         self.connection.io_thread.deadlines.add(reply, time.monotonic() + seconds, functools.partial(reply, None))
 
     def start_release(self) -> None:
+        """Send the release once, without waiting for its answer."""
         self._check_expiry()
         if self._releasing:
             return
@@ -306,11 +313,13 @@ class LeaseState:
         """Finish the release, and reply to all that wait for it. ``held`` is whether the lease was still held."""
         if self.phase == ENDING:
             self._end(ENDED)
-        if self._was_held is None:
+        is_first_outcome = self._was_held is None
+        if is_first_outcome:
             self._was_held = held
             waiting = self._waiting
             self._waiting = ()
             for reply in waiting:
+                # Cancel the timeout that would otherwise reply a second time.
                 self.connection.io_thread.deadlines.discard(reply)
                 reply(held)
 

@@ -43,6 +43,7 @@ class UnclaimedLeases:
             waiting.cancel()
 
     async def _release(self, session: Session, name: str, token: int) -> None:
+        # Wait in short periods, to notice the end of the session, which releases the lease anyway.
         entered = False
         while not entered and session.ended is None:
             entered = await self._queue.enter(name, SESSION_CHECK_S)

@@ -29,6 +29,7 @@ class Waits:
         try:
             async with limit:
                 self._loops[limit] = asyncio.get_running_loop()
+                # Check only after registering, so that a shutdown in another thread cannot miss this block.
                 if self._is_closed:
                     raise _shutdown_error()
                 yield

@@ -171,6 +171,7 @@ class AttemptState:
                 await connection.call(kind, lambda: request, timeout=response_timeout, session=self._session)
                 break
             except (errors.AttemptStale, errors.StaleToken, errors.SessionLost) as error:
+                # A later session can still report a definite outcome. A doubt adds nothing to the loss of the session.
                 is_known = kind is COMPLETE or not request.in_doubt
                 if isinstance(error, errors.SessionLost) and self.reports_late and is_known:
                     report_late(connection, self.key, self._send_late(kind, request))

@@ -1,4 +1,8 @@
-"""Begins an attempt at an idempotency key, or learns the outcome that its record already has."""
+"""Begins an attempt at an idempotency key, or learns the outcome that its record already has.
+
+An admission with a *hold* begins the record only to put it in doubt, so that a person reviews it. A *peek* reads the
+outcome without beginning anything.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +125,7 @@ async def begin_record(
         return max(wait_until - time.monotonic(), 0.0)
 
     def request() -> dedup_pb2.BeginRecordRequest:
+        # A hold must end in doubt even if this process dies before it can report that.
         owner_loss = "unknown" if admitted.hold else on_owner_loss
         lease = None if fence is None else dedup_pb2.Fence(lease_name=fence.name, token=fence.token)
         return dedup_pb2.BeginRecordRequest(
@@ -139,6 +144,7 @@ async def begin_record(
     def accept(session: Session, response: dedup_pb2.BeginRecordResponse) -> BeginResult:
         on_record(response.record)
         result = begin_result(connection, session, key, owner, response)
+        # Set these on arrival, because `undo` may have to report for an attempt that the caller never gets.
         if reports_late and isinstance(result, Attempt):
             state_of(result).persistent = True
             state_of(result).reports_late = True
@@ -167,6 +173,7 @@ async def begin_record(
     if isinstance(result, Attempt):
         attempt = state_of(result)
         attempt.on_path = admitted.placement is not None
+        # With "retry", an earlier attempt may have taken effect without reporting it.
         attempt.may_repeat = on_owner_loss == "retry" and attempt.number > 1
         if admitted.hold:
             await attempt.hold(admitted.hold)

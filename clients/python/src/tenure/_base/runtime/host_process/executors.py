@@ -30,6 +30,7 @@ def watch_executors(on_submit: OnSubmit) -> None:
     for executor in filter(None, (ThreadPoolExecutor, processes)):
         if executor not in _wrapped and enabled("executors"):
             with _wrapping:
+                # Another thread may have wrapped it during the wait for the lock.
                 if executor not in _wrapped:
                     _wrap_submit(executor, on_submit)
                     _wrapped.add(executor)

@@ -88,6 +88,7 @@ def _replace_selector(loop: Any) -> None:
     if not isinstance(loop, asyncio.SelectorEventLoop) or getattr(loop, "_selector", None) is None:
         return
     loop._selector = type(loop._selector)()  # type: ignore[attr-defined]
+    # The socket pair that wakes the loop is shared with the parent too. Signals must then write to the new one.
     loop._close_self_pipe()  # type: ignore[attr-defined]
     loop._make_self_pipe()  # type: ignore[attr-defined]
     if getattr(loop, "_signal_handlers", None):

@@ -112,7 +112,10 @@ def current_line(thread_id: int) -> str:
     frame = sys._current_frames().get(thread_id) if enabled("inspection") else None
     while frame is not None:
         path = frame.f_code.co_filename
-        if not path.startswith(("<frozen", sys.prefix, sys.base_prefix)) and "site-packages" not in path:
+        is_application_code = (
+            not path.startswith(("<frozen", sys.prefix, sys.base_prefix)) and "site-packages" not in path
+        )
+        if is_application_code:
             return f"{frame.f_code.co_name} ({path}:{frame.f_lineno})"
         frame = frame.f_back
     return ""

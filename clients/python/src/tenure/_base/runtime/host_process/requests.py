@@ -39,7 +39,8 @@ def watch_requests(on_request: OnRequest) -> None:
     if on_request not in _request_observers:
         with _wrapping:
             _request_observers |= {on_request}
-    if sys.modules.keys().isdisjoint(_unwrapped_senders) or not enabled("requests"):
+    has_no_new_library = sys.modules.keys().isdisjoint(_unwrapped_senders)
+    if has_no_new_library or not enabled("requests"):
         return
     with _wrapping:
         for library, methods in list(_unwrapped_senders.items()):
@@ -48,6 +49,8 @@ def watch_requests(on_request: OnRequest) -> None:
                 del _unwrapped_senders[library]
                 for sender, (_, method) in zip(classes, methods, strict=True):
                     setattr(sender, method, _wrap_sender(getattr(sender, method)))
+                # In these two libraries, the wrapped method is not given the request, so a further wrapper has to see
+                # it.
                 if library == "http.client":
                     _wrap_connection(classes[0])
                 elif library == "aiohttp":
@@ -89,6 +92,8 @@ def _wrap_aiohttp_request(request: Any) -> None:
 
 
 def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a plain or async method, so that the observers see each request and its response or error."""
+
     @functools.wraps(original)
     def send(*args: Any, **kwargs: Any) -> Any:
         finish = _start_request(*args, *kwargs.values())

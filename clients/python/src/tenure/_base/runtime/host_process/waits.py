@@ -33,8 +33,10 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
         module = frame.f_globals.get("__name__", "")
         function = frame.f_code.co_name
-        if module == _OWN_WAITS and function == "wait":
+        waits_inside_tenure = module == _OWN_WAITS and function == "wait"
+        if waits_inside_tenure:
             return True
+        # A timer will end this wait.
         if module == "asyncio.tasks" and function == "wait" and frame.f_locals.get("timeout") is not None:
             return False
         if module.startswith("anyio.") and function != "__aexit__":
@@ -62,9 +64,11 @@ def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> T
         return ThreadState.FREE
     module = frame.f_globals.get("__name__")
     function = frame.f_code.co_name
-    if module == "concurrent.futures.thread" and function == "_worker":
+    is_idle_pool_thread = module == "concurrent.futures.thread" and function == "_worker"
+    if is_idle_pool_thread:
         return ThreadState.FREE
-    if module != "threading" or function not in ("wait", "join", "_wait_for_tstate_lock"):
+    is_in_wait = module == "threading" and function in ("wait", "join", "_wait_for_tstate_lock")
+    if not is_in_wait:
         return ThreadState.RUNNING
     if _is_waking(frame, frames):
         return ThreadState.RUNNING
@@ -90,6 +94,7 @@ def _is_waking(frame: FrameType, frames: Mapping[int, FrameType]) -> bool:
     """Return whether a thread's wait is over or about to be, although the thread has not run since."""
     awaited = frame.f_locals.get("self")
     if isinstance(awaited, threading.Thread):
+        # This is a ``join``. The other thread is ending if it has returned to the code that has called its function.
         other = frames.get(awaited.ident or 0)
         is_ending = other is None or other.f_code.co_name in ("_worker", "run", "_bootstrap_inner", "_delete")
         return is_ending and awaited is not threading.current_thread()
