@@ -12,8 +12,14 @@ export interface CurrentRun {
   entry?: Entry;
 }
 
+/** Stands for AsyncLocalStorage in the published declarations, which must compile without Node's types. */
+interface Storage<T> {
+  getStore(): T | undefined;
+  run<R, A extends unknown[]>(store: T, callback: (...args: A) => R, ...args: A): R;
+}
+
 /** Set in a handler and in everything that it starts. */
-export const currentRun = new AsyncLocalStorage<CurrentRun>();
+export const currentRun: Storage<CurrentRun> = new AsyncLocalStorage<CurrentRun>();
 
 /** The runs whose handlers are running in this process. */
 export const activeRuns = new Set<RunContext>();
