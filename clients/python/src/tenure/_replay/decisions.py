@@ -3,6 +3,7 @@
 Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its return
 is a success. It has no lock, clock or I/O. The driver (turns.py, steps.py, effects.py, approvals.py and path.py)
 gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule, by its name.
+These rules meet requirement 17 of docs/reference/protocol.md.
 
 Steps
   * Stored step. A step with a usable result is replayed, or it would be paid for again and might answer otherwise.
