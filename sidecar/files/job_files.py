@@ -260,6 +260,16 @@ class Reader:
                 job.lines[key] = entries[key].line
                 read(job, entries.pop(key))
 
+        self._read_settings(job, entries)
+
+        for key in REQUIRED:
+            if key not in node.entries:
+                self._report.add(node.line, f"{job.definition.name or 'this job'} has no {key}; it is required")
+        self._check(job, self._report.problems[problems_before:])
+        return job
+
+    def _read_settings(self, job: Located, entries: dict[str, Entry]) -> None:
+        """Read the schedule, the retry policy, and the keys that map directly to JobSpec."""
         # Some keys of ``schedule`` and ``retry`` may also be written at the top level of the job.
         top_level_schedule = {key: entries.pop(key) for key in BESIDE_SCHEDULE if key in entries}
         if "schedule" in entries:
@@ -267,7 +277,7 @@ class Reader:
             self._schedule(job, entries.pop("schedule"), top_level_schedule)
         top_level_retry = {key: entries.pop(key) for key in BESIDE_RETRY if key in entries}
         fields = Fields(self._report, job.lines)
-        fields.fill(job.definition.spec, entries, "", "a job", nested_keys())
+        fields.fill(job.definition.spec, entries, path="", where="a job", elsewhere=nested_keys())
         if top_level_retry and "retry" in entries:
             self._report.add(
                 next(iter(top_level_retry.values())).line,
@@ -275,13 +285,7 @@ class Reader:
             )
         elif top_level_retry:
             inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
-            fields.fill(job.definition.spec.retry, inner, "retry.", "retry", {})
-
-        for key in REQUIRED:
-            if key not in node.entries:
-                self._report.add(node.line, f"{job.definition.name or 'this job'} has no {key}; it is required")
-        self._check(job, self._report.problems[problems_before:])
-        return job
+            fields.fill(job.definition.spec.retry, inner, path="retry.", where="retry", elsewhere={})
 
     def _read_identity(self, job: Located, entries: dict[str, Entry]) -> None:
         """Read the tenant, the name and the expected revision. A name of the form TENANT/NAME sets both."""
@@ -439,7 +443,6 @@ class Reader:
         from sidecar.scheduling.schedules import problems
         from sidecar.services.calls.errors import ApiError
         from sidecar.services.calls.fields import job_name
-        from sidecar.services.translate.job_specs import spec_of
 
         try:
             # A missing name was already reported, so check a valid stand-in.
@@ -459,6 +462,13 @@ class Reader:
             scratch.schedule.manual.SetInParent()
         if known:
             fill_placeholders(scratch)
+
+        self._report_spec_errors(job, scratch, known)
+
+    def _report_spec_errors(self, job: Located, scratch: job_pb2.JobSpec, known: Sequence[Problem]) -> None:
+        """Report each invalid field of ``scratch``, a disposable copy of the job's spec, unless it is ``known``."""
+        from sidecar.services.calls.errors import ApiError
+        from sidecar.services.translate.job_specs import spec_of
 
         # spec_of raises only its first error, so clear that field and repeat. Stop if clearing it did not help.
         seen: set[str] = set()

@@ -118,13 +118,12 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
     if not json:
         for line in report.lines:
             print(display.foreign(line), file=sys.stderr)
+    if not kept and not report.lines:
+        raise CliError(f"there is no job in {files}, only comments or nothing", reason="IMPORT")
     if not kept:
         # With --json, the report was not printed, so the error must carry it.
-        todo = "see the lines above" if report.lines and not json else " ".join(report.lines)
-        message = (
-            "no job could be carried over" if report.lines else f"there is no job in {files}, only comments or nothing"
-        )
-        raise CliError(message, reason="IMPORT", todo=todo)
+        todo = " ".join(report.lines) if json else "see the lines above"
+        raise CliError("no job could be carried over", reason="IMPORT", todo=todo)
 
     text = file_of(kept)
     if out is not None:
@@ -138,13 +137,15 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
     if out is None:
         print(text, end="")
 
+    _print_summary(report, len(kept), out)
+
+
+def _print_summary(report: Report, job_count: int, out: Path | None) -> None:
     lost = (
-        "everything is carried over"
-        if not report.lost
-        else f"{display.pluralize(report.lost, 'thing')} not carried over"
+        f"{display.pluralize(report.lost, 'thing')} not carried over" if report.lost else "everything is carried over"
     )
     remarks = f", {display.pluralize(len(report.lines), 'remark')} above" if report.lines else ""
-    print(f"{display.pluralize(len(kept), 'job')}; {lost}{remarks}", file=sys.stderr)
+    print(f"{display.pluralize(job_count, 'job')}; {lost}{remarks}", file=sys.stderr)
     print("what is different from now on:", file=sys.stderr)
     for difference in report.differences:
         print(f"  * {difference}", file=sys.stderr)

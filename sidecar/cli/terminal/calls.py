@@ -48,11 +48,7 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
         for name in SHARED_OPTIONS:
             if name not in own:
                 del given[name]
-        if options["output"] is OutputFormat.MARKDOWN and "output" not in own:
-            raise UsageError("only 'tenure job apply' prints Markdown")
-        if options["output"] in (OutputFormat.JSON, OutputFormat.YAML):
-            options["json"] = True  # ``json`` stands for any structured output.
-        target = Target(**options)
+        target = _build_target(options, allows_markdown="output" in own)
         target.warn_of_unknown_variables()
 
         work: Any = function
@@ -71,6 +67,14 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
     untyped.signature_of = functools.partial(signature_of, function)
     untyped.common = [name for name in SHARED_OPTIONS if name not in own]
     return command
+
+
+def _build_target(options: dict[str, Any], *, allows_markdown: bool) -> Target:
+    if options["output"] is OutputFormat.MARKDOWN and not allows_markdown:
+        raise UsageError("only 'tenure job apply' prints Markdown")
+    if options["output"] in (OutputFormat.JSON, OutputFormat.YAML):
+        options["json"] = True  # ``json`` stands for any structured output.
+    return Target(**options)
 
 
 def before_command(function: Callable[..., None]) -> Callable[..., None]:
@@ -125,6 +129,7 @@ async def fetch_pages(
 
     The first page is small, so that output starts quickly. One item beyond ``limit`` reveals that there are more.
     """
+    has_limit = limit > 0
     size = min(FIRST_PAGE_SIZE, limit + 1) if limit else FIRST_PAGE_SIZE
     found = 0
     while True:
@@ -135,7 +140,7 @@ async def fetch_pages(
         yield apply_limit(target, page, limit, found)
         size = PAGE_SIZE
         found += len(page)
-        is_past_limit = 0 < limit < found
+        is_past_limit = has_limit and found > limit
         if not response.next_page_token or is_past_limit:
             break
         request.page_token = response.next_page_token
