@@ -33,6 +33,7 @@ __all__ = ["Path"]
 
 
 POLL_S = 0.05
+LOAD_POLL_S = 1.0
 # The seconds that a run keeps for reporting that it waits for an approval.
 REPORT_S = 5.0
 
@@ -125,7 +126,7 @@ class Path:
                     self._loading = mine
                 loading = self._loading
             if loading is not mine:
-                await driver.wait(loading, seconds=1.0)
+                await driver.wait(loading, LOAD_POLL_S)
                 continue
             try:
                 self.facts.load_effects(await self._list_effects(driver))

@@ -29,6 +29,8 @@ from tenure._replay.steps import MISSING, Step
 
 __all__ = ["Numbering", "Place"]
 
+LOAD_POLL_S = 1.0
+
 
 @dataclasses.dataclass
 class Place:
@@ -200,7 +202,7 @@ class Numbering:
                     break
             if other.done():
                 return
-            await driver.wait(other, seconds=1.0)
+            await driver.wait(other, LOAD_POLL_S)
         try:
             await run.replay.load(driver)
             # Places are numbered without gaps, so the length of the list is the next number.
