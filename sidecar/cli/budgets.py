@@ -206,14 +206,14 @@ def _list_settle_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple
 
 def _raise_command(budget: budget_pb2.Budget, flags: str) -> str:
     """Return a command that raises the budget by what waiting work lacks, and at least a tenth of its smallest cap."""
-    # Largest first, so that the smallest cap of each unit is the one that stays in ``more``.
+    # Largest first, so that the smallest cap of each unit is the one that stays in ``increases``.
     uses = sorted(budget.uses, key=lambda use: -use.cap.amount)
     # A new raise replaces the current one, so it must include that amount.
-    more = {Unit(use.cap.unit): use.raised + max(1, use.cap.amount // 10) for use in uses}
+    increases = {Unit(use.cap.unit): use.raised + max(1, use.cap.amount // 10) for use in uses}
     for use in uses:
         unit = Unit(use.cap.unit)
-        more[unit] = max(more[unit], use.raised + use.shortfall)
-    amount_flags = _amount_flags(more.get(Unit.USD_MICROS), more.get(Unit.TOKENS))
+        increases[unit] = max(increases[unit], use.raised + use.shortfall)
+    amount_flags = _amount_flags(increases.get(Unit.USD_MICROS), increases.get(Unit.TOKENS))
     scope_flag = f" --tenant {budget.tenant}" if budget.tenant else " --fleet"
     return f"tenure budget raise {display.quote(budget.name)}{amount_flags} --for 4h{scope_flag} --reason '...'{flags}"
 
@@ -231,8 +231,11 @@ def _amount_flags(usd_micros: int | None, tokens: int | None) -> str:
 def _settle_command(run: str, tenant: str, amounts: job_pb2.Cost, units: job_pb2.Cost, flags: str) -> str:
     """Return the command that sets a run's cost to ``amounts``, in each unit that is not 0 in ``units``."""
     # The command needs at least one amount, so it uses dollars if both units are 0.
-    usd_micros = amounts.usd_micros if units.usd_micros or not units.tokens else None
-    amount_flags = _amount_flags(usd_micros, amounts.tokens if units.tokens else None)
+    has_tokens = units.tokens != 0
+    has_usd = units.usd_micros != 0 or not has_tokens
+    amount_flags = _amount_flags(
+        usd_micros=amounts.usd_micros if has_usd else None, tokens=amounts.tokens if has_tokens else None
+    )
     return f"tenure budget settle {run}{amount_flags} --tenant {tenant} --reason '...'{flags}"
 
 
@@ -338,7 +341,7 @@ async def settle(
         if since or until:
             await sidecar_clock.adopt(target, channel)
         since_ms = job_helpers.parse_since(since, zone="") if since else 0
-        until_ms = job_helpers.parse_since(until, "", "--until") if until else 0
+        until_ms = job_helpers.parse_since(until, zone="", option="--until") if until else 0
         found = await _find(target, channel, budget, fleet=fleet) if budget else None
         jobs = await patterns.select(target, channel, job or "*")
         # A tenant's budget selects the jobs of that tenant. A budget of the fleet does not change the selection.

@@ -40,9 +40,13 @@ def file_of(
     limits: Sequence[limit_pb2.Limit] = (),
 ) -> str:
     """Return the text of a job file with these jobs, budgets and limits."""
-    beside = {"budgets": [budgets.fields_of(each) for each in covering]} if covering else {}
-    beside |= {"limits": [shared_limits.fields_of(each) for each in limits]} if limits else {}
-    return dump(beside | {"jobs": [fields_of(job) for job in jobs]})
+    document: dict[str, Any] = {}
+    if covering:
+        document["budgets"] = [budgets.fields_of(each) for each in covering]
+    if limits:
+        document["limits"] = [shared_limits.fields_of(each) for each in limits]
+    document["jobs"] = [fields_of(job) for job in jobs]
+    return dump(document)
 
 
 def fields_of(job: job_pb2.JobDefinition) -> dict[str, Any]:

@@ -290,8 +290,10 @@ def split_input(command: str) -> tuple[str, str | None]:
     The input starts after the first % that is not escaped with a backslash. Each further unescaped % is a newline.
     """
     parts = re.split(r"(?<!\\)%", command)
-    words = [part.replace("\\%", "%") for part in parts]
-    return trim_line(words[0]), "\n".join(words[1:]) + "\n" if len(words) > 1 else None
+    program, *input_lines = (part.replace("\\%", "%") for part in parts)
+    if not input_lines:
+        return trim_line(program), None
+    return trim_line(program), "\n".join(input_lines) + "\n"
 
 
 def derive_name(command: str) -> str:

@@ -183,10 +183,14 @@ class Comparison:
         later one only if the start is just before it.
         """
         near = [due for due in self._adjacent_due_times(at) if -self._span.tolerance_ms <= at - due <= self._late_ms]
-        # "Just before" is at most a tenth of the interval, so that it also suits jobs that are due every few seconds.
-        if len(near) == 2 and near[1] - at <= min(EARLY_MS, (near[1] - near[0]) // 10):
-            return near[1]
-        return near[0] if near else None
+        if not near:
+            return None
+        if len(near) == 1:
+            return near[0]
+        earlier, later = near
+        # At most a tenth of the interval, so that the margin also suits jobs that are due every few seconds.
+        margin_ms = min(EARLY_MS, (later - earlier) // 10)
+        return later if later - at <= margin_ms else earlier
 
     def _record(self, due: int) -> job_pb2.Occurrence | None:
         """Return the history entry that covers a due time. One entry can cover consecutive missed occurrences."""
@@ -217,7 +221,10 @@ class Comparison:
         spec = self._schedule.spec
         if self._schedule.exclusions.over(at) is not None:
             return "the job's 'exclude' leaves this time out"
-        return "this is outside the job's 'start' and 'end'" if at < spec.start_ms or 0 < spec.end_ms <= at else ""
+        has_end = spec.end_ms > 0
+        if at < spec.start_ms or (has_end and at >= spec.end_ms):
+            return "this is outside the job's 'start' and 'end'"
+        return ""
 
     def _why_apart(self, due: int, at: int) -> str:
         """Describe how far a start is from its due time, with the likely cause."""

@@ -126,7 +126,8 @@ def guess_cause(text: str, line: int, syntax: str) -> str:
         lines = f"{before}]".split("\n") if before.endswith(",") else lines
     # Check the line of the error, and for YAML also the lines just above it.
     lines_to_check = YAML_CAUSE_LINES if syntax == "YAML" else 1
-    for number in range(len(lines), 0, -1)[:lines_to_check]:
+    numbers_from_last = range(len(lines), 0, -1)
+    for number in numbers_from_last[:lines_to_check]:
         if typed := lookalike(lines[number - 1]):
             return f"; in line {number} {typed}"
         for syntaxes, pattern, description in MISTAKES:

@@ -70,7 +70,6 @@ def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
 
 def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
     """Yield (label, command) pairs: first a command to investigate the group's problem, then a command to repair it."""
-
     yield "next", _investigation_command(group)
     yield from _repair_commands(group)
 

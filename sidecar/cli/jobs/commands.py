@@ -161,7 +161,6 @@ def source_label(file: str) -> str:
 
 def print_applied(jobs: Sequence[job_pb2.AppliedJob], dry_run: bool, other_changes: Sequence[str]) -> None:
     """Print ``other_changes`` (budgets and limits), each job's diff and warnings, and a summary line."""
-
     output.lines(other_changes)
     counts = {"created": 0, "changed": 0, "unchanged": 0}
     for job in jobs:
@@ -305,7 +304,6 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     output.line(f"{line('runbook')}{spec.runbook_url}")
 
     _print_schedule(job, flags)
-
     _print_current_work(job)
     # Shadow mode and canaries are meant to be temporary, so show how long one has been on.
     if job.flag_age_ms:
@@ -313,7 +311,7 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
         output.line(f"{line('flag')}{flag}, for {format_age(job.flag_age_ms)}")
 
     output.line(f"{line('totals')}{format_totals(job)}")
-    _print_cost_and_guards(job)
+    _print_cost_and_restrictions(job)
 
     for number, each in enumerate(job.recent):
         heading = "recent" if number == 0 else ""
@@ -357,7 +355,7 @@ def _print_current_work(job: job_pb2.Job) -> None:
         output.line(f"{line('')}{run_line(run)}")
 
 
-def _print_cost_and_guards(job: job_pb2.Job) -> None:
+def _print_cost_and_restrictions(job: job_pb2.Job) -> None:
     line = job_helpers.label
     spec = job.spec
     if job.HasField("cost"):

@@ -179,23 +179,28 @@ async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str
     # This first parse only detects a skipped time.
     try:
         times.parse_when(time, zone or "UTC", sidecar_clock.now_ms())
-    except times.SkippedTimeError as left_out:
-        tenant, name = job
-        request = job_pb2.PreviewJobRequest(
-            tenant=tenant, name=name, from_wall_ms=left_out.from_ms, count=PREVIEW_COUNT
-        )
-        preview = await calls.send(target, request, channel)
-        for due in preview.due:
-            if due.due_wall_ms <= left_out.until_ms and sentences.is_moved_from_gap(due.clock_change):
-                target.print_notice(f"{left_out}; the job is due at {format_zoned_time(due.due_wall_ms, zone)} instead")
-                return int(due.due_wall_ms)
-        message = f"TIME: {left_out}, and the job is not due in its place"
-        command = f"tenure job preview {display.quote(f'{tenant}/{name}')} --from {left_out.from_ms}"
-        todo = f"to see when it is due:\n{command}{target.connection_flags}"
-        raise UsageError(message, todo=todo) from left_out
+    except times.SkippedTimeError as skipped:
+        return await _find_moved_due_time(target, channel, job, zone, skipped)
     except ValueError:
         pass  # parse_time below reports it as a usage error.
     return job_helpers.parse_time(time, zone, "TIME")
+
+
+async def _find_moved_due_time(
+    target: Target, channel: Channel, job: tuple[str, str], zone: str, skipped: times.SkippedTimeError
+) -> int:
+    """Return the due time that replaces a skipped local time. Raise UsageError if there is none."""
+    tenant, name = job
+    request = job_pb2.PreviewJobRequest(tenant=tenant, name=name, from_wall_ms=skipped.from_ms, count=PREVIEW_COUNT)
+    preview = await calls.send(target, request, channel)
+    for due in preview.due:
+        if due.due_wall_ms <= skipped.until_ms and sentences.is_moved_from_gap(due.clock_change):
+            target.print_notice(f"{skipped}; the job is due at {format_zoned_time(due.due_wall_ms, zone)} instead")
+            return int(due.due_wall_ms)
+    message = f"TIME: {skipped}, and the job is not due in its place"
+    command = f"tenure job preview {display.quote(f'{tenant}/{name}')} --from {skipped.from_ms}"
+    todo = f"to see when it is due:\n{command}{target.connection_flags}"
+    raise UsageError(message, todo=todo) from skipped
 
 
 def explanation_lines(
@@ -316,7 +321,8 @@ def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -
     lines = []
     # When the output shows an occurrence, omit the previous due time if the job did not exist yet at that time. The
     # user could mistake it for a missed run.
-    if response.previous_due_wall_ms > (response.job.created_wall_ms if response.occurrences else 0):
+    cutoff_ms = response.job.created_wall_ms if response.occurrences else 0
+    if response.previous_due_wall_ms > cutoff_ms:
         lines.append(f"{label('before')}due {format_zoned_time(response.previous_due_wall_ms, zone)}")
     if response.next_due_wall_ms:
         lines.append(f"{label('after')}due {format_zoned_time(response.next_due_wall_ms, zone)}")

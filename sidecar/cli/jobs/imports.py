@@ -98,14 +98,21 @@ def read_text(file: Path) -> str:
 def write_job_file(out: Path, text: str) -> None:
     """Write ``text`` to ``out``. An existing file is replaced only if it is empty or starts like an earlier import."""
     try:
-        if out.is_file() and out.stat().st_size:
-            with out.open("rb") as file:
-                if not re.match(rb"(#.*\n|---|\s)*jobs:", file.read(1 << 16)):
-                    message = f"{out} already exists and is not an earlier import, so it was not changed"
-                    raise CliError(message, reason="FILE_EXISTS", todo="name another file with --out")
+        if _has_other_content(out):
+            message = f"{out} already exists and is not an earlier import, so it was not changed"
+            raise CliError(message, reason="FILE_EXISTS", todo="name another file with --out")
         out.write_text(text)
     except OSError as error:
         raise UsageError(f"{out}: {error.strerror}") from error
+
+
+def _has_other_content(path: Path) -> bool:
+    """Return whether the file holds something other than an earlier import."""
+    if not path.is_file() or path.stat().st_size == 0:
+        return False
+    with path.open("rb") as file:
+        start = file.read(64 * 1024)
+    return re.match(rb"(#.*\n|---|\s)*jobs:", start) is None
 
 
 def finish(found: list[Imported], report: Report, prefix: str, files: str, out: Path | None, *, json: bool) -> None:

@@ -88,5 +88,9 @@ async def _find_tenant_settings(
 
 
 def _format(switch: switch_pb2.Switch) -> str:
-    scope = f"tenant {switch.tenant}" if switch.tenant else "the fleet"
-    return f"{display.enum(switch, 'mode')} of {f'{switch.tenant}/{switch.job}' if switch.job else scope}"
+    mode = display.enum(switch, "mode")
+    if switch.job:
+        return f"{mode} of {switch.tenant}/{switch.job}"
+    if switch.tenant:
+        return f"{mode} of tenant {switch.tenant}"
+    return f"{mode} of the fleet"

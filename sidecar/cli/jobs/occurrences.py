@@ -275,13 +275,11 @@ def parse_range(from_: str, to: str, zone: str) -> tuple[int, int]:
         to_ms = min(to_ms, now_ms)
     start = format_zoned_time(from_ms, zone)
     end = format_zoned_time(to_ms, zone)
-    message = ""
+    todo = "'now' means up to now"
     if to_ms > now_ms:
-        message = f"TO is {end}, which is in the future (it is {format_zoned_time(now_ms, zone)})"
-    elif from_ms >= to_ms:
-        message = f"FROM is {start}, which is not before TO, {end}"
-    if message:
-        raise UsageError(message, todo="'now' means up to now")
+        raise UsageError(f"TO is {end}, which is in the future (it is {format_zoned_time(now_ms, zone)})", todo=todo)
+    if from_ms >= to_ms:
+        raise UsageError(f"FROM is {start}, which is not before TO, {end}", todo=todo)
     return from_ms, to_ms
 
 

@@ -88,9 +88,9 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return the function's own parameters, followed by the options of ``Target`` that it does not override."""
     found = inspect.signature(function, eval_str=True).parameters.items()
     own = {name: each for name, each in found if each.annotation is not Target and each.kind is not each.VAR_KEYWORD}
-    every = {**inspect.signature(Target, eval_str=True).parameters, **own}
-    names = [*own, *(name for name in every if name not in own)]
-    return inspect.Signature([every[name].replace(kind=inspect.Parameter.KEYWORD_ONLY) for name in names])
+    shared = inspect.signature(Target, eval_str=True).parameters
+    parameters = [*own.values(), *(each for name, each in shared.items() if name not in own)]
+    return inspect.Signature([each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in parameters])
 
 
 def new_request_id() -> str:
@@ -129,7 +129,6 @@ async def fetch_pages(
 
     The first page is small, so that output starts quickly. One item beyond ``limit`` reveals that there are more.
     """
-    has_limit = limit > 0
     size = min(FIRST_PAGE_SIZE, limit + 1) if limit else FIRST_PAGE_SIZE
     found = 0
     while True:
@@ -140,7 +139,7 @@ async def fetch_pages(
         yield apply_limit(target, page, limit, found)
         size = PAGE_SIZE
         found += len(page)
-        is_past_limit = has_limit and found > limit
+        is_past_limit = limit > 0 and found > limit
         if not response.next_page_token or is_past_limit:
             break
         request.page_token = response.next_page_token
