@@ -62,10 +62,7 @@ def help_(
 
 def version(json: Json = False) -> None:
     """Print the version."""
-    if json:
-        output.print_json({"version": get_version()})
-    else:
-        print(get_version())
+    output.print_json({"version": get_version()}) if json else print(get_version())
 
 
 def completion(

@@ -284,14 +284,13 @@ def run(arguments: Sequence[str]) -> int:
     except click.exceptions.Exit as end:
         return end.exit_code
     except SystemExit as end:
-        if isinstance(end.code, int):
-            return end.code
-        return DONE if end.code is None else 1  # Python also exits with 1 if the code is a message.
+        # As Python does at exit: None means status 0, and a message means 1.
+        return end.code if isinstance(end.code, int) else int(end.code is not None)
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:
-        status = render(error, ["tenure", *arguments])
-        if status is None:
+        failure = render(error, ["tenure", *arguments])
+        if failure is None:
             raise
-        return status
+        return failure
     return DONE

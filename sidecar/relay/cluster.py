@@ -66,10 +66,8 @@ class KnownCluster:
         """Return the metadata that stands in for the identity of a cluster that has none."""
         if self.identity or not self._commit_index:
             return []
-        metadata = [(RELAYED_COMMIT_INDEX, str(self._commit_index))]
-        if self._had_several_members:
-            metadata.append((RELAYED_SEVERAL_MEMBERS, "1"))
-        return metadata
+        several = [(RELAYED_SEVERAL_MEMBERS, "1")] if self._had_several_members else []
+        return [(RELAYED_COMMIT_INDEX, str(self._commit_index)), *several]
 
 
 def _may_bootstrap(status: GetStatusResponse) -> bool:

@@ -139,9 +139,7 @@ class TcpCertificates:
     def files(self) -> dict[str, Path]:
         """The paths of the files, by setting name."""
         files = {"grpc_tls_cert": self._certificate, "grpc_tls_key": self._key}
-        if self._authority:
-            files["grpc_tls_client_ca"] = self._authority
-        return files
+        return files | ({"grpc_tls_client_ca": self._authority} if self._authority else {})
 
     def credentials(self) -> grpc.ServerCredentials:
         """Load the files and return credentials that follow later reloads. Raise CertificateError on failure."""

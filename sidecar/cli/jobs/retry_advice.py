@@ -27,10 +27,8 @@ async def notes(
     lines = cautions.list_notes(occurrences)
     if restored := sum(each.restored for each in occurrences):
         subject = "The occurrence" if len(occurrences) == 1 else display.pluralize(restored, "occurrence")
-        if request.nothing_since_backup:
-            meaning = "With --nothing-since-backup, each effect without a record runs, even if it already happened."
-        else:
-            meaning = cautions.RESTORED
+        meaning = "With --nothing-since-backup, each effect without a record runs, even if it already happened."
+        meaning = meaning if request.nothing_since_backup else cautions.RESTORED
         lines.append(f"{subject} {cautions.AFTER_BACKUP} {meaning}")
     return lines + await _switch_lines(target, channel, occurrences)
 

@@ -32,9 +32,7 @@ class Nodes:
         heard = self._collect_vitals()
         leader = status.leader or ""
         # Clocks are shown relative to the leader's, as the leader has measured them.
-        offsets: dict[str, int] = {}
-        if leader in heard:
-            offsets = heard[leader].vitals.clock_offsets_ms | {leader: 0}
+        offsets = heard[leader].vitals.clock_offsets_ms | {leader: 0} if leader in heard else {}
         for node in sorted({own, *status.peers}):
             report = heard.get(node, PeerReport(Vitals(), 0))
             vitals = report.vitals

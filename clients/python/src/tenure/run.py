@@ -62,11 +62,10 @@ def _must_be_awaited(method: F) -> F:
 
     @functools.wraps(method)
     def call(run: Run, /, *args: Any, **kwargs: Any) -> Any:
-        if method.__name__ == "checkpoint":
-            description = CHECKPOINT_CALL
-        elif method.__name__ == "command":
+        description = CHECKPOINT_CALL
+        if method.__name__ == "command":
             description = "run.command(...)"  # Its arguments may be secret.
-        else:
+        elif method.__name__ != "checkpoint":
             description = f"run.{method.__name__}({repr(args[0]) if args else '...'})"
         return run._state.unawaited.track(method(run, *args, **kwargs), description)
 
@@ -346,9 +345,9 @@ class Run:
             message = f"the state has {len(data)} bytes; at most {CHECKPOINT_BYTES_MAX} are stored"
             raise errors.TooLarge(message, facts={"field": "state", "limit": str(CHECKPOINT_BYTES_MAX)})
         request = job_pb2.CheckpointRunRequest(run_id=self.run_id, token=self.token, state=data)
-        timeout_s = durations.resolve_timeout(timeout, connection.options.timeout)
+        time = durations.resolve_timeout(timeout, connection.options.timeout)
         save = functools.partial(
-            connection.call, CHECKPOINT, lambda: request, timeout=timeout_s, session=self._state.session
+            connection.call, CHECKPOINT, lambda: request, timeout=time, session=self._state.session
         )
         try:
             await driver.io(connection.io_thread, save)
@@ -503,14 +502,12 @@ class Run:
         function: Callable[..., Any],
         key: str | None,
         in_doubt: InDoubt,
-        classify: Classify | None,
-        other_errors: ErrorOutcome,
+        *rules: Any,
     ) -> Effect:
-        """Build the effect for `once`."""
+        """Build the effect for `once`. ``rules`` are its ``classify`` and ``other_errors``."""
         bound = bind_arguments(function, arguments)
         caller = Caller(function, captured_by(function))
-        policy = once_policy(in_doubt, classify, other_errors)
-        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, policy)
+        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, once_policy(in_doubt, *rules))
 
 
 class SyncRun(Run):

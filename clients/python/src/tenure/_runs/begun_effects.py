@@ -37,11 +37,10 @@ class DefaultTimeout(float):
 def is_spared(run: RunState) -> bool:
     """Return whether the cancellation of the run's handler must wait for its begun effects."""
     stopping = run.stopping
-    has_effects_to_spare = stopping.spares_effects and bool(stopping.effects) and run.facts.has_path
-    if not has_effects_to_spare:
+    if not (stopping.spares_effects and stopping.effects and run.facts.has_path):
         return False
-    may_be_retried_elsewhere = run.cancelled and stopping.effects.issubset(stopping.repeatable.copy())
-    if may_be_retried_elsewhere:
+    # Another replica may already be trying all of these effects again.
+    if run.cancelled and stopping.effects.issubset(stopping.repeatable.copy()):
         return False
     # A lost run gets no interrupt, but the next session knows the switches.
     is_killed = isinstance(run.connection.switches.forbids_continuing(run.job), errors.SwitchedOff)

@@ -46,8 +46,7 @@ class Load(NamedTuple):
 
     @property
     def full(self) -> bool:
-        takes_runs = self.slots > 0
-        return takes_runs and len(self.running) >= self.slots
+        return 0 < self.slots <= len(self.running)
 
 
 def _may_start_another(job: job_pb2.Job) -> bool:

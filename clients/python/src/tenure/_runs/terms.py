@@ -64,10 +64,7 @@ class Term:
         """Call the function. Return when its work has ended, or when a closing client can wait no longer."""
         self._start(function, handle)
         outcome = self.call.outcome
-        while not outcome.done():
-            self._log_once_if_stuck()
-            if self._connection.too_late():
-                break
+        while not outcome.done() and self._keeps_waiting():
             await asyncio.wait({outcome}, timeout=POLL_S)
             # A task in a closed event loop would never report its end.
             self.call.check_loop_closed()
@@ -81,7 +78,8 @@ class Term:
                 "leader %s is still running at close, and loses its lease when the session expires", self._lease.name
             )
 
-    def _log_once_if_stuck(self) -> None:
+    def _keeps_waiting(self) -> bool:
+        """Return False once a closing client can wait no longer. Also log, once, a function that has not stopped."""
         if time.monotonic() >= self._report_stuck_at:
             self._report_stuck_at = math.inf
             log.error(
@@ -89,6 +87,7 @@ class Term:
                 "and a plain function must return when lease.wait_cancelled(seconds) is true",
                 self._lease.name,
             )
+        return not self._connection.too_late()
 
     def _log_failure(self) -> None:
         lease = self._lease
@@ -112,8 +111,7 @@ class Term:
 
         # Executor calls cannot be cancelled, and may still act under the lease, so the deadline does not apply to them.
         while waits_for_tasks() or tracker.calls():
-            self._log_once_if_stuck()
-            if self._connection.too_late():
+            if not self._keeps_waiting():
                 return
             await asyncio.sleep(LEFTOVERS_POLL_S)
         if names := [task.get_name() for task in tracker.tasks()]:
@@ -148,7 +146,7 @@ class Term:
         if inspect.isawaitable(value):  # a plain wrapper around a coroutine function
             self._post_task(lambda: value)
         else:
-            self._settle(error=None)
+            self._settle(None)
 
     def _post_task(self, begin: Callable[[], Any]) -> None:
         if not self._mailbox.post(self._start_task, begin):
@@ -176,7 +174,7 @@ class Term:
     def _on_task_done(self, task: asyncio.Task[SystemExit | None]) -> None:
         self._mailbox.active_scopes -= 1
         if task.cancelled():
-            self._settle(error=None)
+            self._settle(None)
         elif task.exception() is not None:
             self._settle(task.exception())
         else:

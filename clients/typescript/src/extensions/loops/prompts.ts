@@ -38,15 +38,8 @@ export const digestForKey = ({ text }: Prompt): string => digest(text.replace(TI
 export const digestForOlderKey = ({ text }: Prompt): string => digest(text.replace(TIMES_IN_OLDER_KEYS, ""));
 
 export function digestParts({ text, built }: Prompt): PromptDigests {
-  return {
-    whole: digestUnlessEmpty(withoutTimes(text)),
-    built: digestUnlessEmpty(withoutTimes(built)),
-    dates: digestUnlessEmpty(text.match(DATES)?.join(" ")),
-  };
-}
-
-function digestUnlessEmpty(part: string | undefined): string {
-  return part ? digest(part) : "";
+  const of = (part = "") => part && digest(part);
+  return { whole: of(withoutTimes(text)), built: of(withoutTimes(built)), dates: of(text.match(DATES)?.join(" ")) };
 }
 
 function withoutTimes(text: string): string {

@@ -32,9 +32,8 @@ export class Differences {
     const isSequence = !content.keys;
     if (isSequence) return this.#splice(content.values, now.values);
 
-    const isRoot = !parent;
-    const before = publicParts(container, content, isRoot);
-    const after = publicParts(present, now, isRoot);
+    const before = publicParts(container, content, !parent);
+    const after = publicParts(present, now, !parent);
     const kept = new Set(now.keys);
     const edits: Edit[] = [];
     for (const [key, old] of before) {

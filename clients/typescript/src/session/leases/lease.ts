@@ -35,8 +35,7 @@ export async function persist<T>(session: Session, call: () => Promise<T>, onDel
       return await call();
     } catch (error) {
       const delayMs = error instanceof TenureError ? error.retryDelayMs : 0;
-      const isTransient = delayMs || error instanceof Unavailable || error instanceof Indefinite;
-      if (!isTransient) break;
+      if (!(delayMs || error instanceof Unavailable || error instanceof Indefinite)) break;
       onDelay?.();
       await pause(Math.max(delayMs, RETRY_DELAY_MS), session.signal);
     }

@@ -25,17 +25,13 @@ def identify_data(run: RunState, data: object) -> object:
         run.changes.first_values[id(data)] = (data, values)
         return values
     _, first = run.changes.first_values.get(id(data), (data, values))
-    return _merge_assigned(first, values, _list_assigned(run, parent, root))
-
-
-def _merge_assigned(first: object, present: object, assigned: set[str]) -> object:
-    """Return the present values of the assigned fields, and the first values of all other fields."""
-    if isinstance(first, dict | None) and isinstance(present, dict | None):
-        kept = {name: each for name, each in (first or {}).items() if name not in assigned}
-        own = {name: each for name, each in (present or {}).items() if name in assigned}
-        return (kept | own) or None
+    assigned = _list_assigned(run, parent, root)
     # Data without named fields counts as a whole.
-    return present if assigned else first
+    if not (isinstance(first, dict | None) and isinstance(values, dict | None)):
+        return values if assigned else first
+    kept = {name: each for name, each in (first or {}).items() if name not in assigned}
+    own = {name: each for name, each in (values or {}).items() if name in assigned}
+    return (kept | own) or None
 
 
 def _list_assigned(run: RunState, call: Call, root: Root) -> set[str]:

@@ -46,22 +46,18 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
         known = _responses.get(key)
         if isinstance(known, Call):  # The reservation of the request that started it is still open.
             known.finish(answer, complete=True)
-            _store(key, State.COUNTED)
+        elif known is State.COUNTED or (known is None and not meter.may_be_background(answer)):
             return
-        if known is State.COUNTED:
-            return
-        if known is None and not meter.may_be_background(answer):
-            return
-        if run is None or run.ended:
+        elif run is None or run.ended:
             warn_once("a background response was fetched outside a run, so its cost counts toward no budget")
             return
-
-        if known is None:
-            warn_once(
-                "a fetched response is unknown to this process, so its cost counts now. If another process has "
-                "counted it, it counts twice. To prevent that, fetch it inside a step"
-            )
-        meter.charge(run, answer, url)
+        else:
+            if known is None:
+                warn_once(
+                    "a fetched response is unknown to this process, so its cost counts now. If another process has "
+                    "counted it, it counts twice. To prevent that, fetch it inside a step"
+                )
+            meter.charge(run, answer, url)
         _store(key, State.COUNTED)
 
 
