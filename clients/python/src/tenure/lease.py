@@ -141,7 +141,7 @@ class Lease:
         # Change the metadata by acquiring the lease again. A current holder keeps its fencing token when it does so.
         again = lease_pb2.AcquireLeaseRequest(name=self.name, capacity=capacity, metadata=metadata)
         granted = await self._connection.call(ACQUIRE, lambda: again, timeout=seconds, session=self._session)
-        if granted.token != self.token:  # The lease was lost meanwhile, and this call has acquired it anew.
+        if granted.token != self.token:  # The lease was lost meanwhile, and this call has acquired it again.
             other = lease_pb2.ReleaseLeaseRequest(name=self.name, token=granted.token)
             await self._connection.call(RELEASE, lambda: other, timeout=seconds, session=self._session)
             raise self._not_held()

@@ -100,7 +100,7 @@ export class Loop {
       };
       const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
 
-      // Holds the occurrence if effects followed a lost response. Once a turn was asked anew, no later one can be lost.
+      // Holds the occurrence if effects followed a lost response. Once a turn was asked again, no later one can be lost.
       const onMissing = async (lostMs: bigint): Promise<void> => {
         if (place.unstored.has(key) || this.#hasAsked) return;
         // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.

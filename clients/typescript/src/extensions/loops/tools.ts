@@ -117,7 +117,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
   }
 
   const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };
-  // An effect or a wrapped function stores its own result, so the step around it stores only what the model is told.
+  // An effect or a wrapped function stores its own result, so the step around it stores only what the model receives.
   const isWrapper = kind !== "step";
   const keeps = (value: unknown) => !isWrapper || isTold(value);
   return performStep(state, { ...call, shown, work, isWrapper, keeps }, key);

@@ -263,7 +263,7 @@ class Loop:
             await self._discard_step(self._pending).run(driver)
 
     async def _was_discarded(self, driver: Driver, turn: Call) -> bool:
-        """Return whether the background response that ``turn`` has started has failed, and may be requested anew."""
+        """Return whether the background response that ``turn`` has started has failed, and may be requested again."""
         failed_turn = await self._discard_step(turn).load(driver)
         if failed_turn is MISSING:
             return False

@@ -179,7 +179,7 @@ class Store:
         """Save a step or a page of the journal. The first stored result of a step is kept."""
         if request.journal_page:
             pages = self.pages.setdefault(run.idempotency_key, {})
-            # A different first page starts the journal anew.
+            # A different first page starts the journal again.
             if request.journal_page == 1 and pages.get(request.key) != request.result:
                 pages.clear()
             pages[request.key] = request.result
