@@ -109,22 +109,7 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
         for name in AUTHORITY_FILES:
             (directory / name).write_bytes(_content(authority, name))
 
-    found = {}
-    failures = []
-    signers = load_certificates(directory / "ca.pem")
-    for holder in plan.holders:
-        try:
-            secret = secrets.read(holder.namespace, holder.secret)
-            _check_own(secret, "tls.crt", plan.cluster)
-        except CertificateError as error:  # One deleted namespace must not block the other renewals.
-            failures.append(str(error))
-            continue
-        found[holder] = secret
-        # Only certificates that can be kept are copied, because _issue creates the missing ones.
-        if _still_good(_content(secret, "tls.crt"), plan.cluster, holder, signers, now):
-            (directory / f"{holder.name}.pem").write_bytes(_content(secret, "tls.crt"))
-            (directory / f"{holder.name}.key").write_bytes(_content(secret, "tls.key"))
-
+    found, failures = _fetch_certificates(plan, secrets, directory, now)
     issued = _issue(plan, directory, now)
     # Store the CA first, so that no certificate is ever in use whose signing key was not saved.
     secrets.update(authority, {name: directory / name for name in AUTHORITY_FILES})
@@ -141,6 +126,28 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
     if failures:
         raise CertificateError("\n".join(lines + failures))
     return lines
+
+
+def _fetch_certificates(
+    plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime
+) -> tuple[dict[Holder, Secret], list[str]]:
+    """Copy the holders' certificates to ``directory``. Return the usable Secrets, and an error for each other one."""
+    found = {}
+    failures = []
+    signers = load_certificates(directory / "ca.pem")
+    for holder in plan.holders:
+        try:
+            secret = secrets.read(holder.namespace, holder.secret)
+            _check_own(secret, "tls.crt", plan.cluster)
+        except CertificateError as error:  # One deleted namespace must not block the other renewals.
+            failures.append(str(error))
+            continue
+        found[holder] = secret
+        # Only certificates that can be kept are copied, because _issue creates the missing ones.
+        if _still_good(_content(secret, "tls.crt"), plan.cluster, holder, signers, now):
+            (directory / f"{holder.name}.pem").write_bytes(_content(secret, "tls.crt"))
+            (directory / f"{holder.name}.key").write_bytes(_content(secret, "tls.key"))
+    return found, failures
 
 
 def _issue(plan: Plan, directory: Path, now: datetime.datetime) -> dict[str, issue.Issued]:

@@ -62,7 +62,10 @@ def help_(
 
 def version(json: Json = False) -> None:
     """Print the version."""
-    output.print_json({"version": get_version()}) if json else print(get_version())
+    if json:
+        output.print_json({"version": get_version()})
+    else:
+        print(get_version())
 
 
 def completion(

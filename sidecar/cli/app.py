@@ -284,13 +284,14 @@ def run(arguments: Sequence[str]) -> int:
     except click.exceptions.Exit as end:
         return end.exit_code
     except SystemExit as end:
-        # As Python does at exit: None means status 0, and a message means 1.
-        return end.code if isinstance(end.code, int) else int(end.code is not None)
+        if isinstance(end.code, int):
+            return end.code
+        return DONE if end.code is None else 1  # Python also exits with 1 if the code is a message.
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:
-        failure = render(error, ["tenure", *arguments])
-        if failure is None:
+        status = render(error, ["tenure", *arguments])
+        if status is None:
             raise
-        return failure
+        return status
     return DONE

@@ -18,20 +18,8 @@ def fact_lines(approval: approval_pb2.Approval, flags: str) -> Iterator[str]:
     for warning in approval.warnings:
         yield f"{label('WARNING')}{warning}"
 
-    # Who caused the request, and how the job differs from its last approved revision.
-    if approval.HasField("triggered_by"):
-        yield f"{label('trigger')}{_describe_requester(approval.triggered_by)}"
-    for each in approval.changed_by:
-        yield f"{label('change')}revision {each.job_revision} {_describe_requester(each)}"
-    if approval.revisions_omitted:
-        yield f"{label('change')}and {display.pluralize(approval.revisions_omitted, 'revision')} in between"
-    if approval.approved_revision:
-        same = "" if approval.changes else ": no difference"
-        yield f"{label('diff')}from approved revision {approval.approved_revision} to {approval.job_revision}{same}"
-    for change in approval.changes:
-        yield f"{label('diff')}{change.field}: {_quote(change.before)} -> {_quote(change.after)}"
-    if approval.changes_omitted:
-        yield f"{label('diff')}and {display.pluralize(approval.changes_omitted, 'more field')}"
+    yield from _requester_lines(approval)
+    yield from _diff_lines(approval)
 
     if approval.payload_size_bytes:
         yield f"{label('payload')}{approval.payload_size_bytes:,} bytes: {display.one_line(approval.payload_text)}"
@@ -42,6 +30,27 @@ def fact_lines(approval: approval_pb2.Approval, flags: str) -> Iterator[str]:
     if approval.shortened:
         yield "  Some facts are shortened. To see all of them:"
         yield f"tenure approval show {display.quote(f'{approval.tenant}/{approval.approval_id}')}{flags}"
+
+
+def _requester_lines(approval: approval_pb2.Approval) -> Iterator[str]:
+    """Name who triggered the occurrence, and who changed the job."""
+    if approval.HasField("triggered_by"):
+        yield f"{label('trigger')}{_describe_requester(approval.triggered_by)}"
+    for each in approval.changed_by:
+        yield f"{label('change')}revision {each.job_revision} {_describe_requester(each)}"
+    if approval.revisions_omitted:
+        yield f"{label('change')}and {display.pluralize(approval.revisions_omitted, 'revision')} in between"
+
+
+def _diff_lines(approval: approval_pb2.Approval) -> Iterator[str]:
+    """Describe how the job differs from its last approved revision."""
+    if approval.approved_revision:
+        same = "" if approval.changes else ": no difference"
+        yield f"{label('diff')}from approved revision {approval.approved_revision} to {approval.job_revision}{same}"
+    for change in approval.changes:
+        yield f"{label('diff')}{change.field}: {_quote(change.before)} -> {_quote(change.after)}"
+    if approval.changes_omitted:
+        yield f"{label('diff')}and {display.pluralize(approval.changes_omitted, 'more field')}"
 
 
 def _describe_requester(who: approval_pb2.Requester) -> str:

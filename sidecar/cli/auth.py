@@ -158,13 +158,8 @@ async def revoke(
     tokens = await _fetch_tokens(target)
     response = await _send_revocation(target, request, tokens)
 
-    # Below feature level 3, a token recorded only its creator's name. Such a token is reported, but not revoked.
-    gone = {(request.tenant, name), *((each.tenant, each.name) for each in response.revoked)}
-    creators = {(tenant, f"token {each}") for tenant, each in gone}
-    remaining = [each for each in tokens if (each.tenant, each.name) not in gone]
-    # A token's creator is a token of the same tenant, or one for all tenants ("").
-    created_by_gone = [each for each in remaining if creators & {(each.tenant, each.made_by), ("", each.made_by)}]
-    untracked = [each for each in created_by_gone if not each.creator_id]
+    revoked = {(request.tenant, name), *((each.tenant, each.name) for each in response.revoked)}
+    untracked = _find_untracked_children(tokens, revoked)
 
     if target.json:
         lists = {"also_revoked": response.revoked, "surviving": [*response.surviving, *untracked]}
@@ -181,6 +176,20 @@ async def revoke(
         # A sidecar that returns no token id is too old for --cascade.
         command = _revoke_command(target, each.name, each.tenant, reason, " --cascade" if response.id else "")
         target.print_notice(f"{each.name} was created by a {each.made_by}, and is still valid. To revoke it: {command}")
+
+
+def _find_untracked_children(
+    tokens: Sequence[access_pb2.Token], revoked: set[tuple[str, str]]
+) -> list[access_pb2.Token]:
+    """Return the tokens that a ``revoked`` (tenant, name) created, and that --cascade cannot reach.
+
+    Below feature level 3, a token recorded only its creator's name, and not its id.
+    """
+    creators = {(tenant, f"token {each}") for tenant, each in revoked}
+    remaining = [each for each in tokens if (each.tenant, each.name) not in revoked]
+    # A token's creator is a token of the same tenant, or one for all tenants ("").
+    children = [each for each in remaining if creators & {(each.tenant, each.made_by), ("", each.made_by)}]
+    return [each for each in children if not each.creator_id]
 
 
 def _revoke_command(target: Target, name: str, tenant: str, reason: str, flags: str) -> str:

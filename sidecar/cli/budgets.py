@@ -154,6 +154,18 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
     if budget.skipped_total:
         yield "skipped", display.pluralize(budget.skipped_total, "occurrence")
 
+    yield from _list_spending(budget)
+    yield from _list_raise_advice(budget, flags)
+    yield from _list_settle_advice(budget, flags)
+
+    for each in budget.revisions:
+        yield (
+            "revision",
+            f"{each.revision}, {format_utc(each.wall_ms)} by {each.actor}: {each.reason or '-'}",
+        )
+
+
+def _list_spending(budget: budget_pb2.Budget) -> Iterator[tuple[str, str]]:
     for spender in budget.spenders:
         note = format_unconfirmed(spender.in_doubt, "; ")
         yield "spent", f"{format_cost(spender.spent)} by {spender.tenant}/{spender.job}{note}"
@@ -161,18 +173,27 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
         ended = f"{costly.run_id} of {costly.tenant}/{costly.job}, ended {format_utc(costly.ended_wall_ms)}"
         yield "run", f"{format_cost(costly.spent)} by {ended}{format_unconfirmed(costly.in_doubt, '; ')}"
 
+
+def _list_raise_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
     for use in (each for each in budget.uses if each.shortfall):
         lacking = format_amount(use.cap.unit, use.shortfall)
         yield "waiting", f"starting all waiting work needs {lacking} more than {_format_cap(use)}"
     is_exhausted = not all(use.left for use in budget.uses)
     if budget.waiting or is_exhausted:
-        caveat = "If the unconfirmed cost was billed, and you want" if any(use.in_doubt for use in budget.uses) else ""
-        yield "do", f"{caveat} to allow more spending for a while, adapt and run:".strip().capitalize()
+        if any(use.in_doubt for use in budget.uses):
+            yield (
+                "do",
+                "If the unconfirmed cost was billed, and you want to allow more spending for a while, adapt and run:",
+            )
+        else:
+            yield "do", "To allow more spending for a while, adapt and run:"
         yield "", _raise_command(budget, flags)
 
+
+def _list_settle_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
     unsettled_ids = {run.run_id for run in budget.unsettled}
     # The costliest settled run serves as an example. Unsettled runs get their own commands below.
-    for costly in [each for each in budget.costliest_runs if each.run_id not in unsettled_ids][:1]:
+    if costly := next((each for each in budget.costliest_runs if each.run_id not in unsettled_ids), None):
         yield "do", "If a run's cost is wrong, set its real total:"
         yield "", _settle_command(costly.run_id, costly.tenant, costly.spent, costly.spent, flags)
     for run in budget.unsettled:
@@ -182,23 +203,17 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
     if (more := budget.unsettled_total - len(budget.unsettled)) > 0:
         yield "unsettled", f"and {more} more, which are listed once these are settled"
 
-    for each in budget.revisions:
-        yield (
-            "revision",
-            f"{each.revision}, {format_utc(each.wall_ms)} by {each.actor}: {each.reason or '-'}",
-        )
-
 
 def _raise_command(budget: budget_pb2.Budget, flags: str) -> str:
     """Return a command that raises the budget by what waiting work lacks, and at least a tenth of its smallest cap."""
-    # Largest first, so that the smallest cap of each unit is the one that stays in ``more``.
+    # Largest first, so that the smallest cap of each unit is the one that stays in ``increases``.
     uses = sorted(budget.uses, key=lambda use: -use.cap.amount)
     # A new raise replaces the current one, so it must include that amount.
-    more = {Unit(use.cap.unit): use.raised + max(1, use.cap.amount // 10) for use in uses}
+    increases = {Unit(use.cap.unit): use.raised + max(1, use.cap.amount // 10) for use in uses}
     for use in uses:
         unit = Unit(use.cap.unit)
-        more[unit] = max(more[unit], use.raised + use.shortfall)
-    amount_flags = _amount_flags(more.get(Unit.USD_MICROS), more.get(Unit.TOKENS))
+        increases[unit] = max(increases[unit], use.raised + use.shortfall)
+    amount_flags = _amount_flags(increases.get(Unit.USD_MICROS), increases.get(Unit.TOKENS))
     scope_flag = f" --tenant {budget.tenant}" if budget.tenant else " --fleet"
     return f"tenure budget raise {display.quote(budget.name)}{amount_flags} --for 4h{scope_flag} --reason '...'{flags}"
 
@@ -216,8 +231,11 @@ def _amount_flags(usd_micros: int | None, tokens: int | None) -> str:
 def _settle_command(run: str, tenant: str, amounts: job_pb2.Cost, units: job_pb2.Cost, flags: str) -> str:
     """Return the command that sets a run's cost to ``amounts``, in each unit that is not 0 in ``units``."""
     # The command needs at least one amount, so it uses dollars if both units are 0.
-    usd_micros = amounts.usd_micros if units.usd_micros or not units.tokens else None
-    amount_flags = _amount_flags(usd_micros, amounts.tokens if units.tokens else None)
+    has_tokens = units.tokens != 0
+    has_usd = units.usd_micros != 0 or not has_tokens
+    amount_flags = _amount_flags(
+        usd_micros=amounts.usd_micros if has_usd else None, tokens=amounts.tokens if has_tokens else None
+    )
     return f"tenure budget settle {run}{amount_flags} --tenant {tenant} --reason '...'{flags}"
 
 
@@ -239,10 +257,7 @@ async def raise_(
     by = _parse_cost(usd=usd, tokens=tokens)
     async with target.channel() as channel:
         budget = await _find(target, channel, name, fleet=fleet)
-        for word, unit in UNITS.items():
-            is_raised = getattr(by, unit.name.lower()) != 0
-            if is_raised and all(Unit(cap.unit) is not unit for cap in budget.spec.caps):
-                raise UsageError(f"budget {name} has no {word} cap: omit --{word}")
+        _require_caps(budget, name, by)
 
         request = budget_pb2.RaiseBudgetRequest(
             tenant=budget.tenant, name=budget.name, by=by, for_ms=round(time * 1_000), actor=actor, reason=reason,
@@ -251,8 +266,19 @@ async def raise_(
         response = await calls.send(target, request, channel)
         if budget.raised_until_wall_ms:  # the earlier raise may have been larger
             await warn_of_unconfirmed_runs(target, channel)
-    raised = f"raised by {format_cost(by)} for {rounded_duration(request.for_ms)}"
-    calls.print_result(target, response, f"budget {name} is {raised if by.ListFields() else 'no longer raised'}")
+    if by.ListFields():
+        message = f"budget {name} is raised by {format_cost(by)} for {rounded_duration(request.for_ms)}"
+    else:
+        message = f"budget {name} is no longer raised"
+    calls.print_result(target, response, message)
+
+
+def _require_caps(budget: budget_pb2.Budget, name: str, increase: job_pb2.Cost) -> None:
+    """Raise UsageError if ``increase`` has a unit for which the budget has no cap."""
+    for word, unit in UNITS.items():
+        is_raised = getattr(increase, unit.name.lower()) != 0
+        if is_raised and all(Unit(cap.unit) is not unit for cap in budget.spec.caps):
+            raise UsageError(f"budget {name} has no {word} cap: omit --{word}")
 
 
 @calling
@@ -297,8 +323,8 @@ async def settle(
     if not reason and not dry_run:
         raise UsageError("missing option '--reason'")
 
-    # Without --not-billed, the command settles one run.
-    if not not_billed:
+    is_single_run = not not_billed
+    if is_single_run:
         has_batch_options = any((cause, job, budget, fleet, since, until, everywhere, dry_run))
         if not run or has_batch_options:
             raise UsageError("pass RUN with --usd or --tokens, or pass --not-billed to select many runs")
@@ -314,8 +340,8 @@ async def settle(
     async with target.channel() as channel:
         if since or until:
             await sidecar_clock.adopt(target, channel)
-        since_ms = job_helpers.parse_since(since, "") if since else 0
-        until_ms = job_helpers.parse_since(until, "", "--until") if until else 0
+        since_ms = job_helpers.parse_since(since, zone="") if since else 0
+        until_ms = job_helpers.parse_since(until, zone="", option="--until") if until else 0
         found = await _find(target, channel, budget, fleet=fleet) if budget else None
         jobs = await patterns.select(target, channel, job or "*")
         # A tenant's budget selects the jobs of that tenant. A budget of the fleet does not change the selection.

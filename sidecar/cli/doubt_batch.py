@@ -114,15 +114,21 @@ async def settle(
         await _print_doubts(target, channel, doubts)
         output.lines(["", f"Your answer for each: {answers[outcome].label}. {answers[outcome].text}"])
         batch.confirm(yes=False)
-        # The cluster lets an operator overrule an answer, such as one that a colleague gave during the prompt.
-        still_open = {each.entry.key for each in await wanted.fetch(target, channel)}
-        for item in (each for each in items if each.request.key not in still_open):
-            item.unchanged = "it was settled meanwhile"
-            output.line(f"{item.request.key}: {item.unchanged}")
+        await _skip_settled_meanwhile(target, channel, wanted, items)
 
     await batch.send()
     rest = f"tenure job held {display.quote(str(wanted.jobs))}{target.connection_flags}"
     batch.report(f"settled as {outcome}", "To see what still needs review:", rest)
+
+
+async def _skip_settled_meanwhile(
+    target: Target, channel: Channel, wanted: Filter, items: Sequence[JobRequest]
+) -> None:
+    # The cluster lets an operator overrule an answer, such as one that a colleague gave during the prompt.
+    still_open = {each.entry.key for each in await wanted.fetch(target, channel)}
+    for item in (each for each in items if each.request.key not in still_open):
+        item.unchanged = "it was settled meanwhile"
+        output.line(f"{item.request.key}: {item.unchanged}")
 
 
 def _find_closest(given: str, doubts: Sequence[Doubt]) -> str:

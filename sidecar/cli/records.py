@@ -259,26 +259,38 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
         return
 
     output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {display.enum(response.record, 'state')}")
-    record = response.record
-    # A ``whole_path`` record asks whether the handler may leave its recorded path, and ``cleared`` means that it may.
-    # ``stands_for`` is the key of the earlier effect that a held call may repeat.
-    if before.placement.whole_path and record.cleared:
-        output.line("The new path is accepted. The effects that have happened stay as they are.")
-    elif before.placement.whole_path:
-        output.line("The new path is not accepted. If the handler takes it again, the occurrence is held again.")
-    elif as_ is ResolveAs.COMPLETED and facts.is_held_turn(key):
-        output.line("A turn cannot be skipped, so the model is asked. Its next new effect is held for review.")
-    elif as_ is ResolveAs.COMPLETED and record.placement.stands_for and not result:
-        output.line(f"It is skipped, and returns the result that {record.placement.stands_for} has now.")
-    elif as_ is ResolveAs.COMPLETED and not result:
-        output.line("It has no result, so the agent receives None. To add one, repeat this command with --result JSON.")
-    elif request.new_path and record.cleared:
-        output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")
-    elif request.stopped_before and found and found[0].restored:
-        # A sidecar that knows stopped-before would have cleared ``restored``.
-        output.line("This sidecar's release has taken that as --as retry, so the next effect is held too.")
+    is_still_restored = found is not None and found[0].restored
+    if meaning := _explain_answer(request, as_, before, response.record, is_still_restored=is_still_restored):
+        output.line(meaning)
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
+
+
+def _explain_answer(
+    request: dedup_pb2.ResolveRecordRequest,
+    as_: ResolveAs,
+    before: dedup_pb2.Record,
+    after: dedup_pb2.Record,
+    *,
+    is_still_restored: bool,
+) -> str:
+    """Return what settling the record means for the agent, or "" if the record's new state says it all."""
+    if before.placement.whole_path:  # The record asks whether the handler may leave its recorded path.
+        if after.cleared:
+            return "The new path is accepted. The effects that have happened stay as they are."
+        return "The new path is not accepted. If the handler takes it again, the occurrence is held again."
+    if as_ is ResolveAs.COMPLETED and facts.is_held_turn(request.key):
+        return "A turn cannot be skipped, so the model is asked. Its next new effect is held for review."
+    if as_ is ResolveAs.COMPLETED and not request.result:
+        if earlier_effect_key := after.placement.stands_for:
+            return f"It is skipped, and returns the result that {earlier_effect_key} has now."
+        return "It has no result, so the agent receives None. To add one, repeat this command with --result JSON."
+    if request.new_path and after.cleared:
+        return "It may start, and the handler need no longer reach the effects of its earlier attempts."
+    if request.stopped_before and is_still_restored:
+        # A sidecar that knows stopped-before would have cleared the occurrence's ``restored``.
+        return "This sidecar's release has taken that as --as retry, so the next effect is held too."
+    return ""
 
 
 async def _warn_of_later_effects(target: Target, channel: Channel, record: dedup_pb2.Record, *, ask: bool) -> None:
@@ -356,6 +368,8 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
     if occurrence.held:
         return [f"{subject} stays held ({in_words(occurrence.reason)}).", *advice]
     is_unfinished = occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    if is_unfinished and job.switch_id:
+        return [f"{subject} continues once switch {job.switch_id} allows it."]
     if is_unfinished:
-        return [f"{subject} continues{f' once switch {job.switch_id} allows it' if job.switch_id else ''}."]
+        return [f"{subject} continues."]
     return [f"{subject} has ended: {format_outcome(occurrence)}.", *(advice if occurrence.can_retry else ())]

@@ -28,8 +28,13 @@ async def list_(target: Target) -> None:
         target.print(calls.as_dict(response))
         return
 
-    # Each tenant is a column, and each kind of resource is a row. Many tenants take several tables.
     tenants = (*response.tenants, response.cluster)
+    _print_usage(target, tenants)
+    _print_webhooks(target, tenants)
+
+
+def _print_usage(target: Target, tenants: tuple[tenant_pb2.Tenant, ...]) -> None:
+    """Print a column for each tenant, and a row for each kind of resource. Many tenants take several tables."""
     cells = [{use.kind: f"{use.used}/{use.most}" for use in tenant.uses} for tenant in tenants]
     kinds = dict.fromkeys(kind for column in cells for kind in column)
     names = [tenant.tenant or "total" for tenant in tenants]
@@ -40,14 +45,16 @@ async def list_(target: Target) -> None:
         rows = [(kind, *(column.get(kind, "-") for column in cells[shown])) for kind in kinds]
         target.print_table(("used/max", *names[shown]), rows)
 
-    hook_rows = []
+
+def _print_webhooks(target: Target, tenants: tuple[tenant_pb2.Tenant, ...]) -> None:
+    rows = []
     for tenant in tenants:
         for event in tenant.hooks.DESCRIPTOR.fields:
             if receiver := getattr(tenant.hooks, event.name):
-                hook_rows.append((tenant.tenant or "the fleet", event.name, receiver))
-    if hook_rows:
+                rows.append((tenant.tenant or "the fleet", event.name, receiver))
+    if rows:
         print()
-        target.print_table(("tenant", "event", "notifies"), hook_rows)
+        target.print_table(("tenant", "event", "notifies"), rows)
 
 
 @calling

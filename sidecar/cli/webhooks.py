@@ -91,7 +91,9 @@ def _describe(result: tenant_pb2.HookTest) -> str:
     }.get(result.outcome, f"failed: {result.error}")
     # The target is a job's name, or a URL whose path is hidden behind a placeholder. Drop that placeholder.
     name = result.target.rpartition("/")[0] or f"job {result.target}"
-    parts = [f"{name}{' (' + ', '.join(result.options) + ')' if result.options else ''}: {outcome}"]
+    if result.options:
+        name += f" ({', '.join(result.options)})"
+    parts = [f"{name}: {outcome}"]
     if result.retry_after_ms:
         parts.append(f"try again in {rounded_duration(result.retry_after_ms)}")
     if result.response and not result.error.endswith(result.response):

@@ -87,19 +87,23 @@ def _check_identity(s: Settings, checks: _Checks) -> None:
         checks.require(bool(s.cluster_id), "cluster_id", "must be given")
     if not checks.are_valid("peers"):
         return
+    _check_cluster_size(s, checks)
+    checks.require(len(set(s.peers.values())) == len(s.peers), "peers", "must give each node a different address")
+    if checks.are_valid("node_id") and s.node_id and s.peers:
+        checks.require(s.node_id in s.peers, "peers", f"must include this node, {s.node_id}")
+
+
+def _check_cluster_size(s: Settings, checks: _Checks) -> None:
     # A node that joins an existing cluster lists itself and any subset of the members in ``peers``. The length of that
     # list therefore need not be a valid cluster size.
     # It may exceed the largest size by one, because a replacement joins before the old member leaves.
     may_be_joining = not s.bootstrap and s.node_id in s.peers and len(s.peers) <= CLUSTER_SIZES[-1] + 1
-    too_many = len(s.peers) > CLUSTER_SIZES[-1]
-    hint = (
-        "to serve more agents, add relays: 'tenure serve --join'" if too_many else "a new member must not set bootstrap"
-    )
+    if len(s.peers) > CLUSTER_SIZES[-1]:
+        hint = "to serve more agents, add relays: 'tenure serve --join'"
+    else:
+        hint = "a new member must not set bootstrap"
     allowed = f"must name {_format_choices(CLUSTER_SIZES)} nodes, not {len(s.peers)} ({hint})"
     checks.require(may_be_joining or len(s.peers) in CLUSTER_SIZES, "peers", allowed)
-    checks.require(len(set(s.peers.values())) == len(s.peers), "peers", "must give each node a different address")
-    if checks.are_valid("node_id") and s.node_id and s.peers:
-        checks.require(s.node_id in s.peers, "peers", f"must include this node, {s.node_id}")
 
 
 def _format_choices(sizes: Sequence[int]) -> str:
@@ -171,7 +175,10 @@ def _check_agent_side(s: Settings, checks: _Checks) -> None:
         _check_otlp(s, checks)
     _check_file(s, checks, "hooks_key")
 
-    # The gRPC listener.
+    _check_grpc_listener(s, checks)
+
+
+def _check_grpc_listener(s: Settings, checks: _Checks) -> None:
     if checks.are_valid("grpc_tls_cert", "grpc_tls_key"):
         both_or_neither = (s.grpc_tls_cert is None) == (s.grpc_tls_key is None)
         checks.require(both_or_neither, "grpc_tls_cert", "grpc_tls_cert and grpc_tls_key must be set together")
@@ -190,8 +197,21 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
         if checks.are_valid("join"):
             checks.require(not getattr(s, name), name, "is for voters only; remove either this setting or join")
 
-    tls = ("join_tls_cert", "join_tls_key", "join_tls_ca")
-    plaintext = s.insecure and not any(getattr(s, name) for name in tls)
+    _check_join(s, checks)
+
+    if s.agent_tenant:
+        checks.require(bool(TENANT_NAME.fullmatch(s.agent_tenant)), "agent_tenant", "must be the name of one tenant")
+    _check_groups(s, checks, "socket_group")
+    checks.require(bool(s.agent_socket), "agent_socket", "must be given: agents need a listener")
+    _check_sockets(s, checks)
+    if checks.are_valid("agent_socket") and Path(s.agent_socket).is_absolute():
+        _check_directory(checks, "agent_socket", Path(s.agent_socket).parent)
+
+
+def _check_join(s: Settings, checks: _Checks) -> None:
+    """Require valid voter addresses, and either certificates or plaintext on loopback."""
+    tls_settings = ("join_tls_cert", "join_tls_key", "join_tls_ca")
+    is_plaintext = s.insecure and not any(getattr(s, name) for name in tls_settings)
     for address in s.join:
         try:
             host, port = split_address(address)
@@ -201,20 +221,13 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
             port = 0
         if not port or not re.fullmatch(r"[\w.:-]+", host, re.ASCII):
             checks.require(False, "join", f"must be a list of {ADDRESS_ALLOWED}; {address!r} is not")
-        elif plaintext:
+        elif is_plaintext:
             checks.require(is_loopback(host), "insecure", f"plaintext is for loopback only, and join has {address}")
-    required_files = () if plaintext else tls
-    for name in required_files:
+    if is_plaintext:
+        return
+    for name in tls_settings:
         checks.require(getattr(s, name) is not None, name, "must be given (or insecure = true, on loopback only)")
         _check_file(s, checks, name)
-
-    if s.agent_tenant:
-        checks.require(bool(TENANT_NAME.fullmatch(s.agent_tenant)), "agent_tenant", "must be the name of one tenant")
-    _check_groups(s, checks, "socket_group")
-    checks.require(bool(s.agent_socket), "agent_socket", "must be given: agents need a listener")
-    _check_sockets(s, checks)
-    if checks.are_valid("agent_socket") and Path(s.agent_socket).is_absolute():
-        _check_directory(checks, "agent_socket", Path(s.agent_socket).parent)
 
 
 def _check_otlp(s: Settings, checks: _Checks) -> None:

@@ -84,7 +84,7 @@ class Problem:
         if self.source == DEFAULT:
             ways = f"set {variable(self.setting)}, {flag(self.setting)} or the key {self.setting} in the file"
             return f"{self.setting} is {self.value}: {self.allowed} ({ways})"
-        name = self.setting if self.source not in where else f"{where[self.source]} ({self.source})"
+        name = f"{where[self.source]} ({self.source})" if self.source in where else self.setting
         return f"{name} is {self.value}: {self.allowed}"
 
 
@@ -145,20 +145,8 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
     if not file and default_file:
         file = Path(default_file)
 
-    # Merge the sources. A later one overrides an earlier one.
     problems: list[Problem] = []
-    from_file = _find_keys_beside(file, _read_file(file, problems)) if file else {}
-    from_flags = {name: value for name, value in (flags or {}).items() if value is not None}
-    problems += [*_find_unknown(from_file, FILE), *_find_unknown(from_flags, FLAG), *unknown_variables(os.environ)]
-    variables = {name.upper(): value for name, value in os.environ.items()}
-    from_environment = {name: variables[variable(name)] for name in SETTINGS if variable(name) in variables}
-    values: dict[str, object] = {}
-    sources: dict[str, str] = {}
-    for source, found in ((FILE, from_file), (ENVIRONMENT, from_environment), (FLAG, from_flags)):
-        for name, value in found.items():
-            if name in SETTINGS:
-                values[name] = value
-                sources[name] = source
+    values, sources = _merge_sources(flags, file, problems)
     names_a_socket = any(name in values for name in SOCKETS)
     if not names_a_socket and not values.get("join") and _is_from_first_release(values.get("data_dir")):
         # Release 0.1.0 had one socket for agents and operators, and its clients still expect that one.
@@ -185,6 +173,25 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
     if "page_listen" not in values and not settings.join and _may_need_dashboard_port(settings):
         settings, _ = _validate(values | {"page_listen": ANY_FREE_PORT}, sources)
     return Loaded(settings, sources, file, sorted(unprepared))
+
+
+def _merge_sources(
+    flags: Mapping[str, object] | None, file: Path | None, problems: list[Problem]
+) -> tuple[dict[str, object], dict[str, str]]:
+    """Return the value and the source of each given setting. Add unknown names and file errors to ``problems``."""
+    from_file = _find_keys_beside(file, _read_file(file, problems)) if file else {}
+    from_flags = {name: value for name, value in (flags or {}).items() if value is not None}
+    problems += [*_find_unknown(from_file, FILE), *_find_unknown(from_flags, FLAG), *unknown_variables(os.environ)]
+    variables = {name.upper(): value for name, value in os.environ.items()}
+    from_environment = {name: variables[variable(name)] for name in SETTINGS if variable(name) in variables}
+    values: dict[str, object] = {}
+    sources: dict[str, str] = {}
+    for source, found in ((FILE, from_file), (ENVIRONMENT, from_environment), (FLAG, from_flags)):
+        for name, value in found.items():
+            if name in SETTINGS:
+                values[name] = value
+                sources[name] = source
+    return values, sources
 
 
 def _may_need_dashboard_port(settings: Settings) -> bool:
@@ -300,15 +307,17 @@ def _suggest_setting(name: str, known: Mapping[str, object] | set[str]) -> str:
 
 def _validate(values: dict[str, object], sources: Mapping[str, str]) -> tuple[Settings, list[Problem]]:
     """Parse the values. Return the settings, with defaults in place of invalid values, and the problems found."""
-    good = {}
+    valid_values = {}
     problems = []
-    for name in filter(values.__contains__, SETTINGS):
+    for name in SETTINGS:
+        if name not in values:
+            continue
         try:
             # This only checks the value. ``Settings`` takes it unparsed.
             SETTINGS[name].read(values[name])
-            good[name] = values[name]
+            valid_values[name] = values[name]
         except ValueError as error:
             problems.append(
                 Problem(setting=name, value=format_value(values[name]), source=sources[name], allowed=str(error))
             )
-    return Settings(**good), problems
+    return Settings(**valid_values), problems

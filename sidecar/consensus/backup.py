@@ -14,7 +14,7 @@ from pathlib import Path
 
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.node import StateCapture
-from sidecar.consensus.ports import LogStore, Origin, SnapshotMeta, StoreError, StoreIdentity
+from sidecar.consensus.ports import NOT_A_VOTER_YET, LogStore, Origin, SnapshotMeta, StoreError, StoreIdentity
 from sidecar.consensus.raft import sentinels
 from sidecar.consensus.snapshots import (
     FORMAT,
@@ -88,5 +88,5 @@ def write_restored_log(store: LogStore, meta: SnapshotMeta, payload: Sequence[by
 
 def mark_restored(store: LogStore, origin: Origin) -> None:
     """Record that the store was restored, and that its node must not vote yet."""
-    store.set_amnesiac_term(0)
+    store.set_amnesiac_term(NOT_A_VOTER_YET)
     store.set_origin(origin)

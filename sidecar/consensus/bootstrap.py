@@ -35,7 +35,7 @@ import math
 from collections.abc import Callable, Iterable
 
 from sidecar.consensus.messages import Admit, Body, Hello, VotingStatus
-from sidecar.consensus.ports import Clock, LogStore, Origin
+from sidecar.consensus.ports import NOT_A_VOTER_YET, Clock, LogStore, Origin
 from sidecar.consensus.restored import PeerStartStates
 
 logger = logging.getLogger("tenure.consensus")
@@ -84,20 +84,20 @@ class Bootstrap:
         The mark is the store's first write, so a crash cannot leave a store that has data but lacks the mark.
         """
         store = self._store
-        nothing = len(store) == 0 and store.term == 0 and store.snapshot is None
-        if nothing and store.amnesiac_term is None:
-            store.set_amnesiac_term(0)
+        is_empty = len(store) == 0 and store.term == 0 and store.snapshot is None
+        if is_empty and store.amnesiac_term is None:
+            store.set_amnesiac_term(NOT_A_VOTER_YET)
 
     # ---- voting status ---------------------------------------------------------------------------------------------
 
     def is_voter(self) -> bool:
         """Return False if this node started empty or restored, and has not yet bootstrapped or been admitted."""
-        return self._store.amnesiac_term != 0
+        return self._store.amnesiac_term != NOT_A_VOTER_YET
 
     def may_vote_in(self, term: int) -> bool:
         """Return True if this node has no voting restriction, or was admitted in a term before ``term``."""
-        mark = self._store.amnesiac_term
-        return mark is None or 0 < mark < term
+        admission_term = self._store.amnesiac_term
+        return admission_term is None or NOT_A_VOTER_YET < admission_term < term
 
     def standing(self) -> VotingStatus:
         """Return the voting status that this node reports to its leader."""
@@ -107,8 +107,8 @@ class Bootstrap:
 
     def on_new_term(self, term: int) -> None:
         """Allow an admitted node to vote once a term starts that is later than the term of its admission."""
-        mark = self._store.amnesiac_term
-        if mark is not None and 0 < mark < term:
+        admission_term = self._store.amnesiac_term
+        if admission_term is not None and NOT_A_VOTER_YET < admission_term < term:
             self._store.set_amnesiac_term(None)
 
     def admit(self, term: int) -> None:

@@ -130,8 +130,10 @@ class Changes:
 
     def on_response(self, answer: ChangeReply) -> None:
         """Pass the leader's verdict to the caller, if it concerns the change that this node forwarded last."""
-        if self._asked is not None and self._asked[0] == answer.change:
-            done = self._asked[1]
+        if self._asked is None:
+            return
+        forwarded_change, done = self._asked
+        if forwarded_change == answer.change:
             self._asked = None
             self._complete(lambda: done(answer.verdict, answer.reason))
 

@@ -101,9 +101,9 @@ class Compaction:
         # There is nothing new to write. Entry 1 is the same in every log and holds no state.
         if index < 2 or is_covered:
             if snapshot is None:
-                self._end(0, 0, "there is no state to snapshot yet")
+                self._end(index=0, size_bytes=0, error="there is no state to snapshot yet")
             else:
-                self._end(snapshot.index, snapshot.size_bytes, None)
+                self._end(snapshot.index, snapshot.size_bytes, error=None)
             return
         term = raft.term_at(index)
         previous_term = raft.term_at(index - 1)
@@ -166,7 +166,7 @@ class Compaction:
         if isinstance(result, StoreError | OSError):
             logger.error("cannot write the snapshot: %s", result)
             self._retry_s = self._clock.monotonic_s() + self._raft.settings.election_max_s
-            self._end(0, 0, str(result))
+            self._end(index=0, size_bytes=0, error=str(result))
             return
         if isinstance(result, BaseException):
             raise result
@@ -175,7 +175,7 @@ class Compaction:
         # In both cases below, a snapshot file becomes obsolete. ``_retain_due`` has it deleted.
         if replacements != self._raft.replacements:
             self._retain_due = True
-            self._end(0, 0, "the state differed from that of the other nodes, and was replaced")
+            self._end(index=0, size_bytes=0, error="the state differed from that of the other nodes, and was replaced")
             return
         snapshot = self._store.snapshot
         # A newer snapshot may have arrived from the leader during the write.
@@ -184,7 +184,7 @@ class Compaction:
             self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
         self._retain_due = True
         self._cooldown_until_s = self._clock.monotonic_s() + self._settings.rest_s
-        self._end(result.index, result.size_bytes, None)
+        self._end(result.index, result.size_bytes, error=None)
 
     def _end(self, index: int, size_bytes: int, error: str | None) -> None:
         """Report a snapshot's result to all callers that are waiting for it."""

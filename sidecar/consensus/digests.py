@@ -219,8 +219,8 @@ class Digests:
         """
         reported = len(comparison.digests)
         majority_has_reported = reported * 2 > self._voters
-        late = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S and majority_has_reported
-        is_final = late or reported == self._voters
+        has_timed_out = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S and majority_has_reported
+        is_final = has_timed_out or reported == self._voters
         if not comparison.is_unanimous() and is_final:
             self._forget_wrong()
             # Without a majority, this node's state may be the correct one, so allow other nodes to copy it.
@@ -283,16 +283,7 @@ class Digests:
         if raft.leads():
             self._asked_leader = leader
             self._asked_s = now_s
-            candidates = [
-                (progress.match, peer)
-                for peer, progress in raft.progress.items()
-                if comparison.digests.get(peer) == majority_digest and may_lead(raft, peer)
-            ]
-            if candidates:
-                # Choose the candidate that has the most entries.
-                _, successor = max(candidates)
-                logger.warning("transferring leadership to %s, because this leader's state has diverged", successor)
-                self._handover.start(successor, lambda _: None)
+            self._hand_over_to_correct_voter(comparison, majority_digest)
         elif majority_digest is not None and leader in raft.connected_peers:
             self._asked_leader = leader
             self._asked_s = now_s
@@ -300,6 +291,19 @@ class Digests:
             # Let Raft install a snapshot at this entry, which it would otherwise skip as outdated.
             raft.wanted_state = (comparison.index, term)
             raft.outbox.append(Outgoing(leader, raft.term(), 0, StateRequest(comparison.index, majority_digest)))
+
+    def _hand_over_to_correct_voter(self, comparison: _Comparison, majority_digest: str | None) -> None:
+        raft = self._raft
+        candidates = [
+            (progress.match, peer)
+            for peer, progress in raft.progress.items()
+            if comparison.digests.get(peer) == majority_digest and may_lead(raft, peer)
+        ]
+        if candidates:
+            # Choose the candidate that has the most entries.
+            _, successor = max(candidates)
+            logger.warning("transferring leadership to %s, because this leader's state has diverged", successor)
+            self._handover.start(successor, lambda _: None)
 
     def on_request(self, peer: str, request: StateRequest) -> None:
         """Send this leader's state at the requested entry to a follower whose state has diverged.

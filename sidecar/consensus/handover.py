@@ -178,10 +178,26 @@ class Handover:
             return
         raft = self._raft
         now = self._clock.monotonic_s()
-        own_s = raft.writes.usual_s or 0.0
-        if not is_slow(own_s, raft) or now < self._cooldown_until_s:
+        own_write_s = raft.writes.usual_s or 0.0
+        if not is_slow(own_write_s, raft) or now < self._cooldown_until_s:
             return
 
+        faster = self._find_faster_peers(own_write_s, now)
+
+        if faster and self._request is None:
+            self._cooldown_until_s = now + COOLDOWN * raft.settings.election_max_s
+            successor_write_s, successor = min(faster)
+            logger.warning(
+                "a disk write takes %.2f s here and %.2f s on %s; transferring leadership to that node",
+                own_write_s,
+                successor_write_s,
+                successor,
+            )
+            self.start(successor, _log_failure)
+
+    def _find_faster_peers(self, own_s: float, now: float) -> list[tuple[float, str]]:
+        """Return the slowest write time and the id of each possible successor that writes faster than ``own_s``."""
+        raft = self._raft
         faster = []
         for peer, progress in sorted(raft.progress.items()):
             # Judge the peer by its slowest write, not by its median, because its disk may have just become slow too.
@@ -193,17 +209,7 @@ class Handover:
             silent_s = now - progress.answered_s if progress.answered_s else math.inf
             if slowest_s < FASTER * own_s and silent_s < 3 * own_s:
                 faster.append((slowest_s, peer))
-
-        if faster and self._request is None:
-            self._cooldown_until_s = now + COOLDOWN * raft.settings.election_max_s
-            took_s, to = min(faster)
-            logger.warning(
-                "a disk write takes %.2f s here and %.2f s on %s; transferring leadership to that node",
-                own_s,
-                took_s,
-                to,
-            )
-            self.start(to, _log_failure)
+        return faster
 
     def in_progress(self) -> bool:
         return self._request is not None

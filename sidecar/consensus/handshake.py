@@ -210,16 +210,7 @@ class Handshake:
         objection = self._find_objection(connection, hello)
         if objection is not None:
             reason, detail = objection
-            # After a membership change, an unknown caller may be a new or a removed node. Report that it is no member.
-            notify = reason == "unknown" and self._owner.contacts.committed_index > 0 and connection.dialed is None
-            if notify:
-                connection.put(msgspec.msgpack.encode(_Rejected(no_member=True)))
-            # The dialled node belongs to another cluster. Send a Hello anyway, so that it detects the conflict too.
-            introduce = reason in ("history", "voters") and connection.dialed is not None
-            if introduce:
-                connection.nonce = hello.nonce
-                self.send_hello(connection)
-            self._owner.reject(connection, reason, detail, gracefully=notify or introduce)
+            self._reject_hello(connection, hello, reason, detail)
             return
 
         # Record who the peer is. A peer that this node never dials gets a link without addresses.
@@ -251,12 +242,25 @@ class Handshake:
             connection.flush()
             self._owner.activate(connection, link)
 
+    def _reject_hello(self, connection: Connection, hello: _Hello, reason: str, detail: str) -> None:
+        """Reject the connection. First send the peer what it needs to diagnose the rejection, if anything."""
+        # After a membership change, an unknown caller may be a new or a removed node. Report that it is no member.
+        must_notify = reason == "unknown" and self._owner.contacts.committed_index > 0 and connection.dialed is None
+        if must_notify:
+            connection.put(msgspec.msgpack.encode(_Rejected(no_member=True)))
+        # The dialled node belongs to another cluster. Send a Hello anyway, so that it detects the conflict too.
+        must_introduce = reason in ("history", "voters") and connection.dialed is not None
+        if must_introduce:
+            connection.nonce = hello.nonce
+            self.send_hello(connection)
+        self._owner.reject(connection, reason, detail, gracefully=must_notify or must_introduce)
+
     def _reject_wrong_store(self, connection: Connection, link: Link, *, notify: bool) -> bool:
         """Reject a peer that is a duplicate process or has an outdated store. Return True if it was rejected."""
         last_met = self._owner.met.get(link.peer, 0)  # the peer's incarnation at its last connection
         has_restarted = connection.incarnation != last_met
-        # ``continues`` is 0 if the peer was not a voter, and so has promised nothing.
-        has_older_data = 0 < connection.continues < last_met
+        was_voter = connection.continues > 0  # Only a voter has made promises that older data would break.
+        has_older_data = was_voter and connection.continues < last_met
         if self._is_duplicate(connection, link.current):
             reason = "double"
             detail = "another process with this node id and a different data directory is already connected"
@@ -268,7 +272,7 @@ class Handshake:
         else:
             return False
         if notify:
-            connection.put(msgspec.msgpack.encode(_Rejected(reason == "outdated")))
+            connection.put(msgspec.msgpack.encode(_Rejected(outdated=reason == "outdated")))
         self._owner.reject(connection, reason, f"{detail}: {advice}", gracefully=True)
         return True
 
@@ -321,22 +325,23 @@ class Handshake:
         if not self._owner.contacts.admits(hello.node_id, hello.about):
             return "unknown", f"node {hello.node_id!r} is not in our list of peers"
 
-        # A roster index of 0 means that the membership has never changed.
+        return self._compare_initial_voters(hello) or authentication_failure
+
+    def _compare_initial_voters(self, hello: _Hello) -> tuple[str, str] | None:
+        """Return an objection if the peer's cluster started with other voters than this node's."""
+        contacts = self._owner.contacts
+        our_members_changed = bool(contacts.index)
+        their_members_changed = bool(hello.about.roster_index)
         # An empty node that joins after a membership change need not know the initial voters.
-        peer_joins = hello.joins and self._owner.contacts.index
-        this_node_joins = self._joins() and hello.about.roster_index
-        one_joins = peer_joins or this_node_joins
-        if hello.voters not in ((), self._owner.contacts.founders) and not one_joins:
-            theirs = ", ".join(hello.voters)
-            known = ", ".join(self._owner.contacts.founders)
-            membership_has_changed = self._owner.contacts.index or hello.about.roster_index
-            if membership_has_changed:
-                return (
-                    "voters",
-                    f"its cluster was bootstrapped by {theirs}, ours by {known}: a new member must start empty",
-                )
-            return "voters", f"its peers are {theirs}, ours are {known}: all nodes must have the same list"
-        return authentication_failure
+        peer_joins = hello.joins and our_members_changed
+        this_node_joins = self._joins() and their_members_changed
+        if hello.voters in ((), contacts.founders) or peer_joins or this_node_joins:
+            return None
+        theirs = ", ".join(hello.voters)
+        ours = ", ".join(contacts.founders)
+        if our_members_changed or their_members_changed:
+            return "voters", f"its cluster was bootstrapped by {theirs}, ours by {ours}: a new member must start empty"
+        return "voters", f"its peers are {theirs}, ours are {ours}: all nodes must have the same list"
 
     def _authenticate(self, connection: Connection, hello: _Hello) -> tuple[str, str] | None:
         """Return an objection unless the Hello comes from the node that it names, and that node was meant."""

@@ -51,7 +51,7 @@ from sidecar.consensus.files import (
     write_new,
     wrong_owner_error,
 )
-from sidecar.consensus.ports import Entry, Origin, SnapshotMeta, StoreError, StoreIdentity
+from sidecar.consensus.ports import NOT_A_VOTER_YET, Entry, Origin, SnapshotMeta, StoreError, StoreIdentity
 
 FORMAT = 1
 
@@ -166,27 +166,29 @@ class SqliteLogStore:
             self._state, self._entries, self._lowest_row = self._verify(mark)
             self._size_bytes = sum(len(entry.command) + _ENTRY_OVERHEAD_BYTES for entry in self._entries)
             self._fresh = self._never_used()
-            # An ``amnesiac_term`` of 0 marks a node that is not a voter yet (bootstrap.py).
-            promised_nothing = self._fresh or self._state.amnesiac_term == 0
+            promised_nothing = self._fresh or self._state.amnesiac_term == NOT_A_VOTER_YET
             self._continues = 0 if promised_nothing else self._state.incarnation
 
             # The store has passed the checks, so it may be written now.
             self._connection = self._connect()
             self._watermark = os.open(self._watermark_path, os.O_RDWR | os.O_CLOEXEC)
-            self._state.incarnation = next_incarnation(self._state.incarnation, time.time_ns() // 1_000_000)
-            self._state.store_id = self._state.store_id or os.urandom(_STORE_ID_BYTES)
-            voters_come_from_settings = self._state.voters != _REPLICATED
-            if voters_come_from_settings:
-                self._state.voters = self._voters or self._state.voters
-            self._changed = True
-            commit = self.take()
-            commit()
+            self._commit_new_incarnation()
             os.fsync(self._watermark)
             sync_folder(self._folder)
         except sqlite3.Error as error:
             raise self._sqlite_error(error) from error
         except OSError as error:
             raise access_error(self._path, error) from error
+
+    def _commit_new_incarnation(self) -> None:
+        self._state.incarnation = next_incarnation(self._state.incarnation, time.time_ns() // 1_000_000)
+        self._state.store_id = self._state.store_id or os.urandom(_STORE_ID_BYTES)
+        voters_come_from_settings = self._state.voters != _REPLICATED
+        if voters_come_from_settings:
+            self._state.voters = self._voters or self._state.voters
+        self._changed = True
+        commit = self.take()
+        commit()
 
     @property
     def _watermark_path(self) -> Path:
@@ -280,6 +282,25 @@ class SqliteLogStore:
 
     def _verify_state(self, connection: sqlite3.Connection, mark: int) -> _State:
         """Verify and return the state row. It must include transaction ``mark``, which is the watermark."""
+        state = self._read_state(connection)
+
+        found = StoreIdentity(state.cluster_id, state.node_id)
+        if found != self._identity:
+            raise wrong_owner_error(self._path, found, self._identity)
+        # Other voters in the settings do not matter if none were recorded, if the log holds the member list
+        # (_REPLICATED), or if the node has never taken part.
+        if self._voters and state.voters not in ((), _REPLICATED, self._voters) and _has_history(state):
+            raise _voters_mismatch_error(self._path, state.voters, self._voters)
+        if state.transaction < mark:
+            raise corruption_error(
+                self._path,
+                f"committed transactions are gone: it ends at {state.transaction}, but {mark} was durable; its -wal "
+                "file was removed, truncated or damaged",
+            )
+        return state
+
+    def _read_state(self, connection: sqlite3.Connection) -> _State:
+        """Decode the state row. Raise StoreError if the row is damaged or its format is not supported."""
         (application,) = connection.execute("PRAGMA application_id").fetchone()
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         if application != _APPLICATION_ID:
@@ -301,20 +322,6 @@ class SqliteLogStore:
         if state.format != version:
             raise corruption_error(
                 self._path, f"its header has format {version}, but its state has format {state.format}"
-            )
-
-        found = StoreIdentity(state.cluster_id, state.node_id)
-        if found != self._identity:
-            raise wrong_owner_error(self._path, found, self._identity)
-        # Other voters in the settings do not matter if none were recorded, if the log holds the member list
-        # (_REPLICATED), or if the node has never taken part.
-        if self._voters and state.voters not in ((), _REPLICATED, self._voters) and _has_history(state):
-            raise _voters_mismatch_error(self._path, state.voters, self._voters)
-        if state.transaction < mark:
-            raise corruption_error(
-                self._path,
-                f"committed transactions are gone: it ends at {state.transaction}, but {mark} was durable; its -wal "
-                "file was removed, truncated or damaged",
             )
         return state
 
@@ -691,7 +698,7 @@ class SqliteLogStore:
 
 def _has_history(state: _State) -> bool:
     """Return True if the node may have voted, or has replicated entries. Every log starts with entry 1."""
-    is_voter = state.amnesiac_term != 0
+    is_voter = state.amnesiac_term != NOT_A_VOTER_YET
     unused_last_index = 0 if is_voter else 1
     return state.last_index > unused_last_index or state.snapshot is not None
 

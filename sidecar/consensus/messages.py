@@ -319,7 +319,8 @@ def roster_in(command: bytes) -> Roster:
         roster = msgspec.msgpack.decode(command[1:], type=Roster)
     except (msgspec.MsgspecError, ValueError) as error:
         raise MalformedFrame(f"not a roster: {error}") from error
-    if not 0 < len(roster.voters) == len(roster.addresses.keys() & roster.voters):
+    voting_members = roster.addresses.keys() & roster.voters
+    if not roster.voters or len(voting_members) != len(roster.voters):
         raise MalformedFrame("a roster without voters, or with voters that are not members")
     return roster
 

@@ -63,6 +63,7 @@ from sidecar.consensus.messages import (
     first_protocol,
 )
 from sidecar.consensus.ports import (
+    NOT_A_VOTER_YET,
     SILENT_RELEASE,
     Application,
     Captured,
@@ -527,29 +528,29 @@ class Node:
         self._raft.outbox = []
         self._raft.mark_round_sent()
         wall_ms = self._clock.wall_ms()
-        last: Outgoing | None = None
+        previous: Outgoing | None = None
         frame = b""
         frame_protocol = 0
-        newest = self.settings.protocols[1]
+        newest_protocol = self.settings.protocols[1]
         for message in outbox:
             # Choose the protocol at send time, because the peer may have restarted with another release.
             protocol = self._versions.protocol_with(message.peer)
-            if protocol < newest and first_protocol(type(message.body)) > protocol:
+            if protocol < newest_protocol and first_protocol(type(message.body)) > protocol:
                 continue
             # A leader often sends the same message to several followers in a row, so reuse its encoding.
-            if last is None or protocol != frame_protocol or not message.same_frame(last):
+            if previous is None or protocol != frame_protocol or not message.same_frame(previous):
                 frame = encode(message.term, message.round, wall_ms, message.body, protocol)
-            last = message
+            previous = message
             frame_protocol = protocol
             self._transport.send(message.peer, frame)
         self._transport.flush()
 
     def _announce_role(self) -> None:
         """Notify the application if the role, the term or the leader has changed since the last call."""
-        now = (self._raft.role(), self._raft.term(), self._raft.leader())
-        if now != self._announced:
-            self._announced = now
-            role, term, leader = now
+        current = (self._raft.role(), self._raft.term(), self._raft.leader())
+        if current != self._announced:
+            self._announced = current
+            role, term, leader = current
             logger.info("%s in term %d, leader %s", role.name.lower(), term, leader or "unknown")
             self._application.role_changed(role, term, leader)
 
@@ -675,7 +676,7 @@ class Node:
 
     def awaits_admission(self) -> bool:
         """Return True if this node started empty or restored, and has neither bootstrapped nor been admitted."""
-        return self._store.amnesiac_term == 0
+        return self._store.amnesiac_term == NOT_A_VOTER_YET
 
     def has_had_leader(self) -> bool:
         """Return True if the log has grown beyond its empty or restored start."""
@@ -755,24 +756,26 @@ class Node:
                 return f"catching up: applied {raft.applied_index()}, and waiting for the leader to commit a new entry"
             return f"catching up: applied {raft.applied_index()} of {raft.commit_index()} or more"
         if raft.leads():
-            if self.is_leader():
-                return ""
-            # This leader has lost contact with a quorum. Its own slow disk may be the cause. A turn that is in progress
-            # is waiting for a write, so use that write's duration so far.
-            usual_s = raft.writes.usual_s or 0.0
-            writes_s = usual_s if self._turn is None else now - self._writes_since_s
-            slow = is_slow(writes_s, raft)
-            return f"a disk write takes {writes_s:.1f} s" if slow else "a quorum has not responded recently"
+            return "" if self.is_leader() else self._describe_lost_quorum(now)
 
         seen_s = raft.leader_seen_s()
-        silent = seen_s is None or now - seen_s > self.settings.election_max_ms / 1000
-        if silent:
+        is_leader_silent = seen_s is None or now - seen_s > self.settings.election_max_ms / 1000
+        if is_leader_silent:
             return "the leader is silent"
         if self.settings.node_id not in raft.roster.voters:
             return f"not a voter yet: waiting for 'tenure cluster promote {self.settings.node_id} --reason ...'"
         # A node that started with an empty store serves agents before it can vote. Report it as not ready until then,
         # so that a rolling restart waits for it.
         return "" if raft.is_voter() else "not a voter yet: it lost its store (or is new) and is catching up"
+
+    def _describe_lost_quorum(self, now: float) -> str:
+        """Return why this leader has lost contact with a quorum. Its own slow disk may be the cause."""
+        usual_s = self._raft.writes.usual_s or 0.0
+        is_writing = self._turn is not None
+        write_s = now - self._writes_since_s if is_writing else usual_s
+        if is_slow(write_s, self._raft):
+            return f"a disk write takes {write_s:.1f} s"
+        return "a quorum has not responded recently"
 
     def _describe_missing_leader(self) -> str:
         """Return what a node that knows no leader is waiting for."""

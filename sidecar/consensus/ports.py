@@ -12,6 +12,9 @@ from typing import Annotated, Protocol
 
 import msgspec
 
+# The ``amnesiac_term`` of a node that has neither bootstrapped nor been admitted (bootstrap.py).
+NOT_A_VOTER_YET = 0
+
 
 class Clock(Protocol):
     """The node's monotonic clock and wall clock. In production, monotonic time is CLOCK_BOOTTIME where available."""

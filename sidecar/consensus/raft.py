@@ -535,12 +535,12 @@ class Raft(Library):
 
     def election_timeout_s(self) -> float:
         """Return a random election timeout. It is shorter during a fast election, to retry split votes soon."""
-        shortest = self.settings.election_min_s
-        longest = self.settings.election_max_s
+        shortest_s = self.settings.election_min_s
+        longest_s = self.settings.election_max_s
         if self._now() < self._fast_until_s:
-            shortest = self.settings.fast_election_max_s
-            longest = 3 * self.settings.fast_election_max_s
-        return shortest + (longest - shortest) * self.rng.random()
+            shortest_s = self.settings.fast_election_max_s
+            longest_s = 3 * self.settings.fast_election_max_s
+        return shortest_s + (longest_s - shortest_s) * self.rng.random()
 
     # ---- incoming messages: the term is checked first (holes d, e, g) ----------------------------------------------
 
@@ -714,7 +714,10 @@ class Raft(Library):
     def _is_quorum(self, others: set[str] | None) -> bool:
         """Return True if this node and ``others`` together are a majority of the voters."""
         voters = self.roster.voters
-        return others is not None and len({self.settings.node_id, *others}.intersection(voters)) * 2 > len(voters)
+        if others is None:
+            return False
+        supporters = {self.settings.node_id, *others}.intersection(voters)
+        return len(supporters) * 2 > len(voters)
 
     def _on_pre_vote_request(self, peer: str, request: PreVoteRequest) -> None:
         """Grant a pre-vote if this node would vote for ``peer``. Only an outdated term gets a rejection."""
@@ -729,8 +732,8 @@ class Raft(Library):
             return
         self._send(peer, PreVote(request.candidate_term))
         # Delay this node's own campaign briefly, because two simultaneous candidates would split the vote.
-        moment = self._now() + self.settings.fast_election_max_s
-        self.election_deadline_s = max(self.election_deadline_s, moment)
+        earliest_campaign_s = self._now() + self.settings.fast_election_max_s
+        self.election_deadline_s = max(self.election_deadline_s, earliest_campaign_s)
 
     def _on_pre_vote(self, peer: str, answer: PreVote) -> None:
         if self._pre_votes is None or answer.candidate_term != self.term() + 1:
@@ -941,14 +944,14 @@ class Raft(Library):
         self._heartbeat_due = False
         self._round_wanted = False
 
-        # The messages by their first index. Followers at the same position share one, so it is encoded only once.
-        shared: dict[int, Append] = {}
+        # Followers at the same position share one message, so it is encoded only once.
+        appends_by_index: dict[int, Append] = {}
         sent = to_everyone
         last = self.last_index()
         for peer, progress in self.progress.items():
             needs_message = to_everyone or progress.next_index <= last or progress.transfer or progress.repair
             if needs_message and peer in self.connected_peers:
-                sent |= self._replicate_to(peer, progress, to_everyone, shared)
+                sent |= self._replicate_to(peer, progress, to_everyone, appends_by_index)
         self._send_commit_index()
 
         if sent:
@@ -966,20 +969,20 @@ class Raft(Library):
         # The log has the entries that the follower needs, so any snapshot transfer is over.
         progress.transfer = None
         sent_repair = progress.repair is not None and self._send_repair(peer, progress, progress.repair, heartbeat)
-        sent = False
+        sent_entries = False
         while progress.next_index <= self.last_index() and progress.has_capacity(2 * self.settings.append_bytes_max):
             append = shared.get(progress.next_index)
             if append is None:
                 append = shared[progress.next_index] = self._append_from(progress.next_index)
             self._send(peer, append, self.round + 1)
             progress.on_sent(self.round + 1, len(append.entries), sum(len(entry.command) for entry in append.entries))
-            sent = True
-        if not sent and heartbeat:
+            sent_entries = True
+        if not sent_entries and heartbeat:
             self._send(peer, self._append_from(progress.next_index, empty=True), self.round + 1)
-        if sent or heartbeat:
+        if sent_entries or heartbeat:
             # Every Append carries the commit index.
             progress.on_commit_sent(self.commit_index(), self.last_index())
-        return sent or sent_repair
+        return sent_entries or sent_repair
 
     def _can_send_from(self, index: int) -> bool:
         """Return True if the log still holds the entries from ``index`` on, and the entry before them.
@@ -1111,9 +1114,9 @@ class Raft(Library):
         progress.offset_ms = envelope.wall_ms - self.clock.wall_ms() + round((self._now() - midpoint_s) * 1000)
         if progress.standing is VotingStatus.VOTER and peer in self.members:
             member = self.members[peer]
-            contact = min(arrived_s, sent_s + self.settings.election_min_s)
-            times = self.answered_s
-            times[member] = max(times[member], contact)
+            contact_s = min(arrived_s, sent_s + self.settings.election_min_s)
+            answered_s = self.answered_s
+            answered_s[member] = max(answered_s[member], contact_s)
 
     def _round_sent_s(self, round_number: int) -> float | None:
         """Return when a round was sent, or None if it is not remembered. Remembered rounds are consecutive."""
@@ -1369,8 +1372,8 @@ class Raft(Library):
         The latest roster (member list) must be committed first. Otherwise that roster could be truncated from the log,
         and the new voter could fall back to the member list in its settings.
         """
-        settled = self.commits_in_own_term() and self.roster.index <= self.commit_index()
-        if progress.standing is not VotingStatus.ASKING or not settled:
+        is_roster_committed = self.commits_in_own_term() and self.roster.index <= self.commit_index()
+        if progress.standing is not VotingStatus.ASKING or not is_roster_committed:
             return
         if progress.admission is None:
             # First let a quorum confirm that this node is still the leader. A later response continues below.

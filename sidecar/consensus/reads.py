@@ -8,7 +8,7 @@ one of four queues:
     _asked        on a follower: waits for the leader's response
     _applying     has its read index, and waits until this node has applied that entry
 
-The *read index* is the leader's commit index when it starts the read. ``_end(read, 0)`` fails a read.
+The *read index* is the leader's commit index when it starts the read.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ import msgspec
 from sidecar.consensus.messages import ReadReply, ReadRequest
 from sidecar.consensus.ports import Clock
 from sidecar.consensus.raft import Outgoing, Raft
+
+_FAILED = 0  # the read index that reports a failed read
 
 
 class _Read(msgspec.Struct, frozen=True):
@@ -65,9 +67,9 @@ class Reads:
         self._new.append(_Read(self._deadline_s(), done=done))
 
     def on_request(self, peer: str, request: ReadRequest) -> None:
-        """Queue a follower's request for a read index, or reject it by responding with index 0."""
+        """Queue a follower's request for a read index, or reject it."""
         if not self._raft.leads() or self.count >= self._reads_max:
-            self._reply(peer, request.number, 0)
+            self._reply(peer, request.number, _FAILED)
             return
         self.count += 1
         self._new.append(_Read(self._deadline_s(), peer=peer, number=request.number))
@@ -81,7 +83,7 @@ class Reads:
     def on_response(self, reply: ReadReply) -> None:
         """Handle the leader's response to a read index request."""
         reads = self._asked.pop(reply.number, [])
-        if reply.index == 0:
+        if reply.index == _FAILED:
             # The leader rejected the request. It may be overloaded, or may not know yet that it was elected, so retry
             # after a short delay.
             self._ask_again_s = self._clock.monotonic_s() + self._raft.settings.heartbeat_s
@@ -141,7 +143,7 @@ class Reads:
             while self._confirming:
                 _, _, reads = self._confirming.popleft()
                 for read in reads:
-                    self._end(read, 0)
+                    self._end(read, _FAILED)
         if self._applying:
             applied = raft.applied_index()
             waiting = []
@@ -150,7 +152,7 @@ class Reads:
                 if index <= applied or read.done is None:
                     self._end(read, index)
                 elif read.deadline_s < now:
-                    self._end(read, 0)
+                    self._end(read, _FAILED)
                 else:
                     waiting.append((index, read))
             self._applying = waiting
@@ -161,14 +163,14 @@ class Reads:
         if self._new and self._new[0].deadline_s < now:
             for read in self._new:
                 if read.deadline_s < now:
-                    self._end(read, 0)
+                    self._end(read, _FAILED)
             self._new = [read for read in self._new if read.deadline_s >= now]
         for number in [n for n, reads in self._asked.items() if reads[0].deadline_s < now]:
             for read in self._asked.pop(number):
-                self._end(read, 0)
+                self._end(read, _FAILED)
 
     def _end(self, read: _Read, index: int) -> None:
-        """Finish a read with its read index, or fail it if ``index`` is 0."""
+        """Finish a read with its read index, or fail it if ``index`` is _FAILED."""
         self.count -= 1
         if read.done is None:
             self._reply(read.peer, read.number, index)

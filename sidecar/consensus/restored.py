@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from sidecar.consensus.messages import Hello
-from sidecar.consensus.ports import LogStore
+from sidecar.consensus.ports import NOT_A_VOTER_YET, LogStore
 
 logger = logging.getLogger("tenure.consensus")
 
@@ -54,7 +54,11 @@ class PeerStartStates:
     def is_waiting(self) -> bool:
         """Return True if this node may not vote, and holds nothing but the state that it was restored to."""
         store = self._store
-        return store.origin is not None and store.amnesiac_term == 0 and store.entry(-1).index == store.origin.index
+        return (
+            store.origin is not None
+            and store.amnesiac_term == NOT_A_VOTER_YET
+            and store.entry(-1).index == store.origin.index
+        )
 
     def on_connected(self, peer: str) -> None:
         """Forget the peer's report, because the peer may have restarted with another store."""

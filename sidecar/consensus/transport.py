@@ -263,9 +263,9 @@ class TcpPeerTransport:
 
     def set_contacts(self, contacts: Contacts, addresses: Mapping[str, tuple[str, int]]) -> None:
         """Set the peers to dial and accept. Call this after ``start``. ``addresses`` holds their hosts and ports."""
-        # ``undone`` is true if the log's only membership change was truncated, so that the voters in the settings apply
-        # again. New handshakes must then check that each peer is configured with the same voters.
-        undone = self.contacts.index and not contacts.index
+        # If the log's only membership change was truncated, the voters in the settings apply again. New handshakes must
+        # then check that each peer is configured with the same voters.
+        is_only_change_undone = self.contacts.index and not contacts.index
         self.contacts = contacts
         for peer, address in addresses.items():
             link = self.links.setdefault(peer, Link(peer, []))
@@ -285,7 +285,7 @@ class TcpPeerTransport:
         for connection in list(self._connections):
             if not connection.introduced or connection.link is None:
                 continue
-            if undone or not contacts.admits(connection.link.peer, connection.about):
+            if is_only_change_undone or not contacts.admits(connection.link.peer, connection.about):
                 self.drop(connection, "removed", reset=False)
 
     # -- dialling and accepting ----------------------------------------------------------------------------------------
@@ -559,11 +559,10 @@ class TcpPeerTransport:
         now = self.loop.time()
         due_at = self._check_due_at
         assert self._events is not None
-        # If this check runs late, this process was paused, and data from the peers may still be unread. After a short
-        # pause (``late``), report no peer as silent. After a long pause (``stalled``), also restart the silence
-        # timeouts.
-        late = now - due_at > settings.sign_of_life_s
-        stalled = now - due_at > settings.silence_s / 2
+        # If this check runs late, this process was paused, and data from the peers may still be unread. After any
+        # pause, report no peer as silent. After a long pause, also restart the silence timeouts.
+        was_paused = now - due_at > settings.sign_of_life_s
+        was_paused_long = now - due_at > settings.silence_s / 2
         keepalive_s = settings.sign_of_life_s * _AFTER_HEARTBEAT
         least_slack_s = settings.silence_s / 4
         for link in self.links.values():
@@ -574,13 +573,13 @@ class TcpPeerTransport:
             # frequent enough that the peer does not drop the connection.
             slack_s = min(self._events.slack_s(link.peer), settings.silence_s / 4)
             least_slack_s = min(least_slack_s, slack_s)
-            if stalled:
+            if was_paused_long:
                 connection.received_at = now
             elif now - connection.received_at > settings.silence_s:
                 self.warn("silent", link.peer, f"{link.peer} was silent for {settings.silence_s} s; connection dropped")
                 self.drop(connection, "silent", reset=False)
                 continue
-            elif not late and connection.became_silent(now - settings.doubt_s - slack_s):
+            elif not was_paused and connection.became_silent(now - settings.doubt_s - slack_s):
                 self._events.peer_silent(link.peer)
             if now - connection.sent_at >= keepalive_s + slack_s and not connection.queue:
                 connection.send_keepalive()

@@ -10,7 +10,7 @@ from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import JobRolledBack, JobsApplied, Rejected
+from sidecar.core.kernel.results import JobRolledBack, JobsApplied, Rejected, Result
 
 
 class Files(Part):
@@ -34,19 +34,19 @@ class Files(Part):
         if isinstance(result, Rejected):
             return result
 
-        changes: tuple[SetSharedLimit | SetBudget, ...] = (*command.limits, *command.budgets)
-        for each in changes:
-            if isinstance(each, SetBudget):
-                call = "SetBudget"
-                done = budgets.set(each)
-            else:
-                call = "SetLimit"
-                done = limits.set(each)
-            # Each limit and budget gets its own audit row, as if it had been set by a separate call.
-            by = self._context.by
-            if by is not None:
-                self._context.part(Audit).on_authored(replace(by, call=call, object=each.name), each, done)
+        for limit in command.limits:
+            done = limits.set(limit)
+            self._audit("SetLimit", limit, done)
+        for budget in command.budgets:
+            done = budgets.set(budget)
+            self._audit("SetBudget", budget, done)
         return result
+
+    def _audit(self, call: str, command: SetSharedLimit | SetBudget, result: Result) -> None:
+        """Give a limit or a budget its own audit row, as if it had been set by a separate call."""
+        by = self._context.by
+        if by is not None:
+            self._context.part(Audit).on_authored(replace(by, call=call, object=command.name), command, result)
 
     def _apply_jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Rejected:
         jobs = self._context.part(Jobs)

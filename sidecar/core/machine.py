@@ -58,6 +58,7 @@ from sidecar.core.commands import (
     Tick,
 )
 from sidecar.core.coordination.requests import fingerprint_of
+from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
@@ -369,7 +370,8 @@ class Machine(Reads):
 
         Cached request results need no tick when they expire, because the next apply removes them.
         """
-        if self._restoration.mark.actor:
+        is_just_restored = self._restoration.mark.actor != ""
+        if is_just_restored:
             return self._context.now_ms
         if not self._deadline_is_known:
             self._deadline_ms = self._first_deadline_ms()
@@ -504,19 +506,22 @@ class Machine(Reads):
         result = self._switches.set(command, runs_at_set=self._runs.count_in_scope(*key), of_lease=of_lease)
         if isinstance(result, Rejected):
             return result
+        self._enforce_switch(self._switches.table[result.switch])
+        return result
 
-        row = self._switches.table[result.switch]
-        kill = row.mode is SwitchMode.KILL
+    def _enforce_switch(self, row: Switch) -> None:
+        """Apply a new switch to the fencing tokens, occurrences and runs in its scope."""
+        key = (row.tenant, row.job)
+        is_kill = row.mode is SwitchMode.KILL
         # A single lease or job stores the kill's epoch in its own row, which makes its earlier fencing tokens stale.
-        if kill and row.of_lease:
+        if is_kill and row.of_lease:
             self._leases.kill(key, row.kill_epoch)
-        if kill and key in self._jobs.table:
+        if is_kill and key in self._jobs.table:
             self._jobs.put(replace(self._jobs.table[key], kill_floor=row.kill_epoch))
         for each in self._occurrences.jobs_with_unfinished(*key):
             self._occurrences.on_switch_set(each)
-            if kill:
+            if is_kill:
                 self._ends.kill(each, row)
-        return result
 
     def _clear_switch(self, command: ClearSwitch) -> Done | Rejected:
         ended = self._switches.clear(command)

@@ -86,7 +86,7 @@ class EffectHistory:
         """Add the next effect. A higher fencing token than before starts a new attempt."""
         # Only the first duplicate is reported.
         if self.wrong is None:
-            text = self._twice(effect)
+            text = self._describe_duplicate(effect)
             if text:
                 self.wrong = effect, text
         if self.newest is None or effect.token > self.newest.token:
@@ -101,7 +101,7 @@ class EffectHistory:
         self._own.add(effect.part)
         self.result = effect.result or self.result
 
-    def _twice(self, effect: Effect) -> str:
+    def _describe_duplicate(self, effect: Effect) -> str:
         """Describe how ``effect`` duplicates earlier work (rule 1), or return "" if it does not."""
         newest = self.newest
         agent = effect.agent or "an agent"
@@ -110,21 +110,21 @@ class EffectHistory:
         earlier = newest.agent or "another"
         if effect.token < newest.token:
             return f"{agent} worked on it with the old token {effect.token}, after {earlier} had taken over"
-        harmless = effect.undone or effect.repeatable
-        if self.whole and not harmless:
+        is_harmless = effect.undone or effect.repeatable
+        if self.whole and not is_harmless:
             return f"it was done, and {agent} worked on it again"
         if effect.token > newest.token:
-            # A new attempt must have a higher number. 0 means that the agent did not record it.
-            if 0 < effect.attempt <= newest.attempt:
+            has_attempt_number = effect.attempt > 0
+            if has_attempt_number and effect.attempt <= newest.attempt:
                 return f"{agent} worked on attempt {effect.attempt} after {earlier} had begun attempt {newest.attempt}"
-            if effect.part in self.done and not harmless:
+            if effect.part in self.done and not is_harmless:
                 return f"{agent} repeated part {effect.part} of an earlier attempt, and it is not marked as repeatable"
             return ""
         # The fencing tokens are equal, so both effects belong to one attempt.
-        again = effect.part in self._own and not effect.undone
+        is_repeated = effect.part in self._own and not effect.undone
         if effect.agent != newest.agent:
             return f"{earlier} and {agent} worked on it with the same token {effect.token}"
-        return f"{agent} did part {effect.part} two times in one attempt" if again else ""
+        return f"{agent} did part {effect.part} two times in one attempt" if is_repeated else ""
 
 
 class RecordedOutcomes(NamedTuple):
@@ -203,12 +203,12 @@ def _compare(recorded: RecordedOutcomes, outcomes_text: str, history: EffectHist
         yield Violation("partial-effect", "partially", text)
     elif outcome != "succeeded" and recorded.killed == "no":
         yield Violation("other-outcome", "partially", f"its work was done, and it is recorded as {outcomes_text}")
-    elif outcome == "succeeded" and not _same(recorded.result, history.result):
+    elif outcome == "succeeded" and not _results_agree(recorded.result, history.result):
         text = f"its result is kept as {recorded.result!r}, and was {history.result!r}"
         yield Violation("other-result", "partially", text)
 
 
-def _same(kept: str, given: str) -> bool:
+def _results_agree(kept: str, given: str) -> bool:
     """Return True if two results are equal as text or as JSON, or if either is empty."""
     if kept == given or not kept or not given:
         return True
@@ -236,12 +236,11 @@ class Effects:
                 if is_sqlite:
                     return self._read_ledger()
                 file.seek(self._place)
-                # ``_whole`` also advances ``_place``, the offset at which the next call continues.
-                return [self._effect(line) for line in file if self._whole(line)]
+                return [self._decode_effect(line) for line in file if self._consume_line(line)]
         except FileNotFoundError:
             return []
 
-    def _whole(self, line: bytes) -> bool:
+    def _consume_line(self, line: bytes) -> bool:
         """Advance past ``line`` if it is complete. Return True if it is complete and not blank.
 
         An incomplete line is still being written, so the next call of ``read_new`` reads it again.
@@ -252,7 +251,7 @@ class Effects:
         self._lines += 1
         return bool(line.strip())
 
-    def _effect(self, line: bytes) -> Effect:
+    def _decode_effect(self, line: bytes) -> Effect:
         try:
             return msgspec.json.decode(line, type=Effect)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -333,7 +332,10 @@ class EffectChecker:
 
     def _mark_noted(self, recorded: RecordedOutcomes | None, due: Due) -> RecordedOutcomes | None:
         """Return ``recorded`` with ``noted`` set if the job has recorded any effect (rule 4)."""
-        return recorded._replace(noted=True) if recorded is not None and due[0] in self._jobs else recorded
+        job, _ = due
+        if recorded is not None and job in self._jobs:
+            return recorded._replace(noted=True)
+        return recorded
 
     def tally(self, recorded: Mapping[Due, RecordedOutcomes]) -> Tally:
         """Return the running totals while agents are still working.

@@ -161,7 +161,7 @@ class Endpoint(asyncio.Protocol):
         self._in_flight.append((due_s, data))
         self._in_flight_bytes += len(data)
         if self._in_flight_bytes > IN_FLIGHT_BYTES_MAX:
-            self._listen(False)
+            self._set_reading(wanted=False)
 
     def deliver(self) -> None:
         """Forward the data that is due, in order, and set a timer for the rest."""
@@ -184,9 +184,9 @@ class Endpoint(asyncio.Protocol):
                 return
             self.far.write(data)
         if self._in_flight_bytes <= IN_FLIGHT_BYTES_MAX:
-            self._listen(True)
+            self._set_reading(wanted=True)
 
-    def _listen(self, wanted: bool) -> None:
+    def _set_reading(self, *, wanted: bool) -> None:
         """Resume or pause reading from this socket. A pause eventually blocks the sender."""
         if wanted != self._listening and self._transport and not self._transport.is_closing():
             self._listening = wanted

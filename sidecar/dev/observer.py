@@ -89,8 +89,11 @@ class Observed:
     def choose_next(self) -> str:
         """Select the next job in alphabetical order and return its name."""
         names = sorted(self.work.jobs)
-        if names:
-            self.chosen = names[(names.index(self.chosen) + 1) % len(names)] if self.chosen in names else names[0]
+        if self.chosen in names:
+            next_position = (names.index(self.chosen) + 1) % len(names)
+            self.chosen = names[next_position]
+        elif names:
+            self.chosen = names[0]
         return self.chosen
 
 
@@ -129,7 +132,7 @@ class Observer:
         """Poll the cluster once and return the updated state."""
         statuses = await asyncio.gather(*(self._status(name) for name in NODES))
         self.seen.statuses = {name: status for name, status in zip(NODES, statuses, strict=True) if status}
-        if node := self._best():
+        if node := self._most_current_node():
             await asyncio.gather(self._poll_jobs(node), self._poll_sessions(node))
         # Read effects after polling the cluster. EffectChecker.tally explains why.
         self._checker.take(self._effects.read_new())
@@ -138,7 +141,7 @@ class Observer:
 
     def jobs(self) -> Jobs:
         """Return a job client for the leader, or else for any responding node. Raise DevError if none responds."""
-        node = self.seen.leader or self._best()
+        node = self.seen.leader or self._most_current_node()
         if not node:
             raise DevError("no node answers")
         return Jobs(self._channels[node])
@@ -182,10 +185,10 @@ class Observer:
         except grpc.aio.AioRpcError:
             return None
 
-    def _best(self) -> str:
+    def _most_current_node(self) -> str:
         """Return the most up-to-date node. A partitioned node may be far behind."""
-        ready = [(status.applied_index, name) for name, status in self.seen.statuses.items()]
-        return max(ready)[1] if ready else ""
+        candidates = [(status.applied_index, name) for name, status in self.seen.statuses.items()]
+        return max(candidates)[1] if candidates else ""
 
     async def _poll_jobs(self, node: str) -> None:
         with contextlib.suppress(grpc.aio.AioRpcError):

@@ -63,7 +63,9 @@ class RelayProcess(Process):
                 continue
             try:
                 writer.write(f"GET {path} HTTP/1.0\r\n\r\n".encode())
-                return (await asyncio.wait_for(reader.read(), TIMEOUT_S)).decode().partition("\r\n\r\n")[2]
+                response = await asyncio.wait_for(reader.read(), TIMEOUT_S)
+                _, _, body = response.decode().partition("\r\n\r\n")
+                return body
             finally:
                 writer.close()
         raise DevError(describe_exit(self))

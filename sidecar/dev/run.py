@@ -90,9 +90,12 @@ async def run(options: Options) -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, stop.set)
     console = Console()
-    interactive = console.is_terminal and sys.stdin.isatty() and not options.plain
+    is_interactive = console.is_terminal and sys.stdin.isatty() and not options.plain
     async with running(options) as dev:
-        await (show_screen(dev, console, stop, options.hint) if interactive else show_lines(dev, console, stop))
+        if is_interactive:
+            await show_screen(dev, console, stop, options.hint)
+        else:
+            await show_lines(dev, console, stop)
         failure = dev.cluster.failure()
         print_line(console, "stopping: agents release their leases, then the nodes shut down")
     if failure:
@@ -128,22 +131,12 @@ def print_line(console: Console, line: str) -> None:
 
 async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event, hint: str) -> None:
     """Show the live view and handle key presses."""
-    keys: dict[str, Callable[[], Awaitable[str]]] = {
-        "k": lambda: dev.controller.kill("leader"),
-        "h": lambda: dev.controller.kill("holder"),
-        "p": lambda: dev.controller.partition("leader", False),
-        "e": dev.controller.heal,
-        "r": lambda: dev.controller.restart("all"),
-        "t": dev.controller.trigger,
-        "u": lambda: dev.controller.switch("pause"),
-        "x": lambda: dev.controller.switch("kill"),
-        "c": dev.controller.resume,
-    }
-    acts: set[asyncio.Task[None]] = set()
+    actions = _actions_by_key(dev)
+    tasks: set[asyncio.Task[None]] = set()
 
     async def act(key: str) -> None:
         try:
-            await keys[key]()
+            await actions[key]()
         except DevError as error:
             dev.observer.seen.note(str(error))
 
@@ -153,17 +146,31 @@ async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event
             stop.set()
         elif key == "j":
             dev.observer.seen.choose_next()
-        elif key in keys:
+        elif key in actions:
             task = asyncio.get_running_loop().create_task(act(key))
-            acts.add(task)
-            task.add_done_callback(acts.discard)
+            tasks.add(task)
+            task.add_done_callback(tasks.discard)
 
     with keyboard(on_key), Live(console=console, screen=True, auto_refresh=False, redirect_stderr=False) as live:
         while not stop.is_set() and not dev.cluster.failure():
             dev.observer.raise_if_failed()
             live.update(view.screen(dev.cluster, dev.observer.seen, console.size, hint), refresh=True)
             await wait_for(stop, FRAME_S)
-    await asyncio.gather(*acts)
+    await asyncio.gather(*tasks)
+
+
+def _actions_by_key(dev: RunningCluster) -> dict[str, Callable[[], Awaitable[str]]]:
+    return {
+        "k": lambda: dev.controller.kill("leader"),
+        "h": lambda: dev.controller.kill("holder"),
+        "p": lambda: dev.controller.partition("leader", one_way=False),
+        "e": dev.controller.heal,
+        "r": lambda: dev.controller.restart("all"),
+        "t": dev.controller.trigger,
+        "u": lambda: dev.controller.switch("pause"),
+        "x": lambda: dev.controller.switch("kill"),
+        "c": dev.controller.resume,
+    }
 
 
 @contextlib.contextmanager

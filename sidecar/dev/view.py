@@ -80,8 +80,11 @@ def box(title: str, content: RenderableType, lines: int) -> Layout:
 
 def nodes_title(hint: str, columns: int) -> str:
     """Return the longest title that fits. It contains the command ``hint`` in full, or not at all."""
-    titles = (f"nodes and agents; in another terminal: {hint}", f"in another terminal: {hint}", hint) if hint else ()
-    return next((title for title in titles if width(title) + 2 <= columns), "nodes and agents")
+    if hint:
+        for title in (f"nodes and agents; in another terminal: {hint}", f"in another terminal: {hint}", hint):
+            if width(title) + 2 <= columns:
+                return title
+    return "nodes and agents"
 
 
 def nodes_table(facts: dict[str, Any], seen: Observed) -> Table:
@@ -132,7 +135,17 @@ def jobs_title(facts: dict[str, Any]) -> str:
 
 def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
     """Render the jobs panel: the table of jobs, a summary line, and any active switches."""
-    shown = facts["jobs"][:JOBS_MAX]
+    table = _jobs_table(facts["jobs"][:JOBS_MAX], columns)
+
+    counts = "  ".join(count(name, facts["work"][name]) for name in COUNTS)
+    leader = f"leader [b green]{facts['leader']}[/]" if facts["leader"] else "[red]no leader[/]"
+    work = f"   {progress(facts)}   {counts}" if facts["agents"] else ""  # only the example agents report their work
+    line = Text.from_markup(f"{leader}   {display.pluralize(facts['sessions'], 'session')}{work}")
+    switches = Text(shorten(switch_line(facts["switches"]), columns), style="bold red")
+    return Group(table, line, switches) if facts["switches"] else Group(table, line)
+
+
+def _jobs_table(shown: list[dict[str, Any]], columns: int) -> Table:
     names = []
     for job in shown:
         marker = ">" if job["chosen"] else " "
@@ -159,13 +172,7 @@ def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
         )  # fmt: skip
     if not shown:
         table.add_row("none yet")
-
-    counts = "  ".join(count(name, facts["work"][name]) for name in COUNTS)
-    leader = f"leader [b green]{facts['leader']}[/]" if facts["leader"] else "[red]no leader[/]"
-    work = f"   {progress(facts)}   {counts}" if facts["agents"] else ""  # only the example agents report their work
-    line = Text.from_markup(f"{leader}   {display.pluralize(facts['sessions'], 'session')}{work}")
-    switches = [Text(shorten(switch_line(facts["switches"]), columns), style="bold red")]
-    return Group(table, line, *(switches if facts["switches"] else []))
+    return table
 
 
 def due_in(due_ms: int) -> str:
@@ -241,10 +248,15 @@ def notes(seen: Observed, columns: int, lines: int) -> Text:
 
 def event_line(event: watch_pb2.Event) -> str:
     kind = watch_pb2.EventKind.Name(event.kind).removeprefix("EVENT_KIND_").lower().replace("_", " ")
-    details = [f"{name} {value}" for name, value in (("token", event.token), ("attempt", event.attempt)) if value]
+    details = []
     if event.due_wall_ms:
-        details.insert(0, f"due {clock(event.due_wall_ms)}")
-    details += [f"{event.count} occurrences"] if event.count > 1 else []
+        details.append(f"due {clock(event.due_wall_ms)}")
+    if event.token:
+        details.append(f"token {event.token}")
+    if event.attempt:
+        details.append(f"attempt {event.attempt}")
+    if event.count > 1:
+        details.append(f"{event.count} occurrences")
     details += filter(None, describe_event(kind, event.cause, event.reason))
     more = f"  ({', '.join(details)})" if details else ""
     return display.one_line(f"{clock(event.wall_ms)}  {kind:<18} {event.subject}{more}")

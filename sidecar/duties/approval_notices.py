@@ -26,34 +26,11 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
     job = machine.job(notification.tenant, notification.job)
     if row is None or job is None:
         return notification, False
-    facts = machine.approval_facts(row)
-    trusted = not is_job(notification.target) and notification.target == machine.trusted_approval_target(row)
-
-    # Keep only the first and last author. A target job gets the notification as its payload, whose size is limited.
-    changed_by = facts.changed_by
-    if not trusted and len(changed_by) > 2:
-        changed_by = (changed_by[0], changed_by[-1])
-    data: dict[str, object] = {
-        "warnings": facts.warnings,
-        "triggered_by": facts.triggered_by._asdict() if facts.triggered_by else None,
-        "changed_by": [each._asdict() for each in changed_by],
-        "revisions_omitted": facts.revisions_omitted + len(facts.changed_by) - len(changed_by),
-        "job_revision": job.revision,
-        "approved_revision": facts.approved_revision,
-        "changes": [each._asdict() if trusted else {"field": each.field} for each in facts.changes],
-        "estimate": {"usd_micros": facts.estimate.usd_micros, "tokens": facts.estimate.tokens},
-        "payload_size_bytes": len(facts.payload),
-        "payload_differs": facts.payload_differs,
-    }
-    if row.awaits_actions:  # The request is about one call of the run.
-        data |= {"function": facts.function, "open_actions": machine.count_open_actions(row)}
-        if trusted:
-            data["arguments"] = facts.arguments
-    if trusted:
-        data["payload_text"] = format_payload(facts.payload)
+    is_trusted = not is_job(notification.target) and notification.target == machine.trusted_approval_target(row)
+    data = _describe_request(machine, row, job, is_trusted=is_trusted)
 
     reasons = [why_no_link(notification.target, page_url)]
-    if not trusted and not is_job(notification.target):
+    if not is_trusted and not is_job(notification.target):
         reasons.insert(0, _why_untrusted(machine, row, job, notification.target))
     if no_link := ", and ".join(filter(None, reasons)):
         data["no_link_reason"] = no_link
@@ -65,8 +42,37 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
     return replace(notification, facts=msgspec.json.encode(data)), not no_link
 
 
+def _describe_request(machine: Machine, row: Occurrence, job: Job, *, is_trusted: bool) -> dict[str, object]:
+    facts = machine.approval_facts(row)
+    # Keep only the first and last author. A target job gets the notification as its payload, whose size is limited.
+    changed_by = facts.changed_by
+    if not is_trusted and len(changed_by) > 2:
+        changed_by = (changed_by[0], changed_by[-1])
+    data: dict[str, object] = {
+        "warnings": facts.warnings,
+        "triggered_by": facts.triggered_by._asdict() if facts.triggered_by else None,
+        "changed_by": [each._asdict() for each in changed_by],
+        "revisions_omitted": facts.revisions_omitted + len(facts.changed_by) - len(changed_by),
+        "job_revision": job.revision,
+        "approved_revision": facts.approved_revision,
+        "changes": [each._asdict() if is_trusted else {"field": each.field} for each in facts.changes],
+        "estimate": {"usd_micros": facts.estimate.usd_micros, "tokens": facts.estimate.tokens},
+        "payload_size_bytes": len(facts.payload),
+        "payload_differs": facts.payload_differs,
+    }
+    if row.awaits_actions:  # The request is about one call of the run.
+        data |= {"function": facts.function, "open_actions": machine.count_open_actions(row)}
+        if is_trusted:
+            data["arguments"] = facts.arguments
+    if is_trusted:
+        data["payload_text"] = format_payload(facts.payload)
+    return data
+
+
 def _why_untrusted(machine: Machine, row: Occurrence, job: Job, target: str) -> str:
     """Return the reason why ``target`` is not trusted with the approval link of this request."""
-    if row.approval_request()[0].concerns_fleet or machine.trusted_approval_target(row) != job.trusted_notify:
+    wait, _ = row.approval_request()
+    is_decided_by_budget = wait.concerns_fleet or machine.trusted_approval_target(row) != job.trusted_notify
+    if is_decided_by_budget:
         return "only the budget's own notify target gets one"
     return UNTRUSTED if target == notify_of(job.spec) else "the job now names another webhook"

@@ -110,8 +110,11 @@ class Levels:
             self._proposer.submit(
                 SetClusterName(cluster=self._cluster), lambda outcome: None, timeout_ms=PROPOSE_TIMEOUT_MS
             )
-        self._identify()  # rule 4
+        self._propose_identity()
+        self._raise_if_due()
 
+    def _raise_if_due(self) -> None:
+        """Raise the level to the one that all voters support: at once in a new cluster, otherwise after a wait."""
         voters = self._node.status()
         levels = [voter.level for voter in voters.versions.values() if voter.level]
         # Different levels mean an upgrade, which gets its waiting period even in a new cluster (rule 3).
@@ -125,7 +128,7 @@ class Levels:
         elif voters.common_for_ms >= self._after_ms:
             self._raise(voters.common_level, "all nodes have run a release that understands it for long enough")
 
-    def _identify(self) -> None:
+    def _propose_identity(self) -> None:
         """Propose an identity for the cluster if it has none and its level supports one (rule 4)."""
         if self._machine.level >= SetClusterIdentity.LEVEL and not self._machine.cluster_identity and self._identity:
             command = SetClusterIdentity(identity=self._identity)

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -105,7 +105,7 @@ class Notifier:
         # Between two full polls, only these tenants' outboxes are read: a run has ended or a slot was freed.
         self._changed: dict[str, None] = {}
         # The times of the last full poll, the next listing of jobs that can be late, and the next refresh of alerts.
-        self._full_poll_s = self._list_s = self._refresh_s = -math.inf
+        self._full_poll_s = self._next_listing_s = self._refresh_s = -math.inf
         self._wake_s = math.inf
         # By tenant: the jobs that can be late, and those that the current round has not checked yet.
         self._expected: dict[str, list[str]] = {}
@@ -194,26 +194,28 @@ class Notifier:
         for target in list(tenant.plan):
             if not self._has_slot(name):
                 return
-            while tenant.plan.get(target) and self._is_free(name, target):
-                batch = tenant.plan[target].popleft()
-                # The plan can be older than the last results.
-                current = (rows.get(row.number) for row in batch.rows)
-                batch.rows = [row for row in current if row is not None and tenant.outbox.is_pending(row)]
-                if batch.rows and _collides(batch, tenant.in_flight.values()):
-                    # The two could arrive out of order, so this target waits for the next plan.
-                    del tenant.plan[target]
-                elif batch.rows:
-                    self._start(tenant, batch)
+            self._start_planned(name, target, rows)
             if not tenant.plan.get(target):
                 tenant.plan.pop(target, None)
+
+    def _start_planned(self, name: str, target: str, rows: Mapping[int, Notification]) -> None:
+        """Start the planned messages of the tenant ``name`` to one target, for as long as the target is free."""
+        tenant = self._tenants[name]
+        while tenant.plan.get(target) and self._is_free(name, target):
+            batch = tenant.plan[target].popleft()
+            # The plan can be older than the last results.
+            current = (rows.get(row.number) for row in batch.rows)
+            batch.rows = [row for row in current if row is not None and tenant.outbox.is_pending(row)]
+            if batch.rows and _collides(batch, tenant.in_flight.values()):
+                # The two could arrive out of order, so this target waits for the next plan.
+                del tenant.plan[target]
+            elif batch.rows:
+                self._start(tenant, batch)
 
     def _start(self, tenant: _TenantDeliveries, batch: Batch) -> None:
         """Send one message by triggering a job or posting to a URL. Its target is busy until the result is recorded."""
         row = batch.rows[0]
         tenant.in_flight[row.target] = batch
-
-        def record_attempt(attempt: Attempt) -> None:
-            self._record(tenant, batch, attempt, lambda outcome: release_queue(outcome, failed=bool(attempt.error)))
 
         def release_queue(outcome: Outcome, *, failed: bool = True) -> None:
             """Allow the next message to this target, whatever the outcome of the proposal.
@@ -225,6 +227,16 @@ class Notifier:
                 tenant.plan.pop(row.target, None)
             self._wake(row.tenant, PAUSE_S)
 
+        def record_attempt(attempt: Attempt) -> None:
+            self._record(tenant, batch, attempt, lambda outcome: release_queue(outcome, failed=bool(attempt.error)))
+
+        self._send_batch(batch, record_attempt, release_queue)
+
+    def _send_batch(
+        self, batch: Batch, record_attempt: Callable[[Attempt], None], release_queue: Callable[[Outcome], None]
+    ) -> None:
+        """Send a batch in the way that its target needs: as a trigger, a plain post, or a post with approval facts."""
+        row = batch.rows[0]
         # An approval request that is already decided is not sent. An empty Attempt records it as delivered.
         rows = [each for each in batch.rows if each.what != NEEDS_APPROVAL or self._machine.approval(each.approval)]
         receiver = receiver_of(row.target)
@@ -267,12 +279,23 @@ class Notifier:
                 overtaken=tuple(batch.overtakes),
             )
             self._propose(command, done)
-            return
+        else:
+            self._record_one_by_one(tenant, batch, trouble, done, is_target_gone=attempt.gone)
 
-        # At lower feature levels, each notification needs its own entry, and only memory holds the abandoned ones.
+    def _record_one_by_one(
+        self,
+        tenant: _TenantDeliveries,
+        batch: Batch,
+        trouble: str,
+        done: Callable[[Outcome], None],
+        *,
+        is_target_gone: bool,
+    ) -> None:
+        """Propose an entry for each notification, as lower feature levels need. Only memory holds abandoned ones."""
+        rows = batch.rows
         if not trouble:
             tenant.outbox.abandoned.update(batch.overtakes)
-        elif attempt.gone:
+        elif is_target_gone:
             tenant.outbox.abandoned.update(row.number for row in rows)
         outcomes: list[Outcome] = []
 
@@ -365,8 +388,8 @@ class Notifier:
 
     def _check_late_jobs(self, now_s: float) -> None:
         """Check the next batch of jobs for lateness. Each tenant continues where it stopped, then starts over."""
-        if now_s >= self._list_s:
-            self._list_s = now_s + LATE_LIST_S
+        if now_s >= self._next_listing_s:
+            self._next_listing_s = now_s + LATE_LIST_S
             self._expected = {}
             for tenant, name in self._machine.expected_jobs():
                 self._expected.setdefault(tenant, []).append(name)
@@ -379,15 +402,19 @@ class Notifier:
             equal_part = left // (len(self._expected) - done)
             count = min(len(names), max(1, equal_part))  # Every tenant advances, even if the batch is used up.
             self._unchecked[tenant] = names[count:]
-            left = left - count
+            left -= count
             for name in names[:count]:
                 self._check_late(tenant, name)
 
     def _check_late(self, tenant: str, name: str) -> None:
         """Report a job whose deadline for a success has passed, unless a switch stops it or it is already reported."""
         job = self._machine.job(tenant, name)
-        by_ms = expected_ms(job) if job is not None else 0  # 0 if there is no deadline
-        if job is None or not 0 < by_ms < self._clock.wall_ms() or self._machine.effective_switch(tenant, name):
+        if job is None:
+            return
+        by_ms = expected_ms(job)
+        has_deadline = by_ms > 0
+        is_late = has_deadline and by_ms < self._clock.wall_ms()
+        if not is_late or self._machine.effective_switch(tenant, name):
             return
         # This is the deadline that was last reported, or None if the job has no webhook for lateness.
         notified_ms = self._machine.late_notified_ms(job)

@@ -36,6 +36,8 @@ GAP_MAX_MS = 60_000
 GAP_FACTOR = 3
 REMIND_MS = 1_800_000
 GROUP_MAX = 1_000
+NEARLY_FULL_PERCENT = 80  # of an outbox's quota
+LARGE_STREAM_PERCENT = 5
 
 # A target, and what tells apart its PagerDuty alerts or its approval requests. Each message belongs to one stream.
 _Stream = tuple[str, object]
@@ -121,9 +123,8 @@ class Outbox:
             if receiver is Receiver.GENERIC:
                 batches += self._one_by_one(queued, now_ms)
                 continue
-            # A full outbox evicts notifications. So once it is 80% full, a stream with 5% of the quota is urgent.
-            crowded = len(pending) * 5 >= quota * 4 and len(queued) * 20 >= quota
-            if group := self._group(queued, receiver, now_ms, urgent=crowded):
+            is_urgent = _crowds_outbox(len(queued), len(pending), quota)
+            if group := self._group(queued, receiver, now_ms, urgent=is_urgent):
                 batches.append(Batch(group))
 
         plan: dict[str, deque[Batch]] = {}
@@ -136,10 +137,10 @@ class Outbox:
         """Yield the messages about one subject for a target that gets one for each notification."""
         head = rows[0]
         rejected_ms = self._rejected_ms.get(head.number)
-        # The index is 0 if nothing can overtake: all were tried, or not even the oldest.
-        first_untried = next((at for at, row in enumerate(rows) if not row.tries), 0)
+        first_untried = next((at for at, row in enumerate(rows) if not row.tries), len(rows))
+        has_untried_behind_tried = 0 < first_untried < len(rows)
         # Rule 3: the first untried notification may overtake old ones that the receiver rejects.
-        if first_untried and rejected_ms is not None and head.created_ms + PATIENCE_MS <= now_ms:
+        if has_untried_behind_tried and rejected_ms is not None and head.created_ms + PATIENCE_MS <= now_ms:
             if now_ms < rejected_ms + REJECTION_FRESH_MS:
                 yield Batch([rows[first_untried]], [row.number for row in rows[:first_untried]])
             else:  # The receiver may have been repaired, so the oldest gets another chance first.
@@ -176,6 +177,13 @@ class Outbox:
 def _news(row: Notification) -> tuple[str, Subject, str, int]:
     """Return the key that a notification shares with its repeats."""
     return row.target, row.subject, row.what, row.since_ms
+
+
+def _crowds_outbox(stream_size: int, outbox_size: int, quota: int) -> bool:
+    """Return whether a stream takes a large part of an outbox that will soon have to evict notifications."""
+    is_nearly_full = outbox_size * 100 >= quota * NEARLY_FULL_PERCENT
+    is_large_stream = stream_size * 100 >= quota * LARGE_STREAM_PERCENT
+    return is_nearly_full and is_large_stream
 
 
 def _stream(row: Notification, receiver: Receiver) -> _Stream:

@@ -23,14 +23,20 @@ class Proxy:
 
 def find_proxy(url: SplitResult, environment: Mapping[str, str]) -> Proxy | None:
     """Return the proxy for a URL, or None for a direct connection. Raise ValueError if the proxy's URL is invalid."""
-    proxy, exceptions = (
-        (environment.get(name.lower()) or environment.get(name, "")).strip() for name in ("HTTPS_PROXY", "NO_PROXY")
-    )
+    proxy = _read_variable(environment, "HTTPS_PROXY")
+    exceptions = _read_variable(environment, "NO_PROXY")
     if not proxy or url.scheme != "https":
         return None
     host = (url.hostname or "").rstrip(".")
     direct = ("localhost", "127.0.0.0/8", "::1", *exceptions.lower().replace(",", " ").split())
-    return None if any(_matches(entry, host, port_of(url)) for entry in direct) else _parse_proxy(proxy)
+    if any(_matches(entry, host, port_of(url)) for entry in direct):
+        return None
+    return _parse_proxy(proxy)
+
+
+def _read_variable(environment: Mapping[str, str], name: str) -> str:
+    """Return an environment variable, preferring its lowercase spelling."""
+    return (environment.get(name.lower()) or environment.get(name, "")).strip()
 
 
 def _matches(entry: str, host: str, port: int) -> bool:

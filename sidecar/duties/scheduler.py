@@ -170,14 +170,14 @@ class Scheduler:
             self._schedule(now_s + RETRY_S)
             return
         self._propose_tzdata()
-        more = self._settle(now_s, wall_ms)
-        self._schedule(now_s + PAUSE_S if more else self._next_s(now_s, wall_ms))
+        has_more = self._settle(now_s, wall_ms)
+        self._schedule(now_s + PAUSE_S if has_more else self._next_s(now_s, wall_ms))
 
     def _next_s(self, now_s: float, wall_ms: int) -> float:
         """Return the monotonic time of the next poll: at the next due time, or after about POLL_S if that is sooner."""
         due_ms = self._machine.next_due_wall_ms()
-        # If nothing is due within two poll periods, the regular beat is soon enough.
-        if due_ms is None or due_ms - wall_ms > 2_000 * POLL_S:
+        two_polls_ms = 2 * POLL_S * 1_000
+        if due_ms is None or due_ms - wall_ms > two_polls_ms:  # The regular beat is soon enough.
             return round_to_beat(now_s + POLL_S, POLL_S)
         # Never poll again immediately. A job that is still due has a proposal that is not applied yet, so an immediate
         # poll would only spin.
@@ -270,28 +270,21 @@ class Scheduler:
         jobs_of = Counter(job.tenant for job in jobs)
 
         # Rule 3: tenants with few due jobs go first. Then the others take turns, one small proposal at a time.
-        few = [job for job in jobs if jobs_of[job.tenant] <= FEW_JOBS]
-        is_mixed = 0 < len(few) < len(jobs)  # both small and busy tenants have due jobs
+        of_small_tenants = [job for job in jobs if jobs_of[job.tenant] <= FEW_JOBS]
+        is_mixed = 0 < len(of_small_tenants) < len(jobs)  # both small and busy tenants have due jobs
         if is_mixed and now_s >= self._turns_until_s + TURNS_PAUSE_S:
             self._turns_until_s = now_s + TURNS_S
         in_turns = now_s < self._turns_until_s
-        if in_turns and not few and self._in_flight:
+        if in_turns and not of_small_tenants and self._in_flight:
             return False  # the previous turn has not finished
 
-        settlements: list[Settlement] = []
-        capacity = DUE_TIMES_MAX
-        if few:
-            batch = few[:JOBS_MAX]
+        if of_small_tenants:
+            batch = of_small_tenants[:JOBS_MAX]
         elif in_turns:
             batch = jobs[:TURN_JOBS]
         else:
             batch = jobs[:JOBS_MAX]
-        for job in batch:
-            if capacity <= 0:
-                break
-            settlement = _build_settlement(job, wall_ms, capacity, self._machine.level)
-            settlements.append(settlement)
-            capacity -= len(settlement.due)
+        settlements, is_proposal_full = self._build_settlements(batch, wall_ms)
         if not settlements:
             return False
         self._propose(settlements)
@@ -299,7 +292,19 @@ class Scheduler:
         if is_mixed or in_turns:
             return False  # the next poll follows when this proposal has finished
         more_may_be_due = len(behind) >= JOBS_MAX + len(skipped)  # the query reached its limit
-        return capacity <= 0 or more_may_be_due
+        return is_proposal_full or more_may_be_due
+
+    def _build_settlements(self, jobs: list[Job], wall_ms: int) -> tuple[list[Settlement], bool]:
+        """Return the settlements of as many jobs as fit in one proposal, and whether that proposal is full."""
+        settlements: list[Settlement] = []
+        capacity = DUE_TIMES_MAX
+        for job in jobs:
+            if capacity <= 0:
+                break
+            settlement = _build_settlement(job, wall_ms, capacity, self._machine.level)
+            settlements.append(settlement)
+            capacity -= len(settlement.due)
+        return settlements, capacity <= 0
 
     def _propose(self, settlements: list[Settlement]) -> None:
         keys = [(each.tenant, each.name) for each in settlements]

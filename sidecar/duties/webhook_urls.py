@@ -26,7 +26,9 @@ def check_allowed(target: str, allowed: Sequence[str]) -> str:
     wanted = _split_url(target)
     where = f"{wanted.scheme}://{wanted.netloc}"
     # The entries are not listed, because their paths may be secrets of other tenants.
-    return f"the setting hooks_allowed does not cover {where}{' with this path' if allowed else ': it is empty'}"
+    if allowed:
+        return f"the setting hooks_allowed does not cover {where} with this path"
+    return f"the setting hooks_allowed does not cover {where}: it is empty"
 
 
 def covers(prefix: str, target: str) -> bool:

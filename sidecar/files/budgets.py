@@ -28,16 +28,18 @@ _FACTORS = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9}
 
 def parse_amount(unit: Unit, text: str) -> int:
     """Parse an amount into millionths of a dollar or into tokens. Raise ValueError if it is invalid."""
-    money = unit is Unit.USD_MICROS
-    found = _AMOUNT.fullmatch(text.strip().removeprefix("$" if money else "").replace("_", ""))
+    is_money = unit is Unit.USD_MICROS
+    found = _AMOUNT.fullmatch(text.strip().removeprefix("$" if is_money else "").replace("_", ""))
     amount = None
     if found:
         digits, letter = found.group(1, 2)
-        scale = MICROS if money else 1
+        scale = MICROS if is_money else 1
         amount = Decimal(digits) * _FACTORS[letter] * scale
     # A remainder would be a fraction of a token, or of a millionth of a dollar.
     if amount is None or amount > AMOUNT_MAX or amount % 1:
-        allowed = "dollars with up to six decimals, such as 10 or 0.40" if money else "tokens, such as 4000, 50k or 2M"
+        allowed = (
+            "dollars with up to six decimals, such as 10 or 0.40" if is_money else "tokens, such as 4000, 50k or 2M"
+        )
         raise ValueError(f"{text!r} is not an amount; write {allowed}, at most {write_amount(unit, AMOUNT_MAX)}")
     return int(amount)
 
@@ -107,19 +109,28 @@ def _read_field(budget: budget_pb2.Budget, key: str, entry: Entry, fields: Field
         cap_nodes = entry.value.items if isinstance(entry.value, Items) else [entry.value]
         for node in cap_nodes:
             if (text := fields.text(Entry(node.line, node), key)) is not None:
-                amount, _, window = text.partition("/")
-                if window.strip().upper() not in Window.__members__:
-                    raise ValueError(f"{text!r} has no known window; write {amount}/hour, /day or /month")
-                cap = {"unit": UNITS[key], "window": Window[window.strip().upper()]}
-                budget.spec.caps.add(amount=parse_amount(UNITS[key], amount), **cap)
+                _add_cap(budget, UNITS[key], text)
     elif key == "default_estimate":
-        if not isinstance(entry.value, Mapping) or not entry.value.entries.keys() <= UNITS.keys():
-            raise ValueError("it must be a mapping, such as {usd: 0.40, tokens: 5k}")
-        for word, each in entry.value.entries.items():
-            estimate = parse_amount(UNITS[word], fields.text(each, word) or "0")
-            setattr(budget.spec.default_estimate, UNITS[word].name.lower(), estimate)
+        _read_default_estimate(budget, entry, fields)
     elif key != "fleet":  # _read_budget applies that last, because it overrides the tenant.
-        fields.fill(budget.spec if key in PLAIN_KEYS else budget, {key: entry}, "", "a budget", {})
+        fields.fill(budget.spec if key in PLAIN_KEYS else budget, {key: entry}, path="", where="a budget", elsewhere={})
+
+
+def _add_cap(budget: budget_pb2.Budget, unit: Unit, text: str) -> None:
+    """Add a cap that is written as AMOUNT/WINDOW, such as 10/day."""
+    amount, _, window = text.partition("/")
+    if window.strip().upper() not in Window.__members__:
+        raise ValueError(f"{text!r} has no known window; write {amount}/hour, /day or /month")
+    cap = {"unit": unit, "window": Window[window.strip().upper()]}
+    budget.spec.caps.add(amount=parse_amount(unit, amount), **cap)
+
+
+def _read_default_estimate(budget: budget_pb2.Budget, entry: Entry, fields: Fields) -> None:
+    if not isinstance(entry.value, Mapping) or not entry.value.entries.keys() <= UNITS.keys():
+        raise ValueError("it must be a mapping, such as {usd: 0.40, tokens: 5k}")
+    for word, each in entry.value.entries.items():
+        estimate = parse_amount(UNITS[word], fields.text(each, word) or "0")
+        setattr(budget.spec.default_estimate, UNITS[word].name.lower(), estimate)
 
 
 def fields_of(budget: budget_pb2.Budget) -> dict[str, Any]:

@@ -47,4 +47,7 @@ def _minutes(schedule: Schedule, wall_ms: int) -> list[int]:
     Return [] for a job that is due every minute, because such a job cannot be moved to a quieter minute.
     """
     minutes = [due_ms // MINUTE_MS for due_ms in compile_schedule(schedule).due(wall_ms, WALL_MAX_MS, DUE_TIMES_SEEN)]
-    return minutes if minutes and minutes[-1] - minutes[0] >= len(minutes) else []
+    if not minutes:
+        return []
+    is_due_every_minute = minutes[-1] - minutes[0] < len(minutes)
+    return [] if is_due_every_minute else minutes

@@ -260,22 +260,7 @@ class Reader:
                 job.lines[key] = entries[key].line
                 read(job, entries.pop(key))
 
-        # Some keys of ``schedule`` and ``retry`` may also be written at the top level of the job.
-        top_level_schedule = {key: entries.pop(key) for key in BESIDE_SCHEDULE if key in entries}
-        if "schedule" in entries:
-            job.lines["schedule"] = entries["schedule"].line
-            self._schedule(job, entries.pop("schedule"), top_level_schedule)
-        top_level_retry = {key: entries.pop(key) for key in BESIDE_RETRY if key in entries}
-        fields = Fields(self._report, job.lines)
-        fields.fill(job.definition.spec, entries, "", "a job", nested_keys())
-        if top_level_retry and "retry" in entries:
-            self._report.add(
-                next(iter(top_level_retry.values())).line,
-                f"put {join_names(list(top_level_retry))} under retry, with the others",
-            )
-        elif top_level_retry:
-            inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
-            fields.fill(job.definition.spec.retry, inner, "retry.", "retry", {})
+        self._read_settings(job, entries)
 
         for key in REQUIRED:
             if key not in node.entries:
@@ -283,9 +268,28 @@ class Reader:
         self._check(job, self._report.problems[problems_before:])
         return job
 
+    def _read_settings(self, job: Located, entries: dict[str, Entry]) -> None:
+        """Read the schedule, the retry policy, and the keys that map directly to JobSpec."""
+        # Some keys of ``schedule`` and ``retry`` may also be written at the top level of the job.
+        top_level_schedule = {key: entries.pop(key) for key in BESIDE_SCHEDULE if key in entries}
+        if "schedule" in entries:
+            job.lines["schedule"] = entries["schedule"].line
+            self._schedule(job, entries.pop("schedule"), top_level_schedule)
+        top_level_retry = {key: entries.pop(key) for key in BESIDE_RETRY if key in entries}
+        fields = Fields(self._report, job.lines)
+        fields.fill(job.definition.spec, entries, path="", where="a job", elsewhere=nested_keys())
+        if top_level_retry and "retry" in entries:
+            self._report.add(
+                next(iter(top_level_retry.values())).line,
+                f"put {join_names(list(top_level_retry))} under retry, with the others",
+            )
+        elif top_level_retry:
+            inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
+            fields.fill(job.definition.spec.retry, inner, path="retry.", where="retry", elsewhere={})
+
     def _read_identity(self, job: Located, entries: dict[str, Entry]) -> None:
         """Read the tenant, the name and the expected revision. A name of the form TENANT/NAME sets both."""
-        Fields(self._report, job.lines).fill(job.definition, entries, "", "a job", {})
+        Fields(self._report, job.lines).fill(job.definition, entries, path="", where="a job", elsewhere={})
         if "name" not in entries:
             self._report.add(job.line, "this job has no name; it is required")
         tenant, slash, name = job.definition.name.partition("/")
@@ -378,7 +382,7 @@ class Reader:
             self._mapping(job, beside | entry.value.entries)
         else:
             self._shorthand(job, entry)
-            self._fill_schedule(job, beside, {})
+            self._fill_schedule(job, beside, interval={})
 
     def _shorthand(self, job: Located, entry: Entry) -> None:
         """Read a schedule that is written as text: "manual", "every 10m", or else a cron expression."""
@@ -423,9 +427,9 @@ class Reader:
         # Read the zone first, because the schedule's local times depend on it.
         zone = Fields(self._report, {}).text(entries["zone"], "zone") if "zone" in entries else None
         fields = Fields(self._report, job.lines, zone)
-        fields.fill(schedule, entries, "schedule.", "a schedule", {})
+        fields.fill(schedule, entries, path="schedule.", where="a schedule", elsewhere={})
         if interval:
-            fields.fill(schedule.interval, interval, "schedule.interval.", "a schedule", {})
+            fields.fill(schedule.interval, interval, path="schedule.interval.", where="a schedule", elsewhere={})
 
     # ---- validation with the sidecar's rules ---------------------------------------------------------------------
 
@@ -439,7 +443,6 @@ class Reader:
         from sidecar.scheduling.schedules import problems
         from sidecar.services.calls.errors import ApiError
         from sidecar.services.calls.fields import job_name
-        from sidecar.services.translate.job_specs import spec_of
 
         try:
             # A missing name was already reported, so check a valid stand-in.
@@ -459,6 +462,13 @@ class Reader:
             scratch.schedule.manual.SetInParent()
         if known:
             fill_placeholders(scratch)
+
+        self._report_spec_errors(job, scratch, known)
+
+    def _report_spec_errors(self, job: Located, scratch: job_pb2.JobSpec, known: Sequence[Problem]) -> None:
+        """Report each invalid field of ``scratch``, a disposable copy of the job's spec, unless it is ``known``."""
+        from sidecar.services.calls.errors import ApiError
+        from sidecar.services.translate.job_specs import spec_of
 
         # spec_of raises only its first error, so clear that field and repeat. Stop if clearing it did not help.
         seen: set[str] = set()
@@ -483,13 +493,13 @@ class Reader:
         """Report a problem of the schedule in the file's notation, unless its line already has an error."""
         from sidecar.services.translate.job_specs import SCHEDULE_FIELDS
 
-        first, _, part = wrong.field.partition(" ")
-        field = f"schedule.{SCHEDULE_FIELDS.get(first, first)}"
-        value = wrong.value if first.endswith("_ms") else repr(wrong.value)
-        if not is_reported_at(known, job.line_of(field)):
-            self._report.add(
-                job.line_of(field), to_file_notation(f"{f'{field} {part}'.strip()} is {value}{wrong.explanation}")
-            )
+        core_field, _, part = wrong.field.partition(" ")
+        field = f"schedule.{SCHEDULE_FIELDS.get(core_field, core_field)}"
+        value = wrong.value if core_field.endswith("_ms") else repr(wrong.value)
+        line = job.line_of(field)
+        if not is_reported_at(known, line):
+            subject = f"{field} {part}".strip()
+            self._report.add(line, to_file_notation(f"{subject} is {value}{wrong.explanation}"))
 
 
 def is_reported_at(known: Sequence[Problem], line: int) -> bool:
@@ -505,8 +515,9 @@ def fill_placeholders(spec: job_pb2.JobSpec) -> None:
 def clear(spec: job_pb2.JobSpec, path: str) -> None:
     """Clear an invalid field, so that validation can continue and find further errors."""
     holder: Message = spec
-    *around, name = path.partition("[")[0].partition(" ")[0].split(".")
-    for each in around:
+    dotted_path = path.partition("[")[0].partition(" ")[0]  # without an index or trailing words
+    *parents, name = dotted_path.split(".")
+    for each in parents:
         holder = getattr(holder, each)
     if name in holder.DESCRIPTOR.fields_by_name:
         holder.ClearField(name)
@@ -524,7 +535,8 @@ def to_file_notation(text: str) -> str:
         write = format_moment if found[1] else times.write_duration
         rest = _NUMBER.sub(lambda number: write(int(number[0])), text[found.end() :])
         text = found[0] + rest.replace(", in milliseconds since 1970", "").replace(" milliseconds", "")
-    return _MS_NAME.sub(lambda name: name[1], re.sub(r"\binterval\.(?=every|anchor)", "", text))
+    text = re.sub(r"\binterval\.(?=every|anchor)", "", text)  # Files have these keys directly under ``schedule``.
+    return _MS_NAME.sub(lambda name: name[1], text)
 
 
 def format_moment(ms: int) -> str:

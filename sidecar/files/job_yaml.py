@@ -40,9 +40,13 @@ def file_of(
     limits: Sequence[limit_pb2.Limit] = (),
 ) -> str:
     """Return the text of a job file with these jobs, budgets and limits."""
-    beside = {"budgets": [budgets.fields_of(each) for each in covering]} if covering else {}
-    beside |= {"limits": [shared_limits.fields_of(each) for each in limits]} if limits else {}
-    return dump(beside | {"jobs": [fields_of(job) for job in jobs]})
+    document: dict[str, Any] = {}
+    if covering:
+        document["budgets"] = [budgets.fields_of(each) for each in covering]
+    if limits:
+        document["limits"] = [shared_limits.fields_of(each) for each in limits]
+    document["jobs"] = [fields_of(job) for job in jobs]
+    return dump(document)
 
 
 def fields_of(job: job_pb2.JobDefinition) -> dict[str, Any]:
@@ -148,32 +152,35 @@ def dump(value: Any) -> str:
 
 def _lines(value: Any) -> list[str]:
     """Return the YAML lines of a value. Nesting, plain text and integers are written here, the rest by PyYAML."""
-    if not value or not isinstance(value, dict | list):
+    if not _has_children(value):
         return _dump_with_pyyaml(value)
-
-    lines: list[str] = []
     if isinstance(value, list):
-        for item in value:
-            if not item or not isinstance(item, dict | list):
-                lines += _dump_with_pyyaml([item])
-                continue
-            first, *others = _lines(item)
-            lines += [f"- {first}", *_indent(others)]
-        return lines
+        return [line for item in value for line in _list_item_lines(item)]
+    if all(isinstance(key, str) and _is_plain(key) for key in value):
+        return [line for key, item in value.items() for line in _entry_lines(key, item)]
+    return _dump_with_pyyaml(value)
 
-    if not all(isinstance(key, str) and _is_plain(key) for key in value):
-        return _dump_with_pyyaml(value)
-    for key, item in value.items():
-        # ``type`` excludes booleans, which Python spells differently.
-        if (isinstance(item, str) and _is_plain(item)) or type(item) is int:
-            lines.append(f"{key}: {item}")
-        elif item and isinstance(item, dict | list):
-            lines += [f"{key}:", *_indent(_lines(item))]
-        else:
-            # Dump the value under the dummy key "k", then put the real key in its place.
-            first, *others = _dump_with_pyyaml({"k": item})
-            lines += [key + first[1:], *others]
-    return lines
+
+def _has_children(value: object) -> bool:
+    return bool(value) and isinstance(value, dict | list)
+
+
+def _list_item_lines(item: Any) -> list[str]:
+    if not _has_children(item):
+        return _dump_with_pyyaml([item])
+    first, *others = _lines(item)
+    return [f"- {first}", *_indent(others)]
+
+
+def _entry_lines(key: str, value: Any) -> list[str]:
+    # ``type`` excludes booleans, which Python spells differently.
+    if (isinstance(value, str) and _is_plain(value)) or type(value) is int:
+        return [f"{key}: {value}"]
+    if _has_children(value):
+        return [f"{key}:", *_indent(_lines(value))]
+    # Dump the value under the dummy key "k", then put the real key in its place.
+    first, *others = _dump_with_pyyaml({"k": value})
+    return [key + first[1:], *others]
 
 
 def _indent(lines: list[str]) -> list[str]:
@@ -203,7 +210,7 @@ def _dumper() -> Any:
         """A dumper that indents lists and writes multi-line text as block scalars."""
 
         def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:
-            super().increase_indent(flow, False)
+            super().increase_indent(flow, indentless=False)
 
         def ignore_aliases(self, data: Any) -> bool:
             return True

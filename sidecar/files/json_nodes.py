@@ -32,7 +32,7 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
     found = []
     try:
         while parser.peek():
-            found.append(parser.value(0))
+            found.append(parser.value(depth=0))
     except JsonSyntaxError:  # a subclass of YamlError, which the next clause must not catch
         raise
     # The text is JSON so far, but breaks a rule such as a size limit.

@@ -20,10 +20,7 @@ SHOULD_BE = "a limit is a mapping: name, and runs_at_once or starts_per_minute"
 
 def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
     """Return the limits in a ``limits`` section. Add errors to ``report``."""
-    from tenure.v1 import limit_pb2
-
     limits: list[limit_pb2.Limit] = []
-    fields = Fields(report, {})
     if not isinstance(node, Items):
         report.add(node.line, "limits must be a list: each limit starts with '- name: ...'")
         return []
@@ -32,22 +29,7 @@ def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
             report.add(item.line, SHOULD_BE)
             continue
 
-        # Pop the keys with a special meaning. The remaining ones are bounds.
-        entries = dict(item.entries)
-        name = fields.text(entries.pop("name"), "name")
-        of_fleet = "fleet" in entries and fields.boolean(entries.pop("fleet"), "fleet")
-        own_tenant = fields.text(entries.pop("tenant"), "tenant") if "tenant" in entries else None
-        if of_fleet and own_tenant:
-            report.add(item.line, f"limit {name} is of the fleet, so it has no tenant: remove one of the two keys")
-        limit = limit_pb2.Limit(name=name or "", source=report.file)
-        if not of_fleet:
-            limit.tenant = own_tenant or tenant
-        if trusted := entries.pop("trusted_tenants", None):
-            nodes = trusted.value.items if isinstance(trusted.value, Items) else [trusted.value]
-            limit.trusted_tenants.extend(fields.text(Entry(each.line, each), "trusted_tenants") or "" for each in nodes)
-            if not of_fleet:
-                report.add(trusted.line, "only a limit of the fleet can trust tenants: add 'fleet: true'")
-        fields.fill(limit.bounds, entries, "", "a limit", {})
+        limit = _read_limit(item, tenant, report)
 
         has_bound = any(value > 0 for _, value in limit.bounds.ListFields())
         if not limit.trusted_tenants and not has_bound:
@@ -56,6 +38,29 @@ def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
             report.add(item.line, f"limit {limit.name} is defined twice")
         limits.append(limit)
     return limits
+
+
+def _read_limit(item: Mapping, default_tenant: str, report: Report) -> limit_pb2.Limit:
+    from tenure.v1 import limit_pb2
+
+    fields = Fields(report, {})
+    # Pop the keys with a special meaning. The remaining ones are bounds.
+    entries = dict(item.entries)
+    name = fields.text(entries.pop("name"), "name")
+    is_fleet_limit = "fleet" in entries and fields.boolean(entries.pop("fleet"), "fleet")
+    own_tenant = fields.text(entries.pop("tenant"), "tenant") if "tenant" in entries else None
+    if is_fleet_limit and own_tenant:
+        report.add(item.line, f"limit {name} is of the fleet, so it has no tenant: remove one of the two keys")
+    limit = limit_pb2.Limit(name=name or "", source=report.file)
+    if not is_fleet_limit:
+        limit.tenant = own_tenant or default_tenant
+    if trusted := entries.pop("trusted_tenants", None):
+        nodes = trusted.value.items if isinstance(trusted.value, Items) else [trusted.value]
+        limit.trusted_tenants.extend(fields.text(Entry(each.line, each), "trusted_tenants") or "" for each in nodes)
+        if not is_fleet_limit:
+            report.add(trusted.line, "only a limit of the fleet can trust tenants: add 'fleet: true'")
+    fields.fill(limit.bounds, entries, path="", where="a limit", elsewhere={})
+    return limit
 
 
 def fields_of(limit: limit_pb2.Limit) -> dict[str, Any]:

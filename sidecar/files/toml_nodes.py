@@ -36,21 +36,25 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
         document = tomllib.loads(text, parse_float=_Float)
         if not document:
             return [], []
-        return [_build(document, (), 1, _Locator(text).locate())], []
+        return [_build(document, path=(), line=1, lines=_Locator(text).locate())], []
     except YamlError as error:
         return [], [error]
     except ValueError as error:  # a syntax error, or an integer with thousands of digits
-        # tomllib gives the position only in its message. Without one, blame the last line.
-        at = _POSITION.search(str(error))
-        if at and at[1]:
-            line = int(at[1])
-            column = f" in {at[2]}"
-        else:
-            line = text.rstrip().count("\n") + 1
-            column = ""
-        problem = _POSITION.sub("", str(error))
-        cause = decoding.guess_toml_cause(text, error)
-        return [], [YamlError(line, f"not TOML: {problem[:1].lower()}{problem[1:]}{column}{cause}")]
+        return [], [_locate_syntax_error(text, error)]
+
+
+def _locate_syntax_error(text: str, error: ValueError) -> YamlError:
+    # tomllib gives the position only in its message. Without one, blame the last line.
+    at = _POSITION.search(str(error))
+    if at and at[1]:
+        line = int(at[1])
+        column = f" in {at[2]}"
+    else:
+        line = text.rstrip().count("\n") + 1
+        column = ""
+    problem = _POSITION.sub("", str(error))
+    cause = decoding.guess_toml_cause(text, error)
+    return YamlError(line, f"not TOML: {problem[:1].lower()}{problem[1:]}{column}{cause}")
 
 
 class _Float(str):

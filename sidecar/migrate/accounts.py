@@ -37,6 +37,8 @@ PROGRAMS = frozenset(_PROGRAMS.split())
 _PATH = re.compile(r"""["']?(?:~?/|\.{1,2}/|\$)""")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*\$?")
 _VERSION = re.compile(r"[\d.]+\Z")
+_ROOT_UID = 0
+_FIRST_REGULAR_UID = 1_000
 
 
 @cache
@@ -67,8 +69,8 @@ def sign_of_user(word: str, rest: str) -> str:
     if is_program(word):
         return ""
     uid = _find_uid(word)
-    # Ignore system accounts (uid 1 to 999), whose names often look like commands: backup, news, games.
-    if uid is not None and (uid == 0 or uid >= 1_000):
+    # Ignore system accounts, whose names often look like commands: backup, news, games.
+    if uid is not None and (uid == _ROOT_UID or uid >= _FIRST_REGULAR_UID):
         return "This machine has such a user, and no such program."
     following = rest.split()[0]
     if _PATH.match(following) or is_program(following):

@@ -232,6 +232,26 @@ def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> N
 
     target = job.definition.spec
     place = job.place
+    _import_overlap_policy(target, spec, place, report)
+
+    target.misfire_policy = job_pb2.MISFIRE_POLICY_LATEST
+    deadline_s = read_integer(spec, "startingDeadlineSeconds", place, report)
+    # Without a starting deadline, Kubernetes starts the latest missed occurrence however late it is. The closest match
+    # is Tenure's longest deadline.
+    deadline_s = DEADLINE_MAX_S if deadline_s is None else deadline_s
+    deadline_s = clamp(deadline_s, 1, DEADLINE_MAX_S, "startingDeadlineSeconds", place, report)
+    target.starting_deadline_ms = target.catch_up_window_ms = deadline_s * 1_000
+
+    history_limits = [
+        read_integer(spec, f"{which}JobsHistoryLimit", place, report) for which in ("successful", "failed")
+    ]
+    if any(each is not None for each in history_limits):
+        report.note(place, "its history limits are about pods; Tenure keeps the outcomes of the last 100 occurrences")
+
+
+def _import_overlap_policy(target: job_pb2.JobSpec, spec: Mapping[str, Any], place: str, report: Report) -> None:
+    from tenure.v1 import job_pb2
+
     concurrency = str(spec.get("concurrencyPolicy") or "Allow")
     if concurrency == "Allow":
         target.overlap_policy = job_pb2.OVERLAP_POLICY_ALLOW
@@ -247,20 +267,6 @@ def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> N
         target.overlap_policy = job_pb2.OVERLAP_POLICY_BUFFER_ONE
         if concurrency != "Forbid":
             report.lose(place, f"concurrencyPolicy {concurrency!r} is not known; Forbid is used instead")
-
-    target.misfire_policy = job_pb2.MISFIRE_POLICY_LATEST
-    seconds = read_integer(spec, "startingDeadlineSeconds", place, report)
-    # Without a starting deadline, Kubernetes starts the latest missed occurrence however late it is. The closest match
-    # is Tenure's longest deadline.
-    seconds = DEADLINE_MAX_S if seconds is None else seconds
-    seconds = clamp(seconds, 1, DEADLINE_MAX_S, "startingDeadlineSeconds", place, report)
-    target.starting_deadline_ms = target.catch_up_window_ms = seconds * 1_000
-
-    history_limits = [
-        read_integer(spec, f"{which}JobsHistoryLimit", place, report) for which in ("successful", "failed")
-    ]
-    if any(each is not None for each in history_limits):
-        report.note(place, "its history limits are about pods; Tenure keeps the outcomes of the last 100 occurrences")
 
 
 def find_suspension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> str:
@@ -339,17 +345,7 @@ def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> Non
     first = containers[0]
     report_unknown_keys(first, OF_CONTAINER, "containers[0]", place, report)
 
-    environment: dict[str, str] = {}
-    values: dict[str, str] = {}  # each variable's value, quoted for the shell
-    for each in as_sequence(first.get("env")):
-        name = str(as_mapping(each).get("name") or "")
-        if "valueFrom" in as_mapping(each):
-            report.lose(place, f"env {name}, which comes from a secret, a config map or the pod: give it to the worker")
-            # Read it from the worker's environment. If the shell cannot name it, leave references to it unexpanded.
-            values[name] = f'"${name}"' if name.isidentifier() else expand_references(f"$({name})", {})
-        elif name:
-            environment[name] = text_of(as_mapping(each).get("value", ""))
-            values[name] = expand_references(environment[name], values)
+    environment, shell_words = _read_environment(first, place, report)
 
     payload: dict[str, Any] = {key: first[key] for key in ("image", "command", "args", "workingDir") if first.get(key)}
     if environment:
@@ -362,7 +358,25 @@ def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> Non
         command = ["ENTRYPOINT"]
         report.note(place, "it names no command: replace ENTRYPOINT in the printed worker command with the image's")
     command += [text_of(word) for word in as_sequence(first.get("args"))]
-    job.command = build_container_command(command, str(first.get("workingDir") or ""), values, list(environment))
+    job.command = build_container_command(command, str(first.get("workingDir") or ""), shell_words, list(environment))
+
+
+def _read_environment(
+    container: Mapping[str, Any], place: str, report: Report
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the container's literal variables as written, and all of its variables as shell words."""
+    literals: dict[str, str] = {}
+    shell_words: dict[str, str] = {}
+    for each in as_sequence(container.get("env")):
+        name = str(as_mapping(each).get("name") or "")
+        if "valueFrom" in as_mapping(each):
+            report.lose(place, f"env {name}, which comes from a secret, a config map or the pod: give it to the worker")
+            # Read it from the worker's environment. If the shell cannot name it, leave references to it unexpanded.
+            shell_words[name] = f'"${name}"' if name.isidentifier() else expand_references(f"$({name})", {})
+        elif name:
+            literals[name] = text_of(as_mapping(each).get("value", ""))
+            shell_words[name] = expand_references(literals[name], shell_words)
+    return literals, shell_words
 
 
 def text_of(value: Any) -> str:

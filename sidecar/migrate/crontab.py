@@ -168,26 +168,10 @@ def import_entry(
         report.lose(place, refusal or f"not understood: {line!r}")
         return False
     when = parts[1]
-    command = parts[2]
 
-    # Remove what can precede the command: a user name, and the flags of BSD's cron.
-    if user_field:
-        user, command = split_word(command)
-        # An unknown name that is followed by an option is the program, as in "rsync -a".
-        if not _USER.fullmatch(user) or (command.startswith("-") and not accounts.is_user(user)):
-            report.lose(
-                place, f"{user!r} is not a user name, which --user-field expects; a user's own crontab has none"
-            )
-            return False
-        spec.labels["cron-user"] = user
-        known = "" if accounts.is_user(user) else ", which this machine does not know"
-        report.note(place, f"it ran as {user}{known}: run its worker as that user")
-    elif user_field is None:
-        _reject_possible_user(command, place)
-    flags = _BSD_FLAGS.fullmatch(command)
-    if flags is not None:
-        report.note(place, f"{flags[1]} before the command controls email, logging or overlaps; it is ignored")
-        command = flags[2]
+    command = _import_command_prefix(job, parts[2], report, user_field=user_field)
+    if command is None:
+        return False
 
     if when == "@reboot":
         report.lose(place, f"@reboot has no due time: start {command!r} with the machine by other means")
@@ -211,6 +195,29 @@ def import_entry(
     job.comments.append(f"{place}: {line}")
     job.command = build_cron_command(command, stdin, settings.environment)
     return True
+
+
+def _import_command_prefix(job: Imported, command: str, report: Report, *, user_field: bool | None) -> str | None:
+    """Import the user name and BSD flags before a command. Return the rest, or None if the user name is invalid."""
+    place = job.place
+    if user_field:
+        user, command = split_word(command)
+        # An unknown name that is followed by an option is the program, as in "rsync -a".
+        if not _USER.fullmatch(user) or (command.startswith("-") and not accounts.is_user(user)):
+            report.lose(
+                place, f"{user!r} is not a user name, which --user-field expects; a user's own crontab has none"
+            )
+            return None
+        job.definition.spec.labels["cron-user"] = user
+        known = "" if accounts.is_user(user) else ", which this machine does not know"
+        report.note(place, f"it ran as {user}{known}: run its worker as that user")
+    elif user_field is None:
+        _reject_possible_user(command, place)
+    flags = _BSD_FLAGS.fullmatch(command)
+    if flags is not None:
+        report.note(place, f"{flags[1]} before the command controls email, logging or overlaps; it is ignored")
+        command = flags[2]
+    return command
 
 
 def _reject_possible_user(command: str, place: str) -> None:
@@ -283,8 +290,10 @@ def split_input(command: str) -> tuple[str, str | None]:
     The input starts after the first % that is not escaped with a backslash. Each further unescaped % is a newline.
     """
     parts = re.split(r"(?<!\\)%", command)
-    words = [part.replace("\\%", "%") for part in parts]
-    return trim_line(words[0]), "\n".join(words[1:]) + "\n" if len(words) > 1 else None
+    program, *input_lines = (part.replace("\\%", "%") for part in parts)
+    if not input_lines:
+        return trim_line(program), None
+    return trim_line(program), "\n".join(input_lines) + "\n"
 
 
 def derive_name(command: str) -> str:

@@ -90,9 +90,10 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[int, str, Sequence[str]]]:
     """
     # A spreadsheet can name its separator in a first line such as "sep=;".
     declared = _DECLARED_SEPARATOR.fullmatch(lines[0]) if lines else None
-    separators, first = (declared[1], 1) if declared else (SEPARATORS, 0)
+    separators = declared[1] if declared else SEPARATORS
+    lines_to_skip = 1 if declared else 0
 
-    header = _find_header(lines, first, separators)
+    header = _find_header(lines, lines_to_skip, separators)
     if header is not None:
         name_is_first = header.name == 0
         if not name_is_first or len(_split(lines[header.line - 1], header.separator)) > 2:
@@ -100,14 +101,14 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[int, str, Sequence[str]]]:
             return
         # The header has only a name column and a time column. Parse the rows like those of a file without a header,
         # which need not be strict CSV.
-        first = header.line
+        lines_to_skip = header.line
 
-    body = enumerate(map(str.strip, lines[first:]), first + 1)
+    body = enumerate(map(str.strip, lines[lines_to_skip:]), lines_to_skip + 1)
     filled = ((number, line) for number, line in body if not _is_blank(line))
     for position, (number, line) in enumerate(filled):
-        # If no header was found, skip a first line without digits. It cannot contain a time, so it must be an
-        # unrecognized header.
-        if position or header or re.search(r"\d", line):
+        # A line without digits cannot contain a time.
+        is_unrecognized_header = header is None and position == 0 and not re.search(r"\d", line)
+        if not is_unrecognized_header:
             yield number, *_split_line(line, separators)
 
 
@@ -142,9 +143,9 @@ def _find_header(lines: Sequence[str], first: int, separators: str) -> _Header |
             if name is not None and time is not None:
                 # The date may have a column of its own, apart from the time of day.
                 day = _find_column(headings, ("startdate", "date", "day"))
-                return _Header(
-                    number, separator, name, time, None if day == time else day, _find_column(headings, ("tenant",))
-                )
+                separate_day = None if day == time else day
+                tenant = _find_column(headings, ("tenant",))
+                return _Header(number, separator, name, time, separate_day, tenant)
     return None
 
 
@@ -170,17 +171,24 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
         if not any(cells.values()) or _is_blank(line) or line == lines[header.line - 1].strip():
             continue
 
-        name = cells.get(header.name, "")
-        time = cells.get(header.time, "")
-        if name and header.tenant is not None and cells.get(header.tenant):
-            name = f"{cells[header.tenant]}/{name}"
-        if header.day is not None and _CLOCK.fullmatch(time):
-            yield number, name, [cells.get(header.day, ""), time]
-        elif time:
-            # The time may continue in the next cell.
-            yield number, name, _join_time(time, cells.get(header.time + 1, ""))
-        else:
-            yield number, name, []
+        yield number, _read_name(cells, header), _read_time_cells(cells, header)
+
+
+def _read_name(cells: dict[int, str], header: _Header) -> str:
+    name = cells.get(header.name, "")
+    if name and header.tenant is not None and cells.get(header.tenant):
+        return f"{cells[header.tenant]}/{name}"
+    return name
+
+
+def _read_time_cells(cells: dict[int, str], header: _Header) -> Sequence[str]:
+    time = cells.get(header.time, "")
+    if header.day is not None and _CLOCK.fullmatch(time):
+        return [cells.get(header.day, ""), time]
+    if not time:
+        return []
+    # The time may continue in the next cell.
+    return _join_time(time, cells.get(header.time + 1, ""))
 
 
 def _blank_comment(line: str) -> str:

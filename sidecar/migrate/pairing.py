@@ -138,26 +138,21 @@ class Comparison:
         """Return a row for each start of the old scheduler, and for each due time that it did not start."""
         rows = []
         paired = set()  # the due times that have a start
-        only_old = []  # the starts that have no due time
+        unpaired_starts = []
         for at in self._starts:
             due = self._due_of(at)
             if due is None:
-                only_old.append(at)
+                unpaired_starts.append(at)
                 continue
             outcome, problem = self._describe_outcome(due)
             rows.append(Row(due, at, outcome, "the old scheduler started it again" if due in paired else problem))
             paired.add(due)
 
-        # Ignore due times at the very end of the log, because their starts may not have been logged yet.
-        due_times = self._schedule.due(self._span.since_ms - 1, self._span.until_ms - self._late_ms, DUE_TIMES_MAX + 1)
-        if len(due_times) > DUE_TIMES_MAX:
-            message = f"{self._job.name} is due more than {DUE_TIMES_MAX:,} times in the time that the file covers"
-            raise FileError(message, todo="compare a shorter time, with --since")
-        only_due = {due for due in due_times if due not in paired}
+        due_times = self._list_due_times()
 
         # Pair each remaining start with its nearest due time if that is unpaired, even hours away. A wrong time zone
         # then shows as one difference instead of two.
-        for at in only_old:
+        for at in unpaired_starts:
             due = min(self._adjacent_due_times(at), key=lambda each: abs(each - at), default=None)
             if due and due not in paired and abs(at - due) <= ZONE_APART_MAX_MS and not self._why_excluded(at):
                 paired.add(due)
@@ -166,8 +161,17 @@ class Comparison:
                 why_not = self._why_excluded(at) or f"the schedule is: {self._schedule.brief()}"
                 rows.append(Row(None, at, "not due", f"only the old scheduler, on a {self._weekday(at)}; {why_not}"))
         return rows + [
-            Row(due, None, self._describe_outcome(due)[0], self._why_not_started(due)) for due in only_due - paired
+            Row(due, None, self._describe_outcome(due)[0], self._why_not_started(due)) for due in due_times - paired
         ]
+
+    def _list_due_times(self) -> set[int]:
+        """Return the due times for which the old scheduler's log should have a start."""
+        # Ignore due times at the very end of the log, because their starts may not have been logged yet.
+        due_times = self._schedule.due(self._span.since_ms - 1, self._span.until_ms - self._late_ms, DUE_TIMES_MAX + 1)
+        if len(due_times) > DUE_TIMES_MAX:
+            message = f"{self._job.name} is due more than {DUE_TIMES_MAX:,} times in the time that the file covers"
+            raise FileError(message, todo="compare a shorter time, with --since")
+        return set(due_times)
 
     def _adjacent_due_times(self, at: int) -> list[int]:
         return [due for due in (self._schedule.previous_at_or_before(at), self._schedule.next_after(at)) if due]
@@ -179,10 +183,14 @@ class Comparison:
         later one only if the start is just before it.
         """
         near = [due for due in self._adjacent_due_times(at) if -self._span.tolerance_ms <= at - due <= self._late_ms]
-        # "Just before" is at most a tenth of the interval, so that it also suits jobs that are due every few seconds.
-        if len(near) == 2 and near[1] - at <= min(EARLY_MS, (near[1] - near[0]) // 10):
-            return near[1]
-        return near[0] if near else None
+        if not near:
+            return None
+        if len(near) == 1:
+            return near[0]
+        earlier, later = near
+        # At most a tenth of the interval, so that the margin also suits jobs that are due every few seconds.
+        margin_ms = min(EARLY_MS, (later - earlier) // 10)
+        return later if later - at <= margin_ms else earlier
 
     def _record(self, due: int) -> job_pb2.Occurrence | None:
         """Return the history entry that covers a due time. One entry can cover consecutive missed occurrences."""
@@ -213,7 +221,10 @@ class Comparison:
         spec = self._schedule.spec
         if self._schedule.exclusions.over(at) is not None:
             return "the job's 'exclude' leaves this time out"
-        return "this is outside the job's 'start' and 'end'" if at < spec.start_ms or 0 < spec.end_ms <= at else ""
+        has_end = spec.end_ms > 0
+        if at < spec.start_ms or (has_end and at >= spec.end_ms):
+            return "this is outside the job's 'start' and 'end'"
+        return ""
 
     def _why_apart(self, due: int, at: int) -> str:
         """Describe how far a start is from its due time, with the likely cause."""

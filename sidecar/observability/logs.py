@@ -36,7 +36,9 @@ class Log(logging.LoggerAdapter[logging.Logger]):
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         """Move the keyword arguments that ``logging`` does not know into the record's ``facts``."""
         facts = {name: value for name, value in kwargs.items() if name not in _LOGGING_KEYWORDS}
-        return msg, {name: kwargs[name] for name in kwargs if name in _LOGGING_KEYWORDS} | {"extra": {"facts": facts}}
+        options = {name: value for name, value in kwargs.items() if name in _LOGGING_KEYWORDS}
+        options["extra"] = {"facts": facts}
+        return msg, options
 
 
 class RateLimit(logging.Filter):
@@ -91,7 +93,9 @@ class _Console(logging.Formatter):
         label = f"\033[{_COLOURS.get(level, '2')}m{level:8}\033[0m" if self._colours else f"{level:8}"
         facts = "".join(f" {name}={value}" for name, value in getattr(record, "facts", {}).items())
         line = f"{_format_timestamp(record)} {label} {record.name}: {one_line(record.getMessage() + facts)}"
-        return f"{line}\n{escape_lines('  | ' + self.formatException(record.exc_info))}" if record.exc_info else line
+        if record.exc_info:
+            line += "\n" + escape_lines("  | " + self.formatException(record.exc_info))
+        return line
 
 
 def _format_timestamp(record: logging.LogRecord) -> str:

@@ -12,7 +12,8 @@ _NS_PER_MS = 1_000_000
 
 def is_disabled() -> bool:
     """Return whether a standard OpenTelemetry variable turns the export of traces off."""
-    disabled, exporter = (os.environ.get(name, "") for name in ("OTEL_SDK_DISABLED", "OTEL_TRACES_EXPORTER"))
+    disabled = os.environ.get("OTEL_SDK_DISABLED", "")
+    exporter = os.environ.get("OTEL_TRACES_EXPORTER", "")
     return disabled.strip().lower() == "true" or exporter.strip().lower() == "none"
 
 

@@ -175,7 +175,10 @@ class AppliedWindow:
         applied = self._by_origin.get(origin)
         if applied is None:
             return False
-        return sequence <= applied.floor or bool(applied.above >> (sequence - applied.floor - 1) & 1)
+        if sequence <= applied.floor:
+            return True
+        offset = sequence - applied.floor - 1
+        return bool((applied.above >> offset) & 1)
 
     def incarnation(self, node: str) -> int:
         """Return the node's latest incarnation that had an item applied, or 0 if there is none."""

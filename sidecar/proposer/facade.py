@@ -57,11 +57,10 @@ class AsyncProposer(Proposer):
         """
         try:
             async with asyncio.timeout(min(timeout_ms, self.BARRIER_WAIT_MS) / 1000):
-                confirmed = False
-                while not confirmed:
-                    confirmed = await self._one_barrier()
-                    if not confirmed:
-                        await asyncio.sleep(self.BARRIER_RETRY_S)
+                while True:
+                    if await self._one_barrier():
+                        break
+                    await asyncio.sleep(self.BARRIER_RETRY_S)
         except TimeoutError:
             message = "no leader with a quorum has confirmed the read in time"
             # The failure names the limit that ended the wait: the caller's deadline, or the wait for a leader.

@@ -337,7 +337,8 @@ class Proposer:
         This is cheap, so call it before working on a request. With ``tenant``, only that tenant's proposals count as in
         flight.
         """
-        return self.pressure.retry_delay_ms(len(self._pending) if tenant is None else self._pending_of.get(tenant, 0))
+        in_flight = len(self._pending) if tenant is None else self._pending_of.get(tenant, 0)
+        return self.pressure.retry_delay_ms(in_flight)
 
     def cluster_now_ms(self) -> int:
         """Return this node's estimate of cluster time."""
@@ -577,7 +578,7 @@ class Proposer:
         timeout_ms = max(1, int((max(renewal.deadline_s for renewal in waiters) - now_s) * 1000))
         connections = tuple(connection for connection, _ in part.values())
         command = RenewSessions(sessions=tuple(part), connections=connections if any(connections) else ())
-        carrier = self._propose(command, resolve_part, timeout_ms, None)
+        carrier = self._propose(command, resolve_part, timeout_ms, key=None)
         # Measure the latency and the wait for a leader from the arrival of the first renewal.
         carrier.submitted_s = min(renewal.submitted_s for renewal in waiters)
         for renewal in waiters:
@@ -748,7 +749,7 @@ class Proposer:
 
         The command is SetLimits, which applies the leader's configured limits, or Tick, which advances cluster time.
         """
-        limits = self._limits_due()
+        limits = self._poll_wanted_limits()
         if limits is not None:
             self._limits_proposed = True
             return SetLimits(limits=limits)
@@ -760,7 +761,7 @@ class Proposer:
             return Tick()
         return None
 
-    def _limits_due(self) -> Limits | None:
+    def _poll_wanted_limits(self) -> Limits | None:
         """Return this leader's configured limits if they differ from the cluster's.
 
         They are proposed once per term and feature level, because a level can add limits or change their defaults.
@@ -788,7 +789,7 @@ class Proposer:
 
     def _own_command_due_s(self, now_s: float) -> float:
         """Return the monotonic time at which this leader should propose SetLimits or a Tick, or NEVER."""
-        if self._limits_due() is not None:
+        if self._poll_wanted_limits() is not None:
             return now_s
         due_ms = self._tick_due_ms()
         if due_ms == NEVER:
@@ -880,12 +881,12 @@ class Proposer:
         before_ms = self.machine.stamp.cluster_ms
         self._note_applied(batch.stamp.cluster_ms)
         for item in batch.items:
-            own = item.origin == self._origin
-            if self._leading and not own:
+            is_own = item.origin == self._origin
+            if self._leading and not is_own:
                 self._queue.mark_applied(item.origin, item.sequence)
             # Skip an item that is a duplicate or too old. If its caller still waits, ``settle`` proposes it again.
             if item.origin and not self._window.take(item.origin, item.sequence):
-                if own:
+                if is_own:
                     self._unapplied.append(item.sequence)
                 continue
             command = item.request.command
@@ -893,7 +894,7 @@ class Proposer:
                 raise NewerLevel(command.level, command.release)
             result, events = self.machine.apply(batch.stamp, item.request)
             self._events += events
-            if own:
+            if is_own:
                 self._staged[item.sequence] = result
 
         starts_new_period = (
@@ -933,16 +934,8 @@ class Proposer:
         if staged:
             self._forget_finished()
 
-        # ``unapplied`` holds this node's items that deduplication skipped. If the log knows a higher incarnation of
-        # this node, every retry would be skipped too.
-        if unapplied and self._window.incarnation(self._node_id) > self._incarnation:
-            self._advance_incarnation()
-        for sequence in unapplied:
-            pending = self._pending.get(sequence)
-            if pending is not None:
-                # Propose the item again. It cannot have been applied, because an applied item is no longer pending at
-                # this point.
-                self._repropose(pending)
+        if unapplied:
+            self._repropose_skipped(unapplied)
 
         for pending, failed in failures:
             self._fail(pending, failed)
@@ -953,12 +946,23 @@ class Proposer:
             # transfer).
             self._schedule(max(self._own_command_due_s(now_s), now_s + TICK_SPACING_S))
 
+    def _repropose_skipped(self, sequences: Sequence[int]) -> None:
+        """Propose this node's items again after deduplication has skipped them."""
+        # If the log knows a higher incarnation of this node, every retry would be skipped too.
+        if self._window.incarnation(self._node_id) > self._incarnation:
+            self._advance_incarnation()
+        for sequence in sequences:
+            pending = self._pending.get(sequence)
+            # An item that is still pending cannot have been applied, because ``settle`` delivers results first.
+            if pending is not None:
+                self._repropose(pending)
+
     def _deliver(self, pending: Pending, result: Result, now_s: float) -> None:
         """Pass an applied proposal's result to its caller. Retry or fail it if that result would mislead."""
         # For a recall, EXPIRED_REQUEST is the regular result if nothing is remembered (see ``submit``).
-        recalled = pending.request.not_after_ms == LONG_AGO_MS
-        expired = isinstance(result, Rejected) and result.reason is Reason.EXPIRED_REQUEST and not recalled
-        if expired and now_s < pending.deadline_s:
+        is_recall = pending.request.not_after_ms == LONG_AGO_MS
+        has_expired = isinstance(result, Rejected) and result.reason is Reason.EXPIRED_REQUEST and not is_recall
+        if has_expired and now_s < pending.deadline_s:
             # The request was rejected as expired although its caller still has time. This node computed the request's
             # deadline from an outdated estimate of cluster time, for example after a partition. Applying the entry has
             # corrected the estimate, so retry with a new deadline.
@@ -968,7 +972,7 @@ class Proposer:
             )
             self._repropose(pending)
             return
-        if expired and pending.maybe_applied and pending.request.key is None:
+        if has_expired and pending.maybe_applied and pending.request.key is None:
             # Report an unknown outcome: this attempt expired, but an earlier attempt may have been applied. A request
             # with a key does not need this, because it would have received the earlier attempt's result.
             self._fail(pending, self._make_timeout_failure(definite=False))
@@ -1073,28 +1077,31 @@ class Proposer:
         """
         if self._published_level != self.machine.level:
             self._published_level = self.machine.level
-            for risen in self.on_level:
-                risen()
+            for on_level in self.on_level:
+                on_level()
         if not (self._events or self._restored):
             return
         events: Sequence[Event] = self._events
         self._events = []
-        gap = False
+        has_gap = False
         if self._restored:
             self._restored = False
-            # If the snapshot is not newer than the last published revision, it has replaced a state that had diverged
-            # from the other nodes. Subscribers then cannot trust the events that they received from that state.
-            had_diverged = self._restored_revision <= self._published
-            gap = had_diverged or self.machine.first_revision() > self._published + 1
-            events = self.machine.events_from(self._published + 1, self.machine.limits.events_max) if not gap else ()
+            has_gap = self._has_gap_after_snapshot()
+            events = () if has_gap else self.machine.events_from(self._published + 1, self.machine.limits.events_max)
         self._published = self.machine.revision
 
         kinds = {event.kind for event in events}
-        for subscriber, on_gap, wanted in list(self._subscribers.values()):
-            if gap and on_gap is not None:
+        for subscriber, on_gap, wanted_kinds in list(self._subscribers.values()):
+            if has_gap and on_gap is not None:
                 on_gap()
-            if not kinds.isdisjoint(wanted):
+            if not kinds.isdisjoint(wanted_kinds):
                 subscriber(events)
+
+    def _has_gap_after_snapshot(self) -> bool:
+        """Return True if the snapshot's events do not continue the events that subscribers have received."""
+        # A snapshot that is not newer than the last published revision has replaced a diverged state.
+        had_diverged = self._restored_revision <= self._published
+        return had_diverged or self.machine.first_revision() > self._published + 1
 
     def _finish(self, pending: Pending) -> None:
         """Stop tracking a proposal, without calling its ``done``."""
@@ -1152,5 +1159,5 @@ def _is_forgotten(request: Request, result: Result) -> bool:
     The results of a stream's requests are stored with its session. Once the session has ended, a retry cannot learn the
     outcome of the first attempt.
     """
-    gone = isinstance(result, Rejected) and result.reason is Reason.SESSION_NOT_FOUND
-    return gone and request.key is not None and bool(request.key.origin)
+    has_session_ended = isinstance(result, Rejected) and result.reason is Reason.SESSION_NOT_FOUND
+    return has_session_ended and request.key is not None and bool(request.key.origin)

@@ -66,8 +66,10 @@ class KnownCluster:
         """Return the metadata that stands in for the identity of a cluster that has none."""
         if self.identity or not self._commit_index:
             return []
-        several = [(RELAYED_SEVERAL_MEMBERS, "1")] if self._had_several_members else []
-        return [(RELAYED_COMMIT_INDEX, str(self._commit_index)), *several]
+        metadata = [(RELAYED_COMMIT_INDEX, str(self._commit_index))]
+        if self._had_several_members:
+            metadata.append((RELAYED_SEVERAL_MEMBERS, "1"))
+        return metadata
 
 
 def _may_bootstrap(status: GetStatusResponse) -> bool:

@@ -57,14 +57,20 @@ class _PendingOperation:
         return getattr(self.operation, self.body, None)
 
 
+@dataclass(slots=True)
+class _PendingKeepalive:
+    id: int
+    arrived_s: float
+
+
 class StreamState:
     """Tracks the messages of one stream, without doing I/O. Callers pass times in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
         self._pending: dict[int, _PendingOperation] = {}
         self._acknowledged = 0
-        # The id and arrival time of the newest keepalive, until it is acknowledged.
-        self._keepalive: tuple[int, float] | None = None
+        # The newest keepalive, until it is acknowledged.
+        self._keepalive: _PendingKeepalive | None = None
         self._held: set[tuple[str, int]] = set()
         self._runs: set[str] = set()
         self._expires_s = 0.0
@@ -80,7 +86,7 @@ class StreamState:
         """Record a request, and deduct the time it spent in the relay from the timeouts of its operations."""
         self._acknowledged = max(self._acknowledged, request.acknowledged_id)
         if request.HasField("keep_alive"):
-            self._keepalive = (request.keep_alive.id, arrived_s)
+            self._keepalive = _PendingKeepalive(request.keep_alive.id, arrived_s)
         for operation in request.operations:
             known = self._pending.get(operation.id)
             # The agent has resent a pending operation. Reuse the timeout of the first copy, because a voter requires
@@ -109,8 +115,7 @@ class StreamState:
                 operations=[pending.operation], cancelled_ids=cancelled, acknowledged_id=self._acknowledged
             )
         if self._keepalive is not None:
-            keepalive_id, _ = self._keepalive
-            yield ConnectRequest(keep_alive=session_pb2.KeepAlive(id=keepalive_id))
+            yield ConnectRequest(keep_alive=session_pb2.KeepAlive(id=self._keepalive.id))
 
     # ---- Messages to the agent ----
 
@@ -154,10 +159,9 @@ class StreamState:
         for push in response.pushes:
             self._record_push(push)
 
-        # ``_keepalive`` holds the id and the arrival time of the newest unacknowledged keepalive.
         for ack in response.keep_alive_acks:
-            if self._keepalive is not None and self._keepalive[0] == ack.id:
-                self._expires_s = self._keepalive[1] + ack.ttl_ms / 1000
+            if self._keepalive is not None and self._keepalive.id == ack.id:
+                self._expires_s = self._keepalive.arrived_s + ack.ttl_ms / 1000
                 self._keepalive = None
             if self._in_jeopardy:
                 # Any acknowledgement shows that a voter is renewing the session again.
@@ -185,23 +189,16 @@ class StreamState:
         pushes = [*waiting, *response.pushes]
         # At the new voter's first acknowledgement, start waiting for the newest keepalive sent so far.
         if self._awaited is None and self._keepalive is not None and response.keep_alive_acks:
-            self._awaited = self._keepalive[0]
+            self._awaited = self._keepalive.id
         awaited_id = self._awaited or 0
-        confirmed = self._keepalive is None or any(ack.id >= awaited_id for ack in response.keep_alive_acks)
+        is_confirmed = self._keepalive is None or any(ack.id >= awaited_id for ack in response.keep_alive_acks)
         # If a run was interrupted or lost, release the held run assignments now. The agent must get that notice without
         # delay, and must get the run's assignment first.
-        urgent = any(push.WhichOneof("kind") in ("run_interrupted", "run_lost") for push in pushes)
-        if confirmed or urgent or sum(push.ByteSize() for push in pushes) > WAITING_BYTES_MAX:
+        is_urgent = any(push.WhichOneof("kind") in ("run_interrupted", "run_lost") for push in pushes)
+        if is_confirmed or is_urgent or sum(push.ByteSize() for push in pushes) > WAITING_BYTES_MAX:
             self._waiting = None
         else:
-            # A changed allowance waits with its run, because the agent ignores it for a run that it does not know.
-            held = {push.run_assigned.run.run_id for push in pushes if push.HasField("run_assigned")}
-
-            def waits(push: Push) -> bool:
-                return push.HasField("run_assigned") or push.share_changed.run_id in held
-
-            self._waiting = [push for push in pushes if waits(push)]
-            pushes = [push for push in pushes if not waits(push)]
+            self._waiting, pushes = _split_off_assignments(pushes)
         response.ClearField("pushes")
         response.pushes.extend(pushes)
 
@@ -279,6 +276,22 @@ def _report_or_defer_loss(loss: Push, ending: _PendingOperation | None) -> Itera
         yield loss
     else:
         ending.loss = loss
+
+
+def _split_off_assignments(pushes: list[Push]) -> tuple[list[Push], list[Push]]:
+    """Return the run assignments with their changed allowances, and then the other pushes.
+
+    An allowance stays with its run, because the agent ignores the allowance of a run that it does not know.
+    """
+    run_ids = {push.run_assigned.run.run_id for push in pushes if push.HasField("run_assigned")}
+    assignments = []
+    others = []
+    for push in pushes:
+        if push.HasField("run_assigned") or push.share_changed.run_id in run_ids:
+            assignments.append(push)
+        else:
+            others.append(push)
+    return assignments, others
 
 
 def _handle_error(pending: _PendingOperation, result: session_pb2.OperationResult, response: ConnectResponse) -> None:

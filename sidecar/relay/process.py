@@ -58,7 +58,6 @@ class Relay:
     async def run(self) -> None:
         """Serve until the relay has drained. Raise ListenError if a listener cannot be opened."""
         settings = self._settings
-        calls = self._calls
         async with contextlib.AsyncExitStack() as cleanup:
             monitor = asyncio.create_task(self.voters.run())
             # The cleanup runs in reverse order: it cancels the monitor, and then waits for it.
@@ -75,21 +74,27 @@ class Relay:
                 pid=os.getpid(),
             )
 
-            # ``stop`` starts the drain and sets this deadline. The drain ends sooner if no agent is left.
-            while self._now() < self._stop_at_s:
-                if calls.draining and calls.idle_for(0):
-                    break
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._wakeup.wait(), POLL_DRAINING_S if calls.draining else POLL_S)
-                self._wakeup.clear()
-                if monitor.done():
-                    # Re-raise the exception that ended the monitor task. That task finds voters, so the relay cannot
-                    # work without it.
-                    monitor.result()
-                self._identity.renewal.check()
-                after_s = settings.exit_after_clients_ms / 1000
-                if after_s and calls.had_agents and calls.idle_for(after_s):
-                    self.stop("the last agent has left")
+            await self._wait_until_drained(monitor)
+
+    async def _wait_until_drained(self, monitor: asyncio.Task[None]) -> None:
+        """Run the periodic checks until the drain is over."""
+        settings = self._settings
+        calls = self._calls
+        # ``stop`` starts the drain and sets this deadline. The drain ends sooner if no agent is left.
+        while self._now() < self._stop_at_s:
+            if calls.draining and calls.idle_for(0):
+                break
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._wakeup.wait(), POLL_DRAINING_S if calls.draining else POLL_S)
+            self._wakeup.clear()
+            if monitor.done():
+                # Re-raise the exception that ended the monitor task. That task finds voters, so the relay cannot
+                # work without it.
+                monitor.result()
+            self._identity.renewal.check()
+            after_s = settings.exit_after_clients_ms / 1000
+            if after_s and calls.had_agents and calls.idle_for(after_s):
+                self.stop("the last agent has left")
 
     def stop(self, why: str) -> None:
         """Start a graceful shutdown, or stop immediately if one is already in progress.

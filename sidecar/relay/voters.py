@@ -204,25 +204,28 @@ class Voters:
                     self._check_requested.clear()
                     if not await self._is_healthy() and not await self._recovers():
                         await self._search()
-                    await asyncio.sleep(PAUSE_MIN_S)
-                    # While no voter is ready, every agent call fails and requests an immediate health check. Ignore
-                    # these requests. Otherwise, the checks of hundreds of relays could overload the voters.
-                    if self.trouble:
-                        await asyncio.sleep(CHECK_EVERY_S * random.random())
-                        continue
-                    with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(self._check_requested.wait(), CHECK_EVERY_S - PAUSE_MIN_S)
+                    await self._wait_for_next_check()
         finally:
             if self.current is not None:
                 await self.current.close()
+
+    async def _wait_for_next_check(self) -> None:
+        await asyncio.sleep(PAUSE_MIN_S)
+        # While no voter is ready, every agent call fails and requests an immediate health check. Ignore
+        # these requests. Otherwise, the checks of hundreds of relays could overload the voters.
+        if self.trouble:
+            await asyncio.sleep(CHECK_EVERY_S * random.random())
+            return
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._check_requested.wait(), CHECK_EVERY_S - PAUSE_MIN_S)
 
     async def _is_healthy(self) -> bool:
         """Return True if the current voter responds and is ready."""
         if self.current is None or self.trouble:
             return False
         try:
-            # Usually run the cheap health check. One check in CHECKS_PER_STATUS fetches the whole status instead.
-            if next(self._checks) % CHECKS_PER_STATUS:
+            is_status_due = next(self._checks) % CHECKS_PER_STATUS == 0
+            if not is_status_due:
                 return await self.current.is_serving()
             status = await self.current.get_status(CHECK_TIMEOUT_S)
         except grpc.aio.AioRpcError:
@@ -235,16 +238,17 @@ class Voters:
 
     async def _recovers(self) -> bool:
         """Return True if a voter that was ready until now is ready again within RECOVERY_WAIT_S (rule 2)."""
-        if self.current is not None and not self.trouble:
-            with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError):
-                async with asyncio.timeout(RECOVERY_WAIT_S):
-                    # A voter that is shutting down will not recover.
-                    while not (status := await self.current.get_status(STATUS_TIMEOUT_S)).draining:
-                        if self.current.find_objection(status):
-                            return False
-                        if status.ready:
-                            return True
-                        await asyncio.sleep(PROBE_INTERVAL_S)
+        if self.current is None or self.trouble:
+            return False
+        with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError):
+            async with asyncio.timeout(RECOVERY_WAIT_S):
+                while True:
+                    status = await self.current.get_status(STATUS_TIMEOUT_S)
+                    if status.draining or self.current.find_objection(status):
+                        return False
+                    if status.ready:
+                        return True
+                    await asyncio.sleep(PROBE_INTERVAL_S)
         return False
 
     async def _search(self) -> None:
@@ -272,11 +276,7 @@ class Voters:
         may have silently dropped the old one.
         """
         current = self.current
-        addresses = random.sample(self._join, len(self._join))
-        learned = random.sample(self._peer_addresses, len(self._peer_addresses))
-        addresses += [each for each in learned if each not in addresses]
-        # False sorts first, so this only moves the current address to the end.
-        addresses.sort(key=lambda each: current is not None and each == current.address)
+        addresses = self._shuffle_addresses(current)
         probes: set[asyncio.Task[Voter]] = set()
         try:
             # Each pass starts one more probe while the earlier ones continue, so a silent voter delays it only briefly.
@@ -304,6 +304,15 @@ class Voters:
         finally:
             for task in probes:
                 task.cancel()
+
+    def _shuffle_addresses(self, current: Voter | None) -> list[str]:
+        """Return the configured addresses and then the learned ones, each in random order."""
+        addresses = random.sample(self._join, len(self._join))
+        learned = random.sample(self._peer_addresses, len(self._peer_addresses))
+        addresses += [each for each in learned if each not in addresses]
+        # False sorts first, so this only moves the current address to the end.
+        addresses.sort(key=lambda each: current is not None and each == current.address)
+        return addresses
 
     def _switch_to(self, voter: Voter | None) -> None:
         """Make ``voter`` the current voter. If it replaces another one, the streams on that one fail over."""

@@ -122,8 +122,9 @@ class OffsetRange(msgspec.Struct, frozen=True):
         """Return whether the pattern matches a local time that was skipped just before this piece."""
         if self.gap is None:
             return False
-        found = pattern.next(self.gap[0])
-        return found is not None and found < self.gap[1]
+        gap_start, gap_end = self.gap
+        found = pattern.next(gap_start)
+        return found is not None and found < gap_end
 
 
 class ZonedPattern:
@@ -185,14 +186,16 @@ class ZonedPattern:
     def mark(self, due_ms: int) -> str:
         """Describe how a clock change affects this due time, or return "" if none does."""
         for change in self.zone.changes(due_ms - DAY_MS, due_ms + DAY_MS):
-            size = change.new_ms - change.old_ms  # positive for a gap, negative for a fold
-            if size > 0 and self.rule in (Rule.GAP_END, Rule.SHIFT) and size < CORRECTION_MS:
+            is_gap = change.new_ms > change.old_ms
+            is_fold = change.new_ms < change.old_ms
+            size_ms = abs(change.new_ms - change.old_ms)
+            if is_gap and self.rule in (Rule.GAP_END, Rule.SHIFT) and size_ms < CORRECTION_MS:
                 origin = self._origin_in_gap(change, due_ms)
                 if origin is not None:
                     return f"{_format_clock(origin)} is in the gap, moved to {_format_clock(due_ms + change.new_ms)}"
-            elif size < 0 and change.at_ms <= due_ms < change.at_ms - size:
+            elif is_fold and change.at_ms <= due_ms < change.at_ms + size_ms:
                 return f"second of two {_format_clock(due_ms + change.new_ms)}"
-            elif size < 0 and change.at_ms + size <= due_ms < change.at_ms:
+            elif is_fold and change.at_ms - size_ms <= due_ms < change.at_ms:
                 return f"first of two {_format_clock(due_ms + change.old_ms)}"
         return ""
 
@@ -234,22 +237,24 @@ def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[OffsetRange, ...]:
 def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]:
     """Yield the pieces from a clock change until ``end``, which is the next change or the end of the block."""
     at = change.at_ms
-    size = change.new_ms - change.old_ms  # positive for a gap, negative for a fold
-    dst = abs(size) < CORRECTION_MS
+    is_gap = change.new_ms > change.old_ms
+    is_fold = change.new_ms < change.old_ms
+    size_ms = abs(change.new_ms - change.old_ms)
+    is_dst = size_ms < CORRECTION_MS
     new = (change.new_ms,)
-    uses_gap_end = dst and rule is Rule.GAP_END
+    uses_gap_end = is_dst and rule is Rule.GAP_END
     skips_repeated_times = uses_gap_end or rule in (Rule.FIRST, Rule.SHIFT)
-    if size > 0 and uses_gap_end:
+    if is_gap and uses_gap_end:
         # The piece carries the gap, whose times are due at its start.
         yield OffsetRange(at, end, new, (at + change.old_ms, at + change.new_ms))
-    elif size > 0 and dst and rule is Rule.SHIFT:
+    elif is_gap and is_dst and rule is Rule.SHIFT:
         # For the length of the gap, the skipped times are due too, under the old offset.
-        middle = min(at + size, end)
+        middle = min(at + size_ms, end)
         yield OffsetRange(at, middle, (change.new_ms, change.old_ms))
         yield OffsetRange(middle, end, new)
-    elif size < 0 and skips_repeated_times:
+    elif is_fold and skips_repeated_times:
         # Nothing is due in the second pass through the fold.
-        middle = min(at - size, end)
+        middle = min(at + size_ms, end)
         yield OffsetRange(at, middle, ())
         yield OffsetRange(middle, end, new)
     else:

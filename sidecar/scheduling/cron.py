@@ -251,14 +251,20 @@ def _errors(expression: str) -> list[CronError]:
     fields = fields_of(text)
     if len(fields) != len(FIELDS):
         return [CronError("cron", text, NAMES, _explain_field_count(text, len(fields)))]
+    readable = _is_readable(fields)
+    found = [error for index, field in enumerate(fields) for error in _errors_of_field(index, field, readable)]
+    if found or readable:
+        return found
+    # Each field is valid on its own but the whole expression is not, so it names a date that does not exist.
+    return [never_fires_error(text)]
+
+
+def _is_readable(fields: tuple[str, ...]) -> bool:
     try:
         CronSim(" ".join(fields), ANY_DAY)
-        readable = True
     except CronSimError:
-        readable = False
-    found = [error for index, field in enumerate(fields) for error in _errors_of_field(index, field, readable)]
-    # If each field is valid on its own but the expression as a whole is invalid, it names a date that does not exist.
-    return found if found or readable else [never_fires_error(text)]
+        return False
+    return True
 
 
 def misread_terms(expression: str) -> list[CronError]:
@@ -314,21 +320,17 @@ def _errors_of_field(index: int, field: str, readable: bool) -> list[CronError]:
     found = []
     for term in field.split(","):
         why = _check_term(index, term)
-        is_valid = not why and (readable or _is_readable(index, term))
+        is_valid = not why and (readable or _is_term_readable(index, term))
         if not is_valid:
             found.append(CronError(f"cron {FIELDS[index]}", term, f"{ALLOWED[index]}; {FORMS}", why))
     return found
 
 
-def _is_readable(index: int, term: str) -> bool:
+def _is_term_readable(index: int, term: str) -> bool:
     """Return whether cronsim accepts ``term`` by itself in field ``index``."""
     fields = ["*"] * len(FIELDS)
     fields[index] = term
-    try:
-        CronSim(" ".join(fields), ANY_DAY)
-    except CronSimError:
-        return False
-    return True
+    return _is_readable(tuple(fields))
 
 
 def _check_term(index: int, term: str) -> str:

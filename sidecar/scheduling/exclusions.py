@@ -38,7 +38,7 @@ class Exclusions:
                 day = date(_LEAP_YEAR, int(found[1]), int(found[2]))
                 self._yearly.append((day.month, day.day))
             else:
-                start, end = _window(text)
+                start, end = _parse_window(text)
                 self._fixed.append((zone.instant_ms(start), zone.instant_ms(end)))
 
     def between(self, from_ms: int, until_ms: int) -> list[Window]:
@@ -80,7 +80,8 @@ class TimesWithExclusions:
             window = self.exclusions.over(found)
             if window is None:
                 return found
-            from_ms = window[1]
+            _, window_end_ms = window
+            from_ms = window_end_ms
         return None
 
     def last(self, from_ms: int, until_ms: int) -> int | None:
@@ -89,7 +90,8 @@ class TimesWithExclusions:
             window = self.exclusions.over(found)
             if window is None:
                 return found
-            until_ms = window[0]
+            window_start_ms, _ = window
+            until_ms = window_start_ms
         return None
 
     def count(self, from_ms: int, until_ms: int) -> int:
@@ -98,11 +100,11 @@ class TimesWithExclusions:
         return self.times.count(from_ms, until_ms) - left_out
 
 
-def _window(text: str) -> tuple[datetime, datetime]:
+def _parse_window(text: str) -> tuple[datetime, datetime]:
     """Parse a date or "FIRST/LAST" into a local start and an exclusive end."""
     first, slash, last = (part.strip() for part in text.partition("/"))
-    start = _moment(first)
-    end = _moment(last) if slash else start
+    start = _parse_local_time(first)
+    end = _parse_local_time(last) if slash else start
     if _DATE.fullmatch(last or first):  # a date without a time includes that whole day
         end += timedelta(days=1)
     if end <= start:
@@ -110,7 +112,7 @@ def _window(text: str) -> tuple[datetime, datetime]:
     return start, end
 
 
-def _moment(text: str) -> datetime:
+def _parse_local_time(text: str) -> datetime:
     moment = datetime.fromisoformat(text)
     if moment.tzinfo is not None:
         raise ValueError("it uses the zone of the schedule and must not have an offset")

@@ -27,11 +27,9 @@ def expected_ms(job: Job) -> int:
     first occurrence after that time. The success of a later occurrence also meets the deadline.
     """
     spec = job.spec
-    return (
-        _compute_expected_ms(job.met_ms, spec.schedule, spec.expected_by, spec.expected_within_ms)
-        if spec.is_expected
-        else 0
-    )
+    if not spec.is_expected:
+        return 0
+    return _compute_expected_ms(job.met_ms, spec.schedule, spec.expected_by, spec.expected_within_ms)
 
 
 @lru_cache(maxsize=COMPILED_MAX)
@@ -49,11 +47,11 @@ def _compute_expected_ms(met_ms: int, schedule: Schedule, by: str, within_ms: in
 
 def _next_local_time(time: str, after_ms: int, name: str) -> int:
     """Return the first instant after ``after_ms`` at which the zone's local time is ``time``."""
-    at = zone(name)
-    due = at.clock(after_ms)
-    day = due.replace(hour=int(time[:2]), minute=int(time[3:]), second=0, microsecond=0, fold=0)
-    if day <= due:
-        day += timedelta(days=1)
-    first_ms = at.instant_ms(day)
+    local_zone = zone(name)
+    due = local_zone.clock(after_ms)
+    candidate = due.replace(hour=int(time[:2]), minute=int(time[3:]), second=0, microsecond=0, fold=0)
+    if candidate <= due:
+        candidate += timedelta(days=1)
+    first_ms = local_zone.instant_ms(candidate)
     # When clocks go back, a local time occurs twice. If the first instant is already over, use the second.
-    return first_ms if first_ms > after_ms else at.instant_ms(day.replace(fold=1))
+    return first_ms if first_ms > after_ms else local_zone.instant_ms(candidate.replace(fold=1))

@@ -203,10 +203,14 @@ class Compiled:
         spec = self.spec
         times = self.whole
         words = [self.brief()]
-        words += [f"not on {', '.join(spec.exclude)}"] if spec.exclude else []
-        words += [f"counted from {self._local(spec.anchor_ms)}"] if spec.anchor_ms else []
-        words += [f"starts at {self._local(spec.start_ms)}"] if spec.start_ms else []
-        words += [f"ends before {self._local(spec.end_ms)}"] if spec.end_ms else []
+        if spec.exclude:
+            words.append(f"not on {', '.join(spec.exclude)}")
+        if spec.anchor_ms:
+            words.append(f"counted from {self._local(spec.anchor_ms)}")
+        if spec.start_ms:
+            words.append(f"starts at {self._local(spec.start_ms)}")
+        if spec.end_ms:
+            words.append(f"ends before {self._local(spec.end_ms)}")
         if spec.kind is ScheduleKind.CRON:
             pattern = cron.pattern(spec.cron)
             words.append(f"cron expression {spec.cron}")
@@ -274,22 +278,26 @@ def problems(spec: Schedule) -> list[Problem]:
         return []
     compiled = compile_schedule(spec)
     # Search an endless schedule from a recent date, because one from 1970 would use obsolete time zone rules.
-    forever = isinstance(compiled.whole, ZonedPattern) and not spec.end_ms
-    if compiled.next_after(RECENT_MS if forever else -1) is not None:
+    is_endless = isinstance(compiled.whole, ZonedPattern) and not spec.end_ms
+    if compiled.next_after(RECENT_MS if is_endless else -1) is not None:
         return []
+    return [_explain_never_due(spec, compiled, from_ms=RECENT_MS if is_endless else 0)]
 
-    # The schedule never fires. Find the field that causes this.
+
+def _explain_never_due(spec: Schedule, compiled: Compiled, from_ms: int) -> Problem:
+    """Name the field that leaves a schedule without any due time from ``from_ms`` on."""
     if spec.kind is ScheduleKind.CRON and cron.pattern(spec.cron).days.empty:
-        return [_from_cron_error(cron.never_fires_error(spec.cron))]
-    from_ms = RECENT_MS if forever else 0
+        return _from_cron_error(cron.never_fires_error(spec.cron))
     # ``whole`` has the due times before exclusions.
     if spec.exclude and compiled.whole.first(from_ms, WALL_MAX_MS) is not None:
-        return [Problem("exclude", ", ".join(spec.exclude), "", "it never fires: all its times are excluded")]
-    if spec.end_ms or spec.kind is not ScheduleKind.CRON:
-        name, value = ("end_ms", spec.end_ms) if spec.end_ms else ("start_ms", spec.start_ms)
-        return [Problem(name, str(value), "", "it never fires: nothing is due in the active window")]
+        return Problem("exclude", ", ".join(spec.exclude), "", "it never fires: all its times are excluded")
+    empty_window = "it never fires: nothing is due in the active window"
+    if spec.end_ms:
+        return Problem("end_ms", str(spec.end_ms), "", empty_window)
+    if spec.kind is not ScheduleKind.CRON:
+        return Problem("start_ms", str(spec.start_ms), "", empty_window)
     why = f"it never fires: all its local times are skipped by clock changes of {spec.zone}"
-    return [Problem("cron", spec.cron, "", why)]
+    return Problem("cron", spec.cron, "", why)
 
 
 def _validate(spec: Schedule) -> list[Problem]:
@@ -335,22 +343,33 @@ def _validate_kind(spec: Schedule) -> list[Problem]:
     if spec.kind is ScheduleKind.CRON:
         found += [_from_cron_error(error) for error in cron.errors(spec.cron)]
     if spec.kind is ScheduleKind.INTERVAL:
-        if not INTERVAL_MIN_MS <= spec.interval_ms <= INTERVAL_MAX_MS:
-            allowed = f"{INTERVAL_MIN_MS} to {INTERVAL_MAX_MS} milliseconds"
-            why = "the shortest interval is one second" if spec.interval_ms < INTERVAL_MIN_MS else ""
-            found.append(Problem("interval_ms", str(spec.interval_ms), allowed, why))
-        if not 0 <= spec.anchor_ms <= WALL_MAX_MS:
-            found.append(Problem("anchor_ms", str(spec.anchor_ms), f"0 to {WALL_MAX_MS}, in milliseconds since 1970"))
+        found += _validate_interval(spec)
+    return found + _validate_time_or_delay(spec)
 
+
+def _validate_interval(spec: Schedule) -> list[Problem]:
+    found = []
+    if not INTERVAL_MIN_MS <= spec.interval_ms <= INTERVAL_MAX_MS:
+        allowed = f"{INTERVAL_MIN_MS} to {INTERVAL_MAX_MS} milliseconds"
+        why = "the shortest interval is one second" if spec.interval_ms < INTERVAL_MIN_MS else ""
+        found.append(Problem("interval_ms", str(spec.interval_ms), allowed, why))
+    if not 0 <= spec.anchor_ms <= WALL_MAX_MS:
+        found.append(Problem("anchor_ms", str(spec.anchor_ms), f"0 to {WALL_MAX_MS}, in milliseconds since 1970"))
+    return found
+
+
+def _validate_time_or_delay(spec: Schedule) -> list[Problem]:
+    """Check that a one-time schedule has either a time or a delay, and that no other schedule has a delay."""
     has_delay = spec.after_ms >= 0
     delay_is_allowed = spec.kind is ScheduleKind.ONCE and not spec.at_ms and spec.after_ms <= AFTER_MAX_MS
     if has_delay and not delay_is_allowed:
         allowed = f"0 to {AFTER_MAX_MS} milliseconds, for a schedule that is due once and has no other time"
-        found.append(Problem("after_ms", str(spec.after_ms), allowed))
-    elif spec.kind is ScheduleKind.ONCE and not has_delay and not 0 < spec.at_ms <= WALL_MAX_MS:
+        return [Problem("after_ms", str(spec.after_ms), allowed)]
+    has_valid_time = 0 < spec.at_ms <= WALL_MAX_MS
+    if spec.kind is ScheduleKind.ONCE and not (has_delay or has_valid_time):
         allowed = f"1 to {WALL_MAX_MS}, in milliseconds since 1970"
-        found.append(Problem("at_ms", str(spec.at_ms), allowed, "a time is required"))
-    return found
+        return [Problem("at_ms", str(spec.at_ms), allowed, "a time is required")]
+    return []
 
 
 def _from_cron_error(error: cron.CronError) -> Problem:

@@ -20,7 +20,7 @@ from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.loop import NodeLoop
 from sidecar.consensus.members import Contacts
 from sidecar.consensus.node import Node, NodeSettings
-from sidecar.consensus.ports import StoreError, StoreIdentity
+from sidecar.consensus.ports import NOT_A_VOTER_YET, StoreError, StoreIdentity
 from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport, TransportError
 from sidecar.core.kernel.levels import LEVEL, Feature
@@ -192,8 +192,7 @@ class Assembly:
             tls.client if tls else None,
         )
         transport.on_met = store.set_met
-        # An ``amnesiac_term`` of 0 marks a node that is not a voter yet (consensus/bootstrap.py).
-        transport.is_empty = lambda: store.amnesiac_term == 0
+        transport.is_empty = lambda: store.amnesiac_term == NOT_A_VOTER_YET
         return transport
 
     def _add_duties(self, proposer: AsyncProposer) -> None:

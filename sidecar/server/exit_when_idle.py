@@ -38,9 +38,10 @@ class ExitWhenIdle:
         """
         self._idle_since_s = _since(self._idle_since_s, now_s, idle)
         self._useless_since_s = _since(self._useless_since_s, now_s, useless)
-        least_s = FIRST_AGENT_S if awaited else 0.0
-        idle_until_s = self._idle_since_s + max(self._after_s, least_s)
-        return now_s >= min(idle_until_s, self._useless_since_s + max(LEADERLESS_S, least_s))
+        shortest_wait_s = FIRST_AGENT_S if awaited else 0.0
+        idle_until_s = self._idle_since_s + max(self._after_s, shortest_wait_s)
+        leaderless_until_s = self._useless_since_s + max(LEADERLESS_S, shortest_wait_s)
+        return now_s >= min(idle_until_s, leaderless_until_s)
 
 
 def _since(since_s: float, now_s: float, holds: bool) -> float:

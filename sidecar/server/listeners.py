@@ -139,7 +139,9 @@ class TcpCertificates:
     def files(self) -> dict[str, Path]:
         """The paths of the files, by setting name."""
         files = {"grpc_tls_cert": self._certificate, "grpc_tls_key": self._key}
-        return files | ({"grpc_tls_client_ca": self._authority} if self._authority else {})
+        if self._authority:
+            files["grpc_tls_client_ca"] = self._authority
+        return files
 
     def credentials(self) -> grpc.ServerCredentials:
         """Load the files and return credentials that follow later reloads. Raise CertificateError on failure."""

@@ -85,13 +85,14 @@ class OccurrenceSpans:
         began_ms = row.steps[0].wall_ms
         self._spans.add(f"due {row.job}", parent, row.traceparent, began_ms, row.ended_wall_ms, facts | outcome, error)
 
-        for begun, last in _attempts(row):
-            ended = _attempt_outcome(last)
-            about = {"tenure.run": begun.run, "tenure.attempt": begun.attempt, "tenure.agent": begun.agent}
-            about |= {"tenure.outcome": ended} if ended else {}
-            context = traces.context(row, key, row.traceparent, begun.run)
-            error = ended if ended in _FAILED_ATTEMPTS else ""
-            self._spans.add(f"attempt {row.job}", context, parent, begun.wall_ms, last.wall_ms, facts | about, error)
+        for first, last in _attempts(row):
+            attempt_outcome = _attempt_outcome(last)
+            attributes = facts | {"tenure.run": first.run, "tenure.attempt": first.attempt, "tenure.agent": first.agent}
+            if attempt_outcome:
+                attributes["tenure.outcome"] = attempt_outcome
+            context = traces.context(row, key, row.traceparent, first.run)
+            error = attempt_outcome if attempt_outcome in _FAILED_ATTEMPTS else ""
+            self._spans.add(f"attempt {row.job}", context, parent, first.wall_ms, last.wall_ms, attributes, error)
 
 
 def _attempts(row: Occurrence) -> Iterator[tuple[TimelineEntry, TimelineEntry]]:

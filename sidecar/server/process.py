@@ -131,6 +131,9 @@ class Sidecar:
             self._run_in_background(ScheduledBackups(self.runtime, self.settings.backup_dir).run())
         if self.settings.exit_after_clients_ms:
             self._run_in_background(self._exit_when_idle())
+        self._log_serving()
+
+    def _log_serving(self) -> None:
         log.info(
             "serving",
             version=VERSION,
@@ -297,23 +300,23 @@ class Sidecar:
         idle_exit = ExitWhenIdle(self.settings.exit_after_clients_ms)
         started_ms = self._clock.wall_ms()
         # Ignore the session count until the node has caught up with the log, because the count is stale before that.
-        caught_up = False
+        has_caught_up = False
         while True:
             await asyncio.sleep(IDLE_CHECK_S)
             status = self._node.status()
-            caught_up |= status.ready
+            has_caught_up |= status.ready
             if not machine.nodes_served:
                 # No node has had an agent yet, so the work has not started.
                 continue
             unserved = sorted(self._node.roster().addresses.keys() - machine.nodes_served.keys())
             # The data directory may hold events from an earlier batch of pods. Only an event since this process started
             # shows that the agents of the current batch have connected.
-            latest = machine.events_from(max(machine.revision, machine.first_revision()), 1)
-            awaited = bool(unserved) or not any(event.wall_ms >= started_ms for event in latest)
-            idle = caught_up and not machine.counts()["sessions"]
+            latest_events = machine.events_from(max(machine.revision, machine.first_revision()), 1)
+            expects_agents = bool(unserved) or not any(event.wall_ms >= started_ms for event in latest_events)
+            is_idle = has_caught_up and not machine.counts()["sessions"]
             # Without a leader, no session can end, so the cluster would never become idle.
-            useless = status.leader is None and self._agents_gone()
-            if idle_exit.due(self._clock.monotonic_s(), idle=idle, awaited=awaited, useless=useless):
+            is_stranded = status.leader is None and self._agents_gone()
+            if idle_exit.due(self._clock.monotonic_s(), idle=is_idle, awaited=expects_agents, useless=is_stranded):
                 break
         if unserved:
             log.warning("exiting although no agent ever connected to these nodes", nodes=unserved)
@@ -352,9 +355,7 @@ class Sidecar:
         """Handle an uncaught exception. Stop the process if it passed through the replicated core, else log it."""
         error = context.get("exception")
         message = str(context.get("message", "unhandled exception"))
-        if error is not None and any(
-            _module(frame).startswith(CORE) for frame, _ in traceback.walk_tb(error.__traceback__)
-        ):
+        if error is not None and _passed_through_core(error):
             self.fail(error)
         else:
             log.error("unhandled exception in the event loop", what=message, error=repr(error), exc_info=error)
@@ -393,7 +394,7 @@ class Sidecar:
         runtime = self.runtime
         timeout_s = self.settings.drain_timeout_ms / 1000
         began_s = self._clock.monotonic_s()
-        received = self._node.status().last_index
+        received_index = self._node.status().last_index
         runtime.draining = True
         self._majority_seen_s = began_s
         self._sampler.check_ready()
@@ -406,17 +407,17 @@ class Sidecar:
         if self._node.has_other_voters():
             # Agents on other nodes may need this node's vote to commit their final reports.
             left_s = began_s + timeout_s - self._clock.monotonic_s()
-            await self._wait_until(lambda: self._no_reports_expected(began_s, received), left_s)
+            await self._wait_until(lambda: self._no_reports_expected(began_s, received_index), left_s)
         if not agents_gone and not self._failed():
             log.warning(
                 "shutting down with agents still connected",
                 streams=len(runtime.streams),
                 waited_ms=min(self.settings.drain_timeout_ms, round((self._clock.monotonic_s() - began_s) * 1000)),
-                majority_lost=self._has_lost_majority(),
+                majority_lost=self._poll_majority_loss(),
             )
 
-    def _has_lost_majority(self) -> bool:
-        """Return True if too few voters have been connected for an election timeout. The drain polls this.
+    def _poll_majority_loss(self) -> bool:
+        """Record whether a majority of the voters is connected. Return True after an election timeout without one.
 
         The lack of a leader is not enough, because an election among connected voters can be slow on a busy machine.
         """
@@ -428,17 +429,17 @@ class Sidecar:
             self._majority_seen_s = now_s
         return now_s - self._majority_seen_s > self.settings.election_max_ms / 1000
 
-    def _no_reports_expected(self, began_s: float, received: int) -> bool:
+    def _no_reports_expected(self, began_s: float, received_index: int) -> bool:
         """Return True if no worker in the cluster is expected to report the end of a run, so this node may stop.
 
         Agents and sidecars are often stopped together. An agent on another node can commit its final report only while
         a majority of the voters is running, so it may need this node.
 
-        ``received`` is the index of the last log entry when the drain began. Until this node has applied that entry, it
+        ``received_index`` is the last log entry when the drain began. Until this node has applied that entry, it
         may not know of all runs.
         """
         machine = self.runtime.proposer.machine
-        may_have_runs = machine.counts()["runs"] > 0 or self._node.status().applied_index < received
+        may_have_runs = machine.counts()["runs"] > 0 or self._node.status().applied_index < received_index
         worker_may_start_stopping = may_have_runs and self._clock.monotonic_s() < began_s + STOPPED_TOGETHER_S
         return not worker_may_start_stopping and not machine.workers_stopping()
 
@@ -446,18 +447,17 @@ class Sidecar:
         """Transfer leadership if this node has it. A failure is only logged, so that the shutdown continues."""
         if not self._node.has_other_voters() or not self._node.is_leader():
             return
-        done: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
+        outcome: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
 
         def on_done(error: str | None) -> None:
-            if not done.done():
-                done.set_result(error)
+            if not outcome.done():
+                outcome.set_result(error)
 
         self._node.transfer_leadership(None, on_done)
-        await self._wait_until(done.done, HANDOVER_S)
-        if not done.done() or done.result() is not None:
-            log.warning(
-                "cannot transfer leadership before shutdown", error=done.result() if done.done() else "timed out"
-            )
+        await self._wait_until(outcome.done, HANDOVER_S)
+        failure = outcome.result() if outcome.done() else "timed out"
+        if failure is not None:
+            log.warning("cannot transfer leadership before shutdown", error=failure)
 
     def _agents_gone(self) -> bool:
         """Return True if no stream is open, and no unary call has opened or renewed a session recently."""
@@ -473,7 +473,7 @@ class Sidecar:
         while not condition():
             if self._clock.monotonic_s() >= deadline_s or self._signals > 1 or self._failed():
                 return False
-            if self._has_lost_majority():
+            if self._poll_majority_loss():
                 return False
             await asyncio.sleep(0.02)
         return True
@@ -484,6 +484,10 @@ class Sidecar:
         """Stop all components, in reverse order of startup."""
         await self._cleanup.aclose()
         log.info("stopped", node=self.settings.node_id)
+
+
+def _passed_through_core(error: BaseException) -> bool:
+    return any(_module(frame).startswith(CORE) for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def _module(frame: Any) -> str:

@@ -51,15 +51,23 @@ class Sampler:
         self._store = store
         self._disk = disk
         self._cert_reloads = cert_reloads
-        self._reason: str | None = None  # why the node is not ready: "" if it is, None before the first check
+        self._not_ready_reason: str | None = None  # "" if the node is ready, None before the first check
         runtime.metrics.before_scrape.append(self.refresh)
         # The time of each unacknowledged interrupt, in cluster milliseconds, by run id.
         self._interrupts: OrderedDict[str, int] = OrderedDict()
-        self._other_rules = False  # True while this node's time zone rules differ from the cluster's
-        self._disk_full = ""
-        runtime.readiness_checks.append(lambda: self._disk_full)
+        self._has_other_rules = False  # True while this node's time zone rules differ from the cluster's
+        self._low_disk_reason = ""
+        runtime.readiness_checks.append(lambda: self._low_disk_reason)
         runtime.warnings += [reload.warnings for reload in cert_reloads]
         runtime.proposer.subscribe(self.count, kinds=_JOB_EVENT_KINDS | _REPORT_KINDS)
+        self._register_collectors()
+        runtime.metrics.build.info({"version": VERSION})
+        runtime.metrics.disk_reserve.set(runtime.settings.disk_reserve_bytes)
+        self._register_peer_counters(peers)
+
+    def _register_collectors(self) -> None:
+        """Register the series of each job, shared limit and budget."""
+        runtime = self._runtime
         jobs = JobMetrics(
             runtime.metrics.registry,
             lambda: runtime.proposer.machine,
@@ -75,9 +83,6 @@ class Sampler:
         )
         runtime.metrics.before_scrape += [jobs.refresh, limits.refresh, budgets.refresh]
         runtime.proposer.subscribe(jobs.count, kinds=_JOB_EVENT_KINDS)
-        runtime.metrics.build.info({"version": VERSION})
-        runtime.metrics.disk_reserve.set(runtime.settings.disk_reserve_bytes)
-        self._register_peer_counters(peers)
 
     def _register_peer_counters(self, peers: TransportCounters) -> None:
         show = self._runtime.metrics.add_external_counter
@@ -114,22 +119,25 @@ class Sampler:
             lag_s = max(0.0, loop.time() - due_s)
             self._note_lag(lag_s)
 
-            # ``probes`` can advance by more than one, so ``% N < step`` tests whether it has passed a multiple of N.
             probes += step
-            if probes % DISK_EVERY < step:
-                self.check_disk()
-            if probes % READY_EVERY < step:
-                self.check_ready()
-            if probes % SKEW_EVERY < step:
-                self.check_skew()
-                self.check_rules()
-            if probes % CERTIFICATES_EVERY < step:
-                self.check_certificates()
+            self._run_due_checks(probes, step)
 
             # An idle node wakes less often, to save CPU time.
-            busy = proposer.in_flight or proposer.machine.revision != revision or lag_s > REST_LAG_S
-            is_ready = self._reason == ""
-            step = 1 if busy or not is_ready else REST_PROBES
+            is_busy = proposer.in_flight or proposer.machine.revision != revision or lag_s > REST_LAG_S
+            is_ready = self._not_ready_reason == ""
+            step = 1 if is_busy or not is_ready else REST_PROBES
+
+    def _run_due_checks(self, probes: int, step: int) -> None:
+        """Run each check if ``probes``, which has just grown by ``step``, has passed a multiple of its interval."""
+        if probes % DISK_EVERY < step:
+            self.check_disk()
+        if probes % READY_EVERY < step:
+            self.check_ready()
+        if probes % SKEW_EVERY < step:
+            self.check_skew()
+            self.check_rules()
+        if probes % CERTIFICATES_EVERY < step:
+            self.check_certificates()
 
     def _note_lag(self, lag_s: float) -> None:
         self._runtime.proposer.pressure.note_lag(int(lag_s * 1000))
@@ -138,9 +146,9 @@ class Sampler:
     def check_ready(self) -> None:
         """Log a change of readiness and notify its listeners."""
         reason = self._runtime.ready()
-        if reason == self._reason:
+        if reason == self._not_ready_reason:
             return
-        self._reason = reason
+        self._not_ready_reason = reason
         if reason:
             log.info("not ready", reason=reason)
         else:
@@ -158,19 +166,19 @@ class Sampler:
         runtime = self._runtime
         settings = runtime.settings
         if not space.low:
-            if self._disk_full:
+            if self._low_disk_reason:
                 log.info("the disk has enough free space again", free_bytes=space.free_bytes)
-            self._disk_full = ""
+            self._low_disk_reason = ""
         else:
-            self._disk_full = f"the disk of {settings.data_dir} has {space.free_bytes} bytes left"
+            self._low_disk_reason = f"the disk of {settings.data_dir} has {space.free_bytes} bytes left"
             log.warning(
                 "the disk is nearly full", free_bytes=space.free_bytes, reserve_bytes=settings.disk_reserve_bytes
             )
             if runtime.node.is_leader() and runtime.node.has_other_voters():
-                runtime.node.transfer_leadership(None, self._handed_over)
+                runtime.node.transfer_leadership(None, self._log_failed_transfer)
 
     @staticmethod
-    def _handed_over(error: str | None) -> None:
+    def _log_failed_transfer(error: str | None) -> None:
         if error is not None:
             log.warning("the disk is nearly full, and the leadership transfer failed", error=error)
 
@@ -192,10 +200,12 @@ class Sampler:
 
     def check_rules(self) -> None:
         """Log when this node's time-zone rules start or stop differing from the cluster's."""
-        if self._runtime.scheduler.other_rules() != self._other_rules:
-            self._other_rules = not self._other_rules
-            state = self._runtime.proposer.machine.tzdata
-            log.warning("time-zone rules differ" if self._other_rules else "time-zone rules agree", cluster=state)
+        has_other_rules = self._runtime.scheduler.other_rules()
+        if has_other_rules == self._has_other_rules:
+            return
+        self._has_other_rules = has_other_rules
+        cluster_tzdata = self._runtime.proposer.machine.tzdata
+        log.warning("time-zone rules differ" if has_other_rules else "time-zone rules agree", cluster=cluster_tzdata)
 
     def count(self, events: Sequence[Event]) -> None:
         """Count the outcomes of occurrences and runs.

@@ -33,8 +33,8 @@ class ScheduledBackups:
         self._runtime = runtime
         self._directory = folder
         settings = runtime.settings
-        self._start = f"{settings.cluster_id}-{settings.node_id}-"
-        self._name = re.escape(self._start) + r"\d{8}T\d{6}Z\.backup"
+        self._name_prefix = f"{settings.cluster_id}-{settings.node_id}-"
+        self._name_pattern = re.escape(self._name_prefix) + r"\d{8}T\d{6}Z\.backup"
         self._every = datetime.timedelta(milliseconds=settings.backup_every_ms)
         self._problem = ""
         runtime.warnings.append(lambda: [self._problem] if self._problem else [])
@@ -58,18 +58,18 @@ class ScheduledBackups:
     async def _list_backups(self) -> list[Path]:
         """Return this node's backup files, oldest first."""
         # A wrong clock can have dated a backup far in the future. It would pass for the newest one until that date.
-        limit = f"{self._start}{self._now() + self._every:{_TIME}}"
+        first_implausible_name = f"{self._name_prefix}{self._now() + self._every:{_TIME}}"
         identity = self._runtime.node.cluster_identity()
 
         def scan() -> list[Path]:
-            plausible = (path for path in self._directory.iterdir() if path.name < limit)
+            plausible = (path for path in self._directory.iterdir() if path.name < first_implausible_name)
             return sorted(path for path in plausible if self._is_own(path, identity))
 
         return await asyncio.to_thread(scan)
 
     def _is_own(self, path: Path, identity: str) -> bool:
         """Return True if this node wrote the backup in this cluster. A backup without an identity also counts."""
-        if not re.fullmatch(self._name, path.name) or not path.is_file():
+        if not re.fullmatch(self._name_pattern, path.name) or not path.is_file():
             return False
         try:
             header = read_header(path)
@@ -87,7 +87,7 @@ class ScheduledBackups:
         made = await self._list_backups()
         if not made:
             return True
-        last = datetime.datetime.strptime(made[-1].name.removeprefix(self._start), f"{_TIME}.backup")
+        last = datetime.datetime.strptime(made[-1].name.removeprefix(self._name_prefix), f"{_TIME}.backup")
         last = last.replace(tzinfo=datetime.UTC)
         self._runtime.metrics.backup_made.set(last.timestamp())
         return self._now() - last >= self._every
@@ -97,15 +97,15 @@ class ScheduledBackups:
         failed = await self._runtime.proposer.read_barrier(CONFIRM_MS)
         if failed is not None:
             raise StoreError(failed.message)
-        path = self._directory / f"{self._start}{self._now():{_TIME}}.backup"
+        path = self._directory / f"{self._name_prefix}{self._now():{_TIME}}.backup"
         for draft in self._directory.glob(f"*{UNFINISHED}"):
-            if re.fullmatch(self._name + r"(\.[0-9a-f]{8})?", draft.stem):
+            if re.fullmatch(self._name_pattern + r"(\.[0-9a-f]{8})?", draft.stem):
                 draft.unlink(missing_ok=True)  # Left behind by a killed process.
         pieces = await self._runtime.backup()
         size_bytes = await asyncio.to_thread(_write, path, pieces)
         log.info("wrote a scheduled backup", file=str(path), size_bytes=size_bytes)
-        # The list is sorted oldest first.
-        for old in (await self._list_backups())[: -self._runtime.settings.backups_kept]:
+        oldest_first = await self._list_backups()
+        for old in oldest_first[: -self._runtime.settings.backups_kept]:
             old.unlink(missing_ok=True)
 
 

@@ -57,7 +57,8 @@ def shortages(limits: Limits, memory_bytes: int, disk_bytes: int) -> Iterator[st
         ("memory", memory_needed(limits), memory_bytes),
         ("disk", disk_needed(limits), disk_bytes),
     ):
-        if 0 < available < needed:
+        is_known = available > 0
+        if is_known and available < needed:
             yield (
                 f"a state that fills all limits needs {needed // MB:,} MB of {what}, and this node has "
                 f"{available // MB:,} MB. Add more, or lower limits_* on all nodes: "

@@ -100,7 +100,7 @@ class AccessControl(Resource):
         )
 
         def build_response(_: results.Done) -> Message:
-            row = self._machine.token(command.digest, 0)  # Time 0 also finds an expired token.
+            row = self._machine.token(command.digest, wall_ms=0)  # Time 0 also finds an expired token.
             # The token may have been revoked since, for example if this request is a retry.
             shown = (
                 _token_message(row) if row is not None else access_pb2.Token(name=command.name, tenant=command.tenant)
@@ -133,12 +133,11 @@ class AccessControl(Resource):
 
     @allows_empty_tenant
     def list_tokens(self, request: access_pb2.ListTokensRequest, caller: Caller, answer: Answer) -> None:
-        # Neither the request nor the caller's role is limited to a tenant.
-        everywhere = not (caller.tenant or caller.peer.access.tenant)
+        sees_all_tenants = not (caller.tenant or caller.peer.access.tenant)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             now_ms = self._runtime.clock.wall_ms()
-            seen = [row for row in self._machine.tokens() if everywhere or row.tenant in caller.tenants]
+            seen = [row for row in self._machine.tokens() if sees_all_tenants or row.tenant in caller.tenants]
             valid = [_token_message(row) for row in seen if now_ms < row.expires_wall_ms]
             return access_pb2.ListTokensResponse(tokens=valid, read=info)
 

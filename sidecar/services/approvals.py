@@ -37,13 +37,15 @@ class Approvals(Resource):
     def list_approvals(self, request: pb.ListApprovalsRequest, caller: Caller, answer: Answer) -> None:
         """Return a page of open requests, or the one that ``approval_id`` names in full."""
         job = request.job and check.job_name(request.job, "job")
-        only = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
+        approval_id = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
         page = Page(("approvals", caller.tenant, job), LISTED_MAX, request.page_token, _POSITION_FORM)
 
         def produce_one(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
-            row = self._machine.approval(only)
+            row = self._machine.approval(approval_id)
             if row is None or row.tenant not in caller.tenants or job not in ("", row.job):
-                message = f"there is no open approval {only}: it was decided or has expired, or the job has changed"
+                message = (
+                    f"there is no open approval {approval_id}: it was decided or has expired, or the job has changed"
+                )
                 raise rejection(Reason.APPROVAL_NOT_FOUND, message)
             shown = approval_views.approval(self._machine, row, listed=False)
             return pb.ListApprovalsResponse(approvals=[shown], total=1, read=info)
@@ -54,7 +56,7 @@ class Approvals(Resource):
             total = self._machine.count_approvals(caller.tenants, job)
             return pb.ListApprovalsResponse(approvals=shown, total=total, next_page_token=page.next_token, read=info)
 
-        self._read(request, caller, answer, produce_one if only else produce_page)
+        self._read(request, caller, answer, produce_one if approval_id else produce_page)
 
     def decide_approval(self, request: pb.DecideApprovalRequest, caller: Caller, answer: Answer) -> None:
         command = commands.DecideApproval(
@@ -89,8 +91,8 @@ class Approvals(Resource):
                 notify=request.notify and check.url(request.notify, "notify"),
                 **caller.attribution(request, needs_reason=False),
             )
-            prefix = command.name[:-1]
-            jobs = self._machine.jobs(caller.tenant, prefix, "", sys.maxsize)
+            prefix = command.name.removesuffix("*")
+            jobs = self._machine.jobs(caller.tenant, prefix, after="", limit=sys.maxsize)
             if command.notify and all(notify_of(job.spec) != command.notify for job in jobs):
                 warnings.append("no matching job has this address as its approval.notify yet")
         else:

@@ -139,8 +139,11 @@ class Cluster(Resource):
     def _warn_undelivered(self) -> list[str]:
         """Return one warning with the latest failed notification and the number of other failures."""
         found = webhooks.list_undelivered(self._runtime.proposer.machine)
-        others = f"; and {len(found) - 1} others" if len(found) > 1 else ""
-        return [f"{webhooks.describe_failure(found[-1])}{others}"] if found else []
+        if not found:
+            return []
+        *others, latest = found
+        warning = webhooks.describe_failure(latest)
+        return [f"{warning}; and {len(others)} others" if others else warning]
 
     def _warn_about_jobs(self) -> list[str]:
         """Return the warnings that need a scan of all jobs. The scan runs at most once a minute."""
@@ -205,9 +208,12 @@ class Cluster(Resource):
 
         # The result is the reason for a failure, or None. A timeout cancels the future before the callback runs.
         transferred: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
-        runtime.node.transfer_leadership(
-            to, lambda reason: None if transferred.done() else transferred.set_result(reason)
-        )
+
+        def on_finished(failure: str | None) -> None:
+            if not transferred.done():
+                transferred.set_result(failure)
+
+        runtime.node.transfer_leadership(to, on_finished)
         try:
             async with asyncio.timeout(caller.timeout_ms / 1000):
                 failed = await transferred

@@ -55,8 +55,8 @@ class EndedRuns:
             return event if event.cause != EndCause.SUCCEEDED else None
         row = self._machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
         # An occurrence that has left the history has no result to compare.
-        same = row is None or row.result == command.result
-        return event if event.cause == EndCause.SUCCEEDED and same else None
+        has_same_result = row is None or row.result == command.result
+        return event if event.cause == EndCause.SUCCEEDED and has_same_result else None
 
     def next_attempt(self, event: Event) -> tuple[bool, int]:
         """Return whether another attempt follows the ended run, and the delay until then in milliseconds."""

@@ -56,7 +56,7 @@ class Explainer:
     def explain_absence(self, job: Job, due_ms: int) -> str:
         """Explain why a job has no occurrence at ``due_ms``, or no occurrence at all if ``due_ms`` is 0."""
         if not due_ms:
-            return f"the job has not been due yet: {self._next(job)}"
+            return f"the job has not been due yet: {self._describe_next_due(job)}"
         at = utc(due_ms)
         wall_ms = self._clock.wall_ms()
         try:
@@ -67,7 +67,7 @@ class Explainer:
             created = f"it was created at {utc(job.created_wall_ms)}{self._describe_last_change(job)}"
             return f"{at} is before the job existed, and no backfill of it is in the history: {created}"
         if not compiled.is_due(due_ms):
-            return self._not_due(job, compiled, due_ms)
+            return self._explain_not_due(job, compiled, due_ms)
         if wall_ms < due_ms <= job.settled_ms:
             through = utc(job.settled_ms)
             return f"{at} will not run: a clock that was ahead has already scheduled the job up to {through}"
@@ -75,25 +75,27 @@ class Explainer:
             return f"{at} is in the future, in {duration(due_ms - wall_ms)}{self._describe_blocking_switch(job)}"
         if due_ms > job.settled_ms:
             return self._explain_unprocessed(job, due_ms)
+        return self._explain_forgotten(job, due_ms)
 
-        # The time was due and has been processed, so its occurrence has probably left the history.
+    def _explain_forgotten(self, job: Job, due_ms: int) -> str:
+        """Explain a due time that has been processed, and whose occurrence has probably left the history."""
         count = job.spec.history_count
         age = duration(job.spec.history_age_ms)
         changed = ""
         if due_ms <= job.changed_wall_ms:
             changed = f"; or the schedule was different before revision {job.revision} ({utc(job.changed_wall_ms)})"
         kept = f"history is kept for {age} and up to {count} occurrences, or less while occurrences_max is reached"
-        return f"there is no record of {at} any more: {kept}{changed}"
+        return f"there is no record of {utc(due_ms)} any more: {kept}{changed}"
 
     def _describe_last_change(self, job: Job) -> str:
         by = author(self._machine.changed_identity(job), job.changed_by)
         return f" (last changed by {by})" if by else ""
 
-    def _not_due(self, job: Job, compiled: Compiled, due_ms: int) -> str:
+    def _explain_not_due(self, job: Job, compiled: Compiled, due_ms: int) -> str:
         """Explain that the schedule excludes or lacks ``due_ms``. In the second case, name the nearest due times."""
         before = compiled.previous_at_or_before(due_ms - 1)
         after = compiled.next_after(due_ms)
-        beside = " and ".join(utc(at) for at in (before, after) if at is not None)
+        nearest = " and ".join(utc(at) for at in (before, after) if at is not None)
         if compiled.leaves_out(due_ms):
             return f"{utc(due_ms)} is excluded by the schedule: not on {', '.join(job.spec.schedule.exclude)}"
         text = f"{utc(due_ms)} is not a due time of this job ({job_specs.brief(job.spec.schedule)})"
@@ -103,9 +105,9 @@ class Explainer:
             )
         if job.spec.schedule.kind is ScheduleKind.MANUAL:
             return text
-        return f"{text}; nearest due times: {beside}" if beside else f"{text}; it is never due"
+        return f"{text}; nearest due times: {nearest}" if nearest else f"{text}; it is never due"
 
-    def _next(self, job: Job) -> str:
+    def _describe_next_due(self, job: Job) -> str:
         """Describe the job's next due time, or why it has none."""
         schedule = job.spec.schedule
         if schedule.kind is ScheduleKind.MANUAL:
@@ -156,11 +158,7 @@ class Explainer:
             undecided = f"; {count} requests are undecided" if count > 1 else ""
             return f"{self._explain_wait(job, row)}{undecided}; {describe_default_decision(row.question, left)}"
 
-        deadline = f"it is missed if it has not started in {left}"
-        if row.parked:  # It waits for a pause or a drain to end.
-            deadline = "it stays queued, and has no deadline until the switch ends"
-        elif self._machine.is_accepted(row):  # No later occurrence replaces it, as with a trigger.
-            deadline = f"it stays queued, and is held for review if it has not started in {left}"
+        deadline = self._describe_starting_deadline(row, left)
         if row.wait is not None:
             return f"{self._explain_wait(job, row)}; {deadline}"
         if row.is_deferred:
@@ -173,6 +171,13 @@ class Explainer:
     def wall_ms_of(self, cluster_ms: int) -> int:
         """Convert a cluster time to wall-clock time."""
         return self._clock.wall_ms() + cluster_ms - self._proposer.cluster_now_ms()
+
+    def _describe_starting_deadline(self, row: Occurrence, time_left: str) -> str:
+        if row.parked:  # It waits for a pause or a drain to end.
+            return "it stays queued, and has no deadline until the switch ends"
+        if self._machine.is_accepted(row):  # No later occurrence replaces it, as with a trigger.
+            return f"it stays queued, and is held for review if it has not started in {time_left}"
+        return f"it is missed if it has not started in {time_left}"
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
         """Describe a finished occurrence: its state, the reason, the last error, and how a hold can end."""
@@ -187,22 +192,22 @@ class Explainer:
         text = unknown if row.state is OccurrenceState.UNKNOWN else row.state.name.lower()
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
-        if reason.switch:
-            known = self._switch(row.tenant, reason.switch)
-            text += f": {switch_text(known)}" if known is not None else f": {describe(reason)}"
-        elif reason.why is Why.STARTING_DEADLINE and reason.detail in DEADLINE_CAUSES:
-            text += f": {WORDS[reason.why]}, because {_describe_deadline_cause(row, reason.detail)}"
-        elif reason.head:  # any other reason
-            text += f": {describe(reason)}"
-            text += self._describe_blocker(job, row) if reason.why in OVERLAPPED else ""
+        text += self._describe_end_reason(job, row, reason)
         text += _error(row, "; the last attempt ended")
+        return f"{text}; {_describe_hold(row, reason)}" if row.held else text
 
-        if row.held and row.reason == Why.IN_DOUBT:
-            return f"{text}; it is held for review until every doubt is settled"
-        # With these two reasons, the work may have happened although no attempt is recorded.
-        if row.held and not row.attempt and reason.why not in (Why.RESTORED, Why.RECORD_UNKNOWN):
-            return f"{text}; it has never started, and is held until an operator retries it or gives it up"
-        return f"{text}; it is held for review until an operator resolves it" if row.held else text
+    def _describe_end_reason(self, job: Job | None, row: Occurrence, reason: reasons.ParsedReason) -> str:
+        """Return a colon and the reason why the occurrence ended, or "" if no reason is stored."""
+        if reason.switch:
+            switch = self._switch(row.tenant, reason.switch)
+            return f": {switch_text(switch)}" if switch is not None else f": {describe(reason)}"
+        if reason.why is Why.STARTING_DEADLINE and reason.detail in DEADLINE_CAUSES:
+            return f": {WORDS[reason.why]}, because {_describe_deadline_cause(row, reason.detail)}"
+        if not reason.head:
+            return ""
+        if reason.why in OVERLAPPED:
+            return f": {describe(reason)}{self._describe_blocker(job, row)}"
+        return f": {describe(reason)}"
 
     def _switch(self, tenant: str, name: str) -> Switch | None:
         """Find a switch by id, first in the tenant and then in the fleet."""
@@ -219,11 +224,9 @@ class Explainer:
         now_ms = self._proposer.cluster_now_ms()
         text = f"attempt {run.attempt} runs as {run.run} in {who} for {duration(now_ms - run.started_ms)}"
         left = duration(run.deadline_ms - now_ms)
-        return (
-            f"{text}; {_describe_interrupt(run, left, now_ms)}"
-            if run.interrupt_cause
-            else f"{text}; it times out in {left}"
-        )
+        if run.interrupt_cause:
+            return f"{text}; {_describe_interrupt(run, left, now_ms)}"
+        return f"{text}; it times out in {left}"
 
     def _explain_wait(self, job: Job, row: Occurrence) -> str:
         """Describe what an occurrence is waiting for, according to the state machine."""
@@ -232,14 +235,9 @@ class Explainer:
             switch = self._switch(job.tenant, what.subject)
             return f"it waits for a switch to end: {switch_text(switch) if switch is not None else what}"
         if what.cause is WaitCause.TIME:
-            left = duration(row.ready_ms - self._proposer.cluster_now_ms())
-            if row.is_deferred:
-                return f"it starts again at {utc(self.wall_ms_of(row.ready_ms) // 1_000 * 1_000)}, in {left}"
-            if row.state is OccurrenceState.RETRYING:
-                return f"it waits for its next attempt, in {left}"
-            return f"it is delayed by jitter of up to {duration(job.spec.jitter_ms)} and starts in {left}"
+            return self._explain_delay(job, row)
         if what.cause is WaitCause.OVERLAP:
-            return self._overlap(job, row)
+            return self._explain_overlap(job, row)
         if what.cause is WaitCause.NO_WORKER:
             return self.explain_no_worker(job)
         if what.cause is WaitCause.NEWER_CLIENT:
@@ -253,9 +251,18 @@ class Explainer:
             # More clauses follow, which would become part of a pasted command.
             text = without_advice(str(what), ", and settling that would let it start")
             return f"it waits for the {mark_stored(text)}"
-        return self._free_slot(job, row)
+        return self._explain_free_slot(job, row)
 
-    def _overlap(self, job: Job, row: Occurrence) -> str:
+    def _explain_delay(self, job: Job, row: Occurrence) -> str:
+        left = duration(row.ready_ms - self._proposer.cluster_now_ms())
+        if row.is_deferred:
+            whole_second_ms = self.wall_ms_of(row.ready_ms) // 1_000 * 1_000
+            return f"it starts again at {utc(whole_second_ms)}, in {left}"
+        if row.state is OccurrenceState.RETRYING:
+            return f"it waits for its next attempt, in {left}"
+        return f"it is delayed by jitter of up to {duration(job.spec.jitter_ms)} and starts in {left}"
+
+    def _explain_overlap(self, job: Job, row: Occurrence) -> str:
         """Describe the unfinished occurrence of the same job that ``row`` is waiting for."""
         # An occurrence that waits for the approval of a call blocks no other.
         others = [other for other in self._others(row) if other.state not in ENDED and not other.awaits_actions]
@@ -294,7 +301,7 @@ class Explainer:
         found = self._machine.occurrences(row.tenant, row.job, None, BEFORE_SCAN_MAX)
         return [other for other in found if (other.due_ms, other.sequence) != (row.due_ms, row.sequence)]
 
-    def _free_slot(self, job: Job, row: Occurrence) -> str:
+    def _explain_free_slot(self, job: Job, row: Occurrence) -> str:
         """Explain FREE_SLOT, the default cause of a wait. It also covers a running effect and an imminent start."""
         key = self._machine.idempotency_key(row)
         record = self._machine.record(row.tenant, key)
@@ -378,6 +385,16 @@ def _attempts(job: Job, row: Occurrence) -> str:
     return f"attempt {row.attempt} ended{_error(row)}; {_describe_attempt_counts(job, row)}"
 
 
+def _describe_hold(row: Occurrence, reason: reasons.ParsedReason) -> str:
+    if row.reason == Why.IN_DOUBT:
+        return "it is held for review until every doubt is settled"
+    # With these two reasons, the work may have happened although no attempt is recorded.
+    may_have_started = row.attempt or reason.why in (Why.RESTORED, Why.RECORD_UNKNOWN)
+    if may_have_started:
+        return "it is held for review until an operator resolves it"
+    return "it has never started, and is held until an operator retries it or gives it up"
+
+
 def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
     used = row.attempts_counted
     allowed = job.spec.retry.attempts_max
@@ -400,9 +417,9 @@ def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
 def describe_default_decision(question: ApprovalRequest, left: str) -> str:
     if question.cause is ApprovalCause.ACTION:
         return f"what is not decided within {left} counts as rejected, and the run then continues"
-    return (
-        f"it {'runs' if question.otherwise is Decision.APPROVE else 'is missed'} if there is no decision within {left}"
-    )
+    if question.otherwise is Decision.APPROVE:
+        return f"it runs if there is no decision within {left}"
+    return f"it is missed if there is no decision within {left}"
 
 
 def describe_deferral(row: Occurrence) -> str:

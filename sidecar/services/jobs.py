@@ -98,7 +98,7 @@ class Jobs(Resource):
         answer: Answer,
     ) -> Running:
         """Propose one job's definition from an agent's code. The response lists how the stored job differs from it."""
-        check.number(len(jobs), "jobs", 1, 1)
+        check.number(len(jobs), "jobs", least=1, most=1)
         (wanted,) = jobs
         # A rejection would leave the agent without its job. So drop the option, and report it as a difference.
         drops_free = wanted.spec.free and caller.peer.access.role < Role.OPERATOR

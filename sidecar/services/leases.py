@@ -88,7 +88,7 @@ class Leases(Resource):
 
     def release_lease(self, request: lease_pb2.ReleaseLeaseRequest, caller: Caller, answer: Answer) -> None:
         session = caller.session_or_operator(request.session_id)
-        actor, reason = _operator(request, caller, session)
+        actor, reason = _check_actor_and_reason(request, caller, session)
         command = commands.ReleaseLease(
             tenant=caller.tenant,
             name=check.lease_name(request.name),
@@ -101,7 +101,7 @@ class Leases(Resource):
 
     def transfer_lease(self, request: lease_pb2.TransferLeaseRequest, caller: Caller, answer: Answer) -> None:
         session = caller.session_or_operator(request.session_id)
-        actor, reason = _operator(request, caller, session)
+        actor, reason = _check_actor_and_reason(request, caller, session)
         command = commands.TransferLease(
             tenant=caller.tenant,
             name=check.lease_name(request.name),
@@ -278,7 +278,7 @@ def _read_pid(labels: Sequence[tuple[str, str]]) -> int:
     return int(text) if re.fullmatch("[0-9]{1,9}", text) else 0
 
 
-def _operator(
+def _check_actor_and_reason(
     request: lease_pb2.ReleaseLeaseRequest | lease_pb2.TransferLeaseRequest, caller: Caller, session: str
 ) -> tuple[str, str]:
     """Return the actor and reason. An operator (no session) must give both, and a holder must give neither."""
@@ -312,10 +312,10 @@ class AcquireCall(WaitingCall[AcquireLease]):
         # The cluster ends the wait after ``command.wait_ms``, so this call only has to watch its own deadline.
         super().__init__(proposer, command, key, timeout_ms, timeout_ms, answer)
         self._notices = notices
-        self._named = named
+        self._may_be_retry = named
         self._given_up = given_up
         self._first_waiter = command.waiter
-        self._waiters = 0  # the number of further waiter names that ``_rename`` has made
+        self._renames = 0
         self._adopted: RequestKey | None = None  # the other request whose grant this call has taken over
         self._fresh_grant = False  # whether this call has reported a new grant, which ``give_up`` must undo
 
@@ -323,9 +323,9 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._held_before = holder.token if holder is not None else 0
         if given_up and holder is None:
             self._undo()
-        # With ``recall``, the proposal acquires nothing and only fetches the request's earlier result. For a cancelled
-        # operation, that result shows whether the session got the lease through this operation.
         else:
+            # With ``recall``, the proposal acquires nothing and only fetches the request's earlier result. For a
+            # cancelled operation, that result shows whether the session got the lease through this operation.
             self._propose(recall=given_up)
 
     def give_up(self) -> None:
@@ -354,8 +354,8 @@ class AcquireCall(WaitingCall[AcquireLease]):
         Each call has its own waiter name, even if it retries the same request. A late cancellation of an abandoned call
         therefore cannot undo a grant that a retry received.
         """
-        self._waiters += 1
-        self._command = replace(self._command, waiter=f"{self._first_waiter}.{self._waiters}")
+        self._renames += 1
+        self._command = replace(self._command, waiter=f"{self._first_waiter}.{self._renames}")
 
     def _on_outcome(self, outcome: Outcome) -> None:
         if isinstance(outcome, LeaseGranted):
@@ -381,8 +381,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
 
         Return False for a stale duplicate of a stream operation, because no agent would handle its grant.
         """
-        may_be_retry = self._named
-        if not may_be_retry or self._given_up or self._loop.time() >= self._deadline_s:
+        if not self._may_be_retry or self._given_up or self._loop.time() >= self._deadline_s:
             return False
         facts = dict(refusal.facts)
         machine = self._proposer.machine
@@ -521,18 +520,21 @@ class AcquireCall(WaitingCall[AcquireLease]):
             self._rename()
             self._propose(recall=True)
         elif not isinstance(outcome, Failed):
-            holder = self._find_holder()
-            session = self._proposer.machine.session(self._command.session)
-            if holder is not None and session is not None and holder.token == self._held_before:
-                # The undo left the session's earlier grant in place, so report that it still holds the lease.
-                revision = self._proposer.machine.revision
-                self._on_granted(
-                    LeaseGranted(token=holder.token, already_held=True, ttl_ms=session.ttl_ms, revision=revision)
-                )
-            else:
-                self._answer(_cancelled_error())
+            self._respond_after_cancellation()
         elif outcome.failure is Failure.STOPPING:
             self._answer(outcome_unknown("cancelling the operation was not confirmed", outcome.failure.name))
+
+    def _respond_after_cancellation(self) -> None:
+        holder = self._find_holder()
+        session = self._proposer.machine.session(self._command.session)
+        if holder is not None and session is not None and holder.token == self._held_before:
+            # The undo left the session's earlier grant in place, so report that it still holds the lease.
+            revision = self._proposer.machine.revision
+            self._on_granted(
+                LeaseGranted(token=holder.token, already_held=True, ttl_ms=session.ttl_ms, revision=revision)
+            )
+        else:
+            self._answer(_cancelled_error())
 
     def _held_error(
         self, message: str = "the lease was not granted before the wait timed out", **facts: object

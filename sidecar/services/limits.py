@@ -205,12 +205,15 @@ class TakeCall:
         if key != self._key or self._answer.answered or isinstance(outcome, results.LimitQueued):
             return
         self._stop_listening()
-        machine = self._proposer.machine
-        # Both the tenant's and the fleet's limit of this name apply.
-        rows = [machine.shared_limit(tenant, self._command.name) for tenant in (key.tenant, "")]
         if not isinstance(outcome, results.Done):
             self._answer(error_from_outcome(outcome))
-        elif any(row is not None and row.held_until_ms > machine.stamp.cluster_ms for row in rows):
+        elif self._is_backing_off(key.tenant):
             self._join(derive_key(key, 1))  # The same key would only return the remembered grant.
         else:
             self._answer(limit_pb2.TakeFromLimitResponse())
+
+    def _is_backing_off(self, tenant: str) -> bool:
+        """Return whether the tenant's or the fleet's limit of this name is on hold."""
+        machine = self._proposer.machine
+        rows = [machine.shared_limit(owner, self._command.name) for owner in (tenant, "")]
+        return any(row is not None and row.held_until_ms > machine.stamp.cluster_ms for row in rows)

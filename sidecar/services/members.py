@@ -51,7 +51,8 @@ class Members(Resource):
     async def _make(self, change: Change, timeout_ms: int) -> bool:
         """Make a membership change. Return False if it was already in effect."""
         # Leave time for the response, but never more than half of the timeout.
-        work_s = max(timeout_ms / 1000 - ANSWER_S, timeout_ms / 2000)
+        timeout_s = timeout_ms / 1000
+        work_s = max(timeout_s - ANSWER_S, timeout_s / 2)
         try:
             async with asyncio.timeout(work_s), self._changing:
                 await self._reads.wait_until_current(timeout_ms)
@@ -91,11 +92,11 @@ class Members(Resource):
         commit, so reporting the rejection could be wrong.
         """
         node = self._runtime.node
-        in_doubt = False
+        may_commit = False
         while node.roster().index == change.roster_index:
             verdict, reason = await self._ask(change)
-            in_doubt |= verdict in (None, ChangeOutcome.APPENDED)  # None means that no response arrived.
-            if not in_doubt:
+            may_commit |= verdict in (None, ChangeOutcome.APPENDED)  # None means that no response arrived.
+            if not may_commit:
                 raise problem(
                     Problem.MEMBERS_BUSY if verdict is ChangeOutcome.LATER else Problem.MEMBERS_NOT_CHANGED, reason
                 )
@@ -129,7 +130,7 @@ def _change_of(request: cluster_pb2.ChangeMemberRequest) -> Change:
     elif not _can_be_dialled(address):
         allowed = f"{ADDRESS_ALLOWED}, at which the other nodes reach this one"
         raise check.invalid(Problem.FIELD_INVALID, "address", address, allowed)
-    return Change(0, action, request.node_id, address)
+    return Change(roster_index=0, action=action, node=request.node_id, address=address)
 
 
 def _can_be_dialled(address: str) -> bool:

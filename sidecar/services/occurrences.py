@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -121,15 +122,7 @@ class Occurrences(Resource):
                 due = tuple(due_ms for due_ms, why in planned.items() if not why or why in SUPERSEDED)
                 command = replace(command, due_ms=due, repeat_forgotten=False, repeat_at_most_once=False)
 
-            def build_response(result: results.Backfilled) -> Message:
-                response = job_pb2.BackfillJobResponse(revision=result.revision)
-                # The core's decisions replace this node's predictions. A dry run has only the predictions.
-                decided = {due_ms: why for due_ms, _, why in result.due}
-                for due_ms, why in (planned | decided).items():
-                    lost = "" if why else describe_loss(self._machine, (caller.tenant, name, due_ms, 0))
-                    response.due.add(due_wall_ms=due_ms, what=why or "created", lost_steps=lost)
-                return response
-
+            build_response = partial(self._build_backfill_response, caller.tenant, name, planned)
             if command.due_ms and not request.dry_run:
                 self._propose(command, key, left, answer, build_response)
                 return
@@ -138,6 +131,17 @@ class Occurrences(Resource):
             answer(build_response(results.Backfilled(due=(), revision=self._machine.revision)))
 
         self._read_then(caller, answer, proceed)
+
+    def _build_backfill_response(
+        self, tenant: str, name: str, planned: dict[int, str], result: results.Backfilled
+    ) -> Message:
+        response = job_pb2.BackfillJobResponse(revision=result.revision)
+        # The core's decisions replace this node's predictions. A dry run has only the predictions.
+        decided = {due_ms: why for due_ms, _, why in result.due}
+        for due_ms, why in (planned | decided).items():
+            lost = "" if why else describe_loss(self._machine, (tenant, name, due_ms, 0))
+            response.due.add(due_wall_ms=due_ms, what=why or "created", lost_steps=lost)
+        return response
 
     def _range(self, request: job_pb2.BackfillJobRequest) -> tuple[int, int]:
         """Validate and return a backfill's start and end. The end is never in the future."""
@@ -170,24 +174,27 @@ class Occurrences(Resource):
         def build_response(result: results.Done) -> Message:
             occurrence = self._occurrence_message(caller.tenant, command.job, command.due_ms, command.sequence)
             response = job_pb2.RetryOccurrenceResponse(occurrence=occurrence, revision=result.revision)
-            if not request.dry_run:
-                return response
-            row = self._machine.occurrence(caller.tenant, command.job, command.due_ms, command.sequence)
-            if row is not None and command.drop_from_step:
-                preview = preview_drop(self._machine, row, command.drop_from_step, self._views.now_ms())
-                response.from_step.CopyFrom(preview)
-                response.notes.append(" ".join(cautions.drop_lines(response.from_step)))
-            job = self._machine.job(caller.tenant, command.job)
-            if job is not None:
-                response.warnings.extend(cautions.list_warnings(response.occurrence, self._views.job(job, listed=True)))
-                notes = cautions.list_notes([response.occurrence])
-                response.notes.extend(each for each in notes if each not in response.warnings)
+            if request.dry_run:
+                self._add_retry_cautions(command, response)
             return response
 
         if request.dry_run:
             self.dry_run(command, caller, answer, lambda: build_response(results.Done(revision=self._machine.revision)))
         else:
             self._change(command, request, caller, answer, build_response)
+
+    def _add_retry_cautions(self, command: commands.RetryOccurrence, response: job_pb2.RetryOccurrenceResponse) -> None:
+        """Add the steps that the retry would drop, and the warnings and notes about the occurrence."""
+        row = self._machine.occurrence(command.tenant, command.job, command.due_ms, command.sequence)
+        if row is not None and command.drop_from_step:
+            preview = preview_drop(self._machine, row, command.drop_from_step, self._views.now_ms())
+            response.from_step.CopyFrom(preview)
+            response.notes.append(" ".join(cautions.drop_lines(response.from_step)))
+        job = self._machine.job(command.tenant, command.job)
+        if job is not None:
+            response.warnings.extend(cautions.list_warnings(response.occurrence, self._views.job(job, listed=True)))
+            notes = cautions.list_notes([response.occurrence])
+            response.notes.extend(each for each in notes if each not in response.warnings)
 
     # ---- wait, explain and resolve ----------------------------------------------------------------------------------
 
@@ -197,7 +204,15 @@ class Occurrences(Resource):
         until_s = asyncio.get_running_loop().time() + wait_ms / 1000
         await self._reads.wait_until_current(caller.timeout_ms)
         key = self._select(request, caller.tenant)
+        await self._wait_until_finished(key, until_s)
 
+        explanation = "it is no longer in the history, so its outcome and result are no longer kept"
+        if (row := self._machine.recent_occurrence(key)) is not None:
+            explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
+        return job_pb2.GetOccurrenceResponse(occurrence=self._occurrence_message(*key), explanation=explanation)
+
+    async def _wait_until_finished(self, key: OccurrenceKey, until_s: float) -> None:
+        """Return when the occurrence has finished, or at the event loop time ``until_s``."""
         ended = asyncio.Event()
         stop_listening = self._notices.outcomes.add(key, lambda _: ended.set())
         try:
@@ -208,11 +223,6 @@ class Occurrences(Resource):
                         await ended.wait()
         finally:
             stop_listening()
-
-        explanation = "it is no longer in the history, so its outcome and result are no longer kept"
-        if (row := self._machine.recent_occurrence(key)) is not None:
-            explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
-        return job_pb2.GetOccurrenceResponse(occurrence=self._occurrence_message(*key), explanation=explanation)
 
     def _is_unfinished(self, key: OccurrenceKey) -> bool:
         row = self._machine.occurrence(*key)
@@ -245,7 +255,7 @@ class Occurrences(Resource):
         if due_ms:
             rows = self._machine.occurrences_at(tenant, name, due_ms)
         else:
-            rows = self._machine.occurrences(tenant, name, None, 1)
+            rows = self._machine.occurrences(tenant, name, before=None, limit=1)
         if job is None and not rows:
             raise job_gone(tenant, name)
         response = job_pb2.ExplainOccurrenceResponse(

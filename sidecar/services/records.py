@@ -308,21 +308,8 @@ class BeginCall(WaitingCall[BeginRecord]):
             )
 
     def _on_outcome(self, outcome: Outcome) -> None:
-        """Respond to a proposal's outcome, or wait if another attempt is running and the caller has time left."""
         if isinstance(outcome, RecordBegun):
-            self._result = outcome
-            # The call may wait if its stream is not broken and its waiting time has not run out.
-            patient = not self._dropped and self._loop.time() < self._wait_until_s
-            if outcome.outcome is BeginOutcome.NEW:
-                self._respond_begun(outcome)
-            elif outcome.outcome is BeginOutcome.IN_PROGRESS and self._should_recheck():
-                self._recheck(outcome, patient=patient)
-            elif outcome.outcome is not BeginOutcome.IN_PROGRESS or not patient:
-                self._respond(outcome)
-            elif self._given_up:  # the caller cancelled while the proposal was in flight
-                self._respond_cancelled()
-            else:
-                self._wait()
+            self._on_result(outcome)
         elif isinstance(outcome, Rejected) and outcome.reason is Reason.EFFECT_CLAIMED:
             self._answer(explain_claim(outcome, self._command.name))
         elif self._retrying and is_from_ended_switch(self._proposer.machine, self._command.tenant, outcome):
@@ -333,6 +320,23 @@ class BeginCall(WaitingCall[BeginRecord]):
                 # An attempt may have begun, and this caller cannot find out by retrying.
                 recall_outcome(self._proposer, self._command, self._key, self._on_recalled)
 
+    def _on_result(self, result: RecordBegun) -> None:
+        """Respond, or wait if another attempt is running and the caller is connected and has time left."""
+        self._result = result
+        may_wait = not self._dropped and self._loop.time() < self._wait_until_s
+        if result.outcome is BeginOutcome.NEW:
+            self._respond_begun(result)
+        elif result.outcome is not BeginOutcome.IN_PROGRESS:
+            self._respond(result)
+        elif self._should_recheck():
+            self._recheck(result, may_wait=may_wait)
+        elif not may_wait:
+            self._respond(result)
+        elif self._given_up:  # the caller cancelled while the proposal was in flight
+            self._respond_cancelled()
+        else:
+            self._wait()
+
     def _should_recheck(self) -> bool:
         """Return whether an "in progress" result must be checked against the current record (see ``_recheck``).
 
@@ -340,9 +344,10 @@ class BeginCall(WaitingCall[BeginRecord]):
         two reasons. First, its retry has the same operation id, so the retry gets the original result. Second, several
         tasks can share its session, so an attempt of that session may belong to another task and must be awaited.
         """
-        return not self._first_key.origin and not self._given_up and self._loop.time() < self._deadline_s
+        is_unary = not self._first_key.origin
+        return is_unary and not self._given_up and self._loop.time() < self._deadline_s
 
-    def _recheck(self, begun: RecordBegun, *, patient: bool) -> None:
+    def _recheck(self, begun: RecordBegun, *, may_wait: bool) -> None:
         """Check an "in progress" result against the current record, then respond or wait.
 
         The result may be an old one that the cluster remembered, so the attempt may have ended since. The attempt may
@@ -357,7 +362,7 @@ class BeginCall(WaitingCall[BeginRecord]):
             answer = _build_begin_response(self._command, begun, row)
             answer.yours = True
             self._answer(answer)
-        elif patient:
+        elif may_wait:
             self._wait()
         else:
             self._respond(begun)

@@ -179,11 +179,9 @@ class Runs(Resource):
 
     def _cost(self, request: Message, field: str) -> Cost | None:
         """Return the reported cost, or None if the holder reported none or the feature level does not track costs."""
-        return (
-            cost_of(getattr(request, field), field)
-            if request.HasField(field) and self._machine.level >= Feature.BUDGETS
-            else None
-        )
+        if request.HasField(field) and self._machine.level >= Feature.BUDGETS:
+            return cost_of(getattr(request, field), field)
+        return None
 
     def _end(
         self,
@@ -195,6 +193,17 @@ class Runs(Resource):
     ) -> None:
         """Propose a report that ends a run. A repeat gets the original response, even with a new request id."""
 
+        def check_for_repeat(refusal: Rejected) -> None:
+            event = self._ended.find_matching_end(command)
+            if event is None:
+                answer(error_from_outcome(refusal))
+            elif isinstance(command, FailRun):
+                retrying, retry_in_ms = self._ended.next_attempt(event)
+                original = results.RunFailed(retrying=retrying, retry_in_ms=retry_in_ms, revision=event.revision)
+                answer(build_response(original))
+            else:
+                answer(build_response(Done(revision=event.revision)))
+
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, Rejected) and outcome.reason is Reason.RUN_NOT_FOUND:
                 # RUN_NOT_FOUND may mean that this report repeats one that has just ended the run. Check for that only
@@ -202,20 +211,6 @@ class Runs(Resource):
                 asyncio.get_running_loop().call_soon(check_for_repeat, outcome)
             else:
                 respond_to_outcome(answer, build_response)(outcome)
-
-        def check_for_repeat(refusal: Rejected) -> None:
-            event = self._ended.find_matching_end(command)
-            if event is None:
-                answer(error_from_outcome(refusal))
-            elif isinstance(command, FailRun):
-                retrying, retry_in_ms = self._ended.next_attempt(event)
-                answer(
-                    build_response(
-                        results.RunFailed(retrying=retrying, retry_in_ms=retry_in_ms, revision=event.revision)
-                    )
-                )
-            else:
-                answer(build_response(Done(revision=event.revision)))
 
         self._proposer.submit(command, on_outcome, timeout_ms=caller.timeout_ms, key=caller.key(request.request_id))
 
@@ -370,7 +365,8 @@ class ClaimCall(WaitingCall[ClaimRun]):
 
     def _concerns(self, event: Event) -> bool:
         """Return whether the event is about a switch or about one of the claim's jobs."""
-        return not event.due_ms or any(fits(event.subject, job) for job in self._command.jobs)
+        is_about_switch = not event.due_ms
+        return is_about_switch or any(fits(event.subject, job) for job in self._command.jobs)
 
     def _is_something_pending(self) -> bool:
         return any(map(self._has_pending, self._command.jobs))

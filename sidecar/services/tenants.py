@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import partial
 
 from tenure.v1 import lease_pb2, tenant_pb2
@@ -101,9 +101,7 @@ class Tenants(Resource):
         for kind, usage in self._machine.usage.items():
             used = usage.used.get(tenant, 0) if tenant else usage.total
             if kind == "tokens":  # Expired tokens keep their rows until the next token is created.
-                now_ms = self._runtime.clock.wall_ms()
-                owners = [row.tenant for row in self._machine.tokens() if row.tenant and now_ms < row.expires_wall_ms]
-                used = owners.count(tenant) if tenant else len(owners)
+                used = self._count_valid_tokens(tenant)
             yield tenant_pb2.Use(kind=kind, used=used, most=usage.most(tenant) if tenant else usage.limit)
 
         history = self._machine.event_history
@@ -119,6 +117,12 @@ class Tenants(Resource):
             yield tenant_pb2.Use(kind=streams.kind, used=used, most=most)
         yield from self._retained(tenant)
 
+    def _count_valid_tokens(self, tenant: str) -> int:
+        """Count a tenant's unexpired access tokens. Tenant "" means those of all tenants."""
+        now_ms = self._runtime.clock.wall_ms()
+        owners = [row.tenant for row in self._machine.tokens() if row.tenant and now_ms < row.expires_wall_ms]
+        return owners.count(tenant) if tenant else len(owners)
+
     def _retained(self, tenant: str) -> Iterator[tenant_pb2.Use]:
         """Yield the usage of the outbox, the request cache and the audit log."""
         machine = self._machine
@@ -127,9 +131,11 @@ class Tenants(Resource):
         yield tenant_pb2.Use(kind=NOTIFICATIONS_KIND, used=waiting, most=sum(map(machine.notifications_quota, tenants)))
         results = machine.request_results(tenant)
         yield tenant_pb2.Use(kind="request_results", used=results, most=machine.limits.requests_max)
+        yield from self._audit_uses(tenants if tenant else (*tenants, ""))  # The fleet has partitions of its own.
 
-        # The audit log has a partition for each owner and section, and one limit for all of them.
-        owners = tenants if tenant else (*tenants, "")  # The fleet has partitions of its own.
+    def _audit_uses(self, owners: Collection[str]) -> Iterator[tenant_pb2.Use]:
+        """Yield the usage of the audit log, which has a partition for each owner and section, and one overall limit."""
+        machine = self._machine
         of_agents = [section for section in Section if section is not Section.PEOPLE]
         for kind, sections in (("audit_rows", [Section.PEOPLE]), ("agent_audit_rows", of_agents)):
             used = sum(machine.audit_rows((owner, section)) for owner in owners for section in sections)

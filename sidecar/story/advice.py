@@ -171,12 +171,8 @@ def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
     story.next_action = story_pb2.NEXT_ACTION_RETRY
     if story.cause == story_pb2.CAUSE_MISSING_RESULT:
         story.next_action = story_pb2.NEXT_ACTION_ADD_RESULT
-    # An effect that was settled without a result returns None, which may be what made the handler fail.
     if occurrence.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED:
-        lacking = [each for each in occurrence.progress.entries if each.lacks_result]
-        story.questions.extend(doubts.ask_for_result(occurrence, each) for each in lacking[-MISSING_RESULTS_MAX:])
-        if earlier := lacking[:-MISSING_RESULTS_MAX]:
-            story.advice += f" {len(earlier)} earlier effects have no result either."
+        _ask_for_missing_results(story, occurrence)
 
     if actions.is_killed(job):
         story.next_action = story_pb2.NEXT_ACTION_END_SWITCH
@@ -193,6 +189,14 @@ def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
     if story.HasField("last_input"):
         story.advice += f" If the stored result of the last {story.last_input.name} is the cause, retry from that step."
         story.actions.append(actions.retry_from_step(occurrence, job, story.last_input))
+
+
+def _ask_for_missing_results(story: Story, occurrence: Occurrence) -> None:
+    # An effect that was settled without a result returns None, which may be what made the handler fail.
+    lacking = [each for each in occurrence.progress.entries if each.lacks_result]
+    story.questions.extend(doubts.ask_for_result(occurrence, each) for each in lacking[-MISSING_RESULTS_MAX:])
+    if earlier := lacking[:-MISSING_RESULTS_MAX]:
+        story.advice += f" {len(earlier)} earlier effects have no result either."
 
 
 def _advise_without_retry(story: Story, occurrence: Occurrence, job: Job) -> None:

@@ -54,38 +54,46 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
     for entry in entries:
         if entry.whole_path or _is_loop_fact(entry):
             continue
-        # Find the attempt that stored the entry. A step is stored when it ends, and an effect when it starts.
-        stored_ms = entry.started_wall_ms
-        if entry.kind == job_pb2.PROGRESS_KIND_STEP:
-            stored_ms += entry.duration_ms
-        at = bisect_right(starts, stored_ms) - 1
-        if at < 0:
-            continue  # An earlier occurrence of the due time has made it.
-        attempt = attempts[at]
+        attempt_index = bisect_right(starts, _stored_wall_ms(entry)) - 1
+        if attempt_index < 0:
+            continue  # An earlier occurrence of the due time has stored the entry.
+        attempt = attempts[attempt_index]
         # Keep the call inside the attempt, even if its recorded start is earlier.
-        offset_ms = max(0, entry.started_wall_ms - starts[at])
+        offset_ms = max(0, entry.started_wall_ms - starts[attempt_index])
 
-        call = reported[at].get(entry.key)
+        call = reported[attempt_index].get(entry.key)
         state = _state_of(entry, entry.key in settled)
         # An unreported call from before the last report counts as omitted. List it only if it needs review.
-        if call is None and (offset_ms > last_reported_ms[at] or state in UNSETTLED):
+        if call is None and (offset_ms > last_reported_ms[attempt_index] or state in UNSETTLED):
             call = _add_call(attempt, entry, offset_ms)
         # A reused call only replayed the entry, so the entry's outcome is not its own.
         if call is None or call.state == job_pb2.CALL_STATE_REUSED:
             continue
-        finished_after_all = call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE
-        if call.state == job_pb2.CALL_STATE_RUNNING or finished_after_all:
-            # The report lacks the end of the call, so the stored entry supplies all of it.
-            call.state = state
-            call.duration_ms = entry.duration_ms
-            call.error = entry.error
-        elif state not in (job_pb2.CALL_STATE_RUNNING, job_pb2.CALL_STATE_FAILED):
-            # The report has the end, so keep its duration and error.
-            call.state = state
-            call.error = call.error or entry.error
+        _adopt_outcome(call, entry, state)
 
     for attempt in attempts:
         _finish(attempt)
+
+
+def _stored_wall_ms(entry: ProgressEntry) -> int:
+    """Return when the entry was stored. A step is stored when it ends, and an effect when it starts."""
+    if entry.kind == job_pb2.PROGRESS_KIND_STEP:
+        return entry.started_wall_ms + entry.duration_ms
+    return entry.started_wall_ms
+
+
+def _adopt_outcome(call: Call, entry: ProgressEntry, state: job_pb2.CallState.ValueType) -> None:
+    """Update a reported call from its stored entry, whose state is ``state``."""
+    finished_after_all = call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE
+    if call.state == job_pb2.CALL_STATE_RUNNING or finished_after_all:
+        # The report lacks the end of the call, so the stored entry supplies all of it.
+        call.state = state
+        call.duration_ms = entry.duration_ms
+        call.error = entry.error
+    elif state not in (job_pb2.CALL_STATE_RUNNING, job_pb2.CALL_STATE_FAILED):
+        # The report has the end, so keep its duration and error.
+        call.state = state
+        call.error = call.error or entry.error
 
 
 def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], settled: Iterable[SettledDoubt]) -> None:
@@ -97,25 +105,9 @@ def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], se
         for call in attempt.calls:
             by_key.setdefault(call.key, []).append((at, call))
 
-    # Settled doubts: mark the calls between the start of the doubt and its settlement.
     for doubt in settled:
-        if doubt.key not in stored:
-            continue
-        entry = stored[doubt.key]
-        arose_in = bisect_right(starts, doubt.begun_wall_ms) - 1  # an attempt's index, or -1 if before all
-        # The stored outcome describes only the latest try.
-        is_overwritten = doubt.begun_wall_ms != entry.started_wall_ms
-        its_calls = by_key.setdefault(doubt.key, [])
-        if is_overwritten and arose_in >= 0 and all(at != arose_in for at, _ in its_calls):
-            # Neither a report nor the store has the try that was in doubt, so add it.
-            call = _add_call(attempts[arose_in], entry, doubt.begun_wall_ms - starts[arose_in])
-            call.state = job_pb2.CALL_STATE_IN_DOUBT
-            call.duration_ms = doubt.duration_ms
-        for at, call in its_calls:
-            is_later = at > arose_in or (at == arose_in and is_overwritten)
-            precedes_settlement = starts[at] + call.offset_ms < doubt.settled_wall_ms
-            if is_later and precedes_settlement and call.state in _NO_OUTCOME:
-                call.state = job_pb2.CALL_STATE_IN_DOUBT
+        if doubt.key in stored:
+            _mark_settled_doubt(doubt, stored[doubt.key], by_key.get(doubt.key, ()), attempts, starts)
 
     # Open doubts: mark the calls of later attempts, which the doubt has stopped.
     for entry in entries:
@@ -124,6 +116,32 @@ def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], se
         for at, call in by_key.get(entry.key, ()):
             if starts[at] > entry.started_wall_ms and call.state in _NO_OUTCOME:
                 call.state = _state_of(entry, is_settled=False)
+
+
+def _mark_settled_doubt(
+    doubt: SettledDoubt,
+    entry: ProgressEntry,
+    calls: Sequence[tuple[int, Call]],
+    attempts: Sequence[Period],
+    starts: Sequence[int],
+) -> None:
+    """Mark the effect's calls between the start of the doubt and its settlement.
+
+    Each call comes with its index in ``attempts``, and ``starts`` holds the start time of each attempt.
+    """
+    arose_in = bisect_right(starts, doubt.begun_wall_ms) - 1  # an attempt's index, or -1 if before all
+    # The stored outcome describes only the latest try.
+    is_overwritten = doubt.begun_wall_ms != entry.started_wall_ms
+    if is_overwritten and arose_in >= 0 and all(at != arose_in for at, _ in calls):
+        # Neither a report nor the store has the try that was in doubt, so add it.
+        call = _add_call(attempts[arose_in], entry, doubt.begun_wall_ms - starts[arose_in])
+        call.state = job_pb2.CALL_STATE_IN_DOUBT
+        call.duration_ms = doubt.duration_ms
+    for at, call in calls:
+        is_later = at > arose_in or (at == arose_in and is_overwritten)
+        precedes_settlement = starts[at] + call.offset_ms < doubt.settled_wall_ms
+        if is_later and precedes_settlement and call.state in _NO_OUTCOME:
+            call.state = job_pb2.CALL_STATE_IN_DOUBT
 
 
 def excuse(attempt: Period, detail: str) -> None:

@@ -54,11 +54,12 @@ FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
 def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undecided: bool, held: bool) -> list[Period]:
     """Return the periods by their start. ``undecided`` is true if the occurrence is waiting for an approval."""
     ends = (step for step in reversed(steps) if step.what == "ended")
-    held_since = next(ends, None) if held else None
-    timeline = _Timeline(held_since)
+    hold_step = next(ends, None) if held else None
+    timeline = _Timeline(hold_step)
     for at, step in enumerate(steps):
         # With several approval requests, only the last decision ends the wait.
-        more_decisions = steps[at + 1].what in DECISIONS if at + 1 < len(steps) else undecided
+        is_last = at == len(steps) - 1
+        more_decisions = undecided if is_last else steps[at + 1].what in DECISIONS
         timeline.add(step, more_decisions=more_decisions)
 
     # The period that has not ended lasts until now.

@@ -56,20 +56,10 @@ def build_story(
 
     # An attempt that was held, only replayed or was handed over has not failed.
     path_holds.mark_attempts(attempts, occurrence.progress.entries)
-    for step in occurrence.steps:
-        if step.what != "run_ended" or step.attempt not in by_number:
-            continue
-        if step.cause == reasons.EndCause.REPLAYED:
-            calls.excuse(by_number[step.attempt], "")
-        elif step.cause == reasons.EndCause.HANDED_OVER:
-            calls.excuse(by_number[step.attempt], step.reason)
+    _excuse_replays_and_handovers(occurrence, by_number)
     story.notices.extend(effect_lists.list_notices(call for _, call in reported))
 
-    # The story gives its own advice, so remove the advice that errors contain.
-    for period in story.periods:
-        period.text, period.detail = map(without_advice, (period.text, period.detail))
-        for call in (each for each in period.calls if each.error):
-            call.error = without_advice(call.error)
+    _remove_advice_from_errors(story)
 
     calls.mark_results(attempts, set(with_result))
     _add_failed_call(story, occurrence, attempts, rejected)
@@ -79,6 +69,24 @@ def build_story(
     if story.HasField("last_input") and not can_drop(story.last_input.key):
         story.ClearField("last_input")
     return advice.advise(story, occurrence, job, same_time)
+
+
+def _excuse_replays_and_handovers(occurrence: Occurrence, attempts_by_number: dict[int, story_pb2.Period]) -> None:
+    for step in occurrence.steps:
+        if step.what != "run_ended" or step.attempt not in attempts_by_number:
+            continue
+        if step.cause == reasons.EndCause.REPLAYED:
+            calls.excuse(attempts_by_number[step.attempt], detail="")
+        elif step.cause == reasons.EndCause.HANDED_OVER:
+            calls.excuse(attempts_by_number[step.attempt], step.reason)
+
+
+def _remove_advice_from_errors(story: story_pb2.Story) -> None:
+    # The story gives its own advice.
+    for period in story.periods:
+        period.text, period.detail = map(without_advice, (period.text, period.detail))
+        for call in (each for each in period.calls if each.error):
+            call.error = without_advice(call.error)
 
 
 def _add_failed_call(

@@ -71,22 +71,26 @@ def decode(content: bytes) -> str:
 
     Classic Mac line endings (CR only) are converted to LF.
     """
-    encoding, start = next(((name, len(mark)) for mark, name in BYTE_ORDER_MARKS if content.startswith(mark)), ("", 0))
-    if not encoding:
-        # Without a byte-order mark, a zero in the first two bytes indicates UTF-16, and its position gives the byte
-        # order. UTF-16 encodes every ASCII character with a zero byte, and UTF-8 text has none.
-        if content[:1] == b"\0":
-            encoding = "utf-16-be"
-        elif content[1:2] == b"\0":
-            encoding = "utf-16-le"
-        else:
-            encoding = "utf-8"
+    encoding, start = _detect_encoding(content)
     try:
         text = content[start:].decode(encoding)
     except UnicodeDecodeError as error:
         before = content[start : start + error.start].decode(encoding, "ignore")
         raise EncodingError(before.count("\n") + 1) from error
     return text.replace("\r", "\n") if "\r" in text and "\n" not in text else text
+
+
+def _detect_encoding(content: bytes) -> tuple[str, int]:
+    """Return the encoding, and the offset at which the text starts after any byte-order mark."""
+    for mark, encoding in BYTE_ORDER_MARKS:
+        if content.startswith(mark):
+            return encoding, len(mark)
+    # UTF-16 encodes every ASCII character with a zero byte, whose position gives the byte order. UTF-8 text has none.
+    if content[:1] == b"\0":
+        return "utf-16-be", 0
+    if content[1:2] == b"\0":
+        return "utf-16-le", 0
+    return "utf-8", 0
 
 
 def in_quotes(text: str) -> bool:
@@ -122,7 +126,8 @@ def guess_cause(text: str, line: int, syntax: str) -> str:
         lines = f"{before}]".split("\n") if before.endswith(",") else lines
     # Check the line of the error, and for YAML also the lines just above it.
     lines_to_check = YAML_CAUSE_LINES if syntax == "YAML" else 1
-    for number in range(len(lines), 0, -1)[:lines_to_check]:
+    numbers_from_last = range(len(lines), 0, -1)
+    for number in numbers_from_last[:lines_to_check]:
         if typed := lookalike(lines[number - 1]):
             return f"; in line {number} {typed}"
         for syntaxes, pattern, description in MISTAKES:

@@ -71,9 +71,14 @@ def describe(reason: ParsedReason) -> str:
         return f"{text} ({reason.detail})"
     # The detail of any other reason can end with a count of effects not done.
     detail, not_done = split_not_done(reason.detail)
-    details = [f"switch {reason.switch}" if reason.switch else "", _describe_detail(reason.why, detail.rstrip("; "))]
-    details.append(f"effects not done: {not_done}" if not_done else "")
-    return f"{text} ({'; '.join(filter(None, details))})" if any(details) else text
+    notes = []
+    if reason.switch:
+        notes.append(f"switch {reason.switch}")
+    if described := _describe_detail(reason.why, detail.rstrip("; ")):
+        notes.append(described)
+    if not_done:
+        notes.append(f"effects not done: {not_done}")
+    return f"{text} ({'; '.join(notes)})" if notes else text
 
 
 def in_words(stored: str) -> str:

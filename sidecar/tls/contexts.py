@@ -121,16 +121,19 @@ def peer_contexts(
             f"{certificate}: it names {', '.join(found) or 'no node'}, but this is {wanted}. What to do: correct "
             f"node_id, cluster_id or peer_tls_cert, or issue a certificate with this subject alternative name (URI)"
         )
-    # Run a trial handshake with this node's certificate on both sides, to catch problems that the checks above miss.
-    tried = [_context(protocol, certificate, key, authority) for protocol in PROTOCOLS]
-    if at_another_time:
-        # OpenSSL would check the dates against the real time instead of ``now``.
-        for context in tried:
-            context.verify_flags |= NO_CHECK_TIME
-    _run_handshake(tried[0], tried[1], certificate)
-    # Build new contexts, because the trial ones may have the date check turned off.
+    # OpenSSL can check the dates only against the real time.
+    _try_peer_handshake(certificate, key, authority, ignore_dates=at_another_time)
     server, client = (_context(protocol, certificate, key, authority) for protocol in PROTOCOLS)
     return PeerContexts(server, client, own.ends)
+
+
+def _try_peer_handshake(certificate: Path, key: Path, authority: Path, *, ignore_dates: bool) -> None:
+    """Run a handshake with this node's certificate on both sides, to catch problems that the other checks miss."""
+    server, client = (_context(protocol, certificate, key, authority) for protocol in PROTOCOLS)
+    if ignore_dates:
+        server.verify_flags |= NO_CHECK_TIME
+        client.verify_flags |= NO_CHECK_TIME
+    _run_handshake(server, client, certificate)
 
 
 def _signed_by(certificate: Path, key: Path, issuer: Certificate) -> bool:

@@ -108,18 +108,7 @@ def write_certificates(
 
     This is safe to repeat, even from several processes at once. All failures raise CertificateError, never OSError.
     """
-    for name in (cluster_id, *nodes, *clients):
-        if not _NAME.fullmatch(name):
-            raise CertificateError(f"{name!r} cannot be the name of a cluster, a node or a client")
-    # X.509 limits a common name to 64 characters.
-    if len(SUBJECT_PREFIX + cluster_id) > 64:
-        raise CertificateError(f"a cluster id in a CA's name can have at most {64 - len(SUBJECT_PREFIX)} characters")
-    names = (*nodes, *clients)
-    if "ca" in map(str.lower, names):  # Some file systems ignore case.
-        raise CertificateError("the name ca is reserved for the files of the certificate authority")
-    twice = sorted({name for name in names if names.count(name) > 1})
-    if twice:
-        raise CertificateError(f"{twice[0]} is named twice, but each certificate needs its own file")
+    _check_names(cluster_id, (*nodes, *clients))
 
     members = {node: Member(_names(identity_uri(cluster_id, node), hosts), _OF_NODES) for node, hosts in nodes.items()}
     for client, (tenant, role) in clients.items():
@@ -127,6 +116,21 @@ def write_certificates(
             raise CertificateError(f"{tenant!r} cannot be the name of a tenant")
         members[client] = Member(_names(role_uri(cluster_id, tenant, role)), _OF_CLIENTS)
     return _issue(directory, cluster_id, members, days, now, may_make_authority=bool(nodes))
+
+
+def _check_names(cluster_id: str, names: Sequence[str]) -> None:
+    """Raise CertificateError unless the cluster id and the members' names suit certificates and their files."""
+    for name in (cluster_id, *names):
+        if not _NAME.fullmatch(name):
+            raise CertificateError(f"{name!r} cannot be the name of a cluster, a node or a client")
+    # X.509 limits a common name to 64 characters.
+    if len(SUBJECT_PREFIX + cluster_id) > 64:
+        raise CertificateError(f"a cluster id in a CA's name can have at most {64 - len(SUBJECT_PREFIX)} characters")
+    if "ca" in map(str.lower, names):  # Some file systems ignore case.
+        raise CertificateError("the name ca is reserved for the files of the certificate authority")
+    twice = sorted({name for name in names if names.count(name) > 1})
+    if twice:
+        raise CertificateError(f"{twice[0]} is named twice, but each certificate needs its own file")
 
 
 def write_development_certificates(directory: Path, nodes: Sequence[str], cluster_id: str = "dev") -> list[Issued]:
@@ -143,29 +147,35 @@ def renew_certificates(
     certificates now. All failures raise CertificateError, never OSError.
     """
     with explaining_file_errors(directory):
-        members = {}
         cluster_id = find_cluster(directory)
+    members = {}
     for path in sorted(directory.glob("*.pem")):
         if path.stem == "ca":
             continue
-        extensions = certificates_in(path)[0].extensions
-        try:
-            names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-            usage = extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-            uri = urlsplit(names.get_values_for_type(x509.UniformResourceIdentifier)[0])
-        except (x509.ExtensionNotFound, IndexError):
-            # The check below rejects the file.
-            uri = urlsplit("")
-        if uri.scheme != "tenure":
-            raise CertificateError(f"{path}: it was not issued by 'tenure certs'. What to do: move it elsewhere")
-        if unquote(uri.netloc) == cluster_id:
-            members[path.stem] = Member(names, usage)
+        member_cluster_id, member = _read_member(path)
+        if member_cluster_id == cluster_id:
+            members[path.stem] = member
     if not members:
         raise CertificateError(
             f"{directory}: there are no certificates to renew, or their CA is elsewhere. What to do: name the "
             f"directory that holds ca.key with --out, or name a new cluster and its nodes"
         )
     return _issue(directory, cluster_id, members, days, now, may_make_authority=True, new_authority=new_authority)
+
+
+def _read_member(path: Path) -> tuple[str, Member]:
+    """Return the cluster id and the member that a certificate from ``write_certificates`` names."""
+    extensions = certificates_in(path)[0].extensions
+    try:
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        usage = extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        uri = urlsplit(names.get_values_for_type(x509.UniformResourceIdentifier)[0])
+    except (x509.ExtensionNotFound, IndexError):
+        # The check below rejects the file.
+        uri = urlsplit("")
+    if uri.scheme != "tenure":
+        raise CertificateError(f"{path}: it was not issued by 'tenure certs'. What to do: move it elsewhere")
+    return unquote(uri.netloc), Member(names, usage)
 
 
 def _issue(
@@ -296,22 +306,30 @@ def _member(
     )
     if not can_keep or certificate is None:
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        # A certificate cannot outlast its CA.
-        expires = min(now + datetime.timedelta(days=days), authority.certificate.not_valid_after_utc)
-        builder = _builder(subject, authority.certificate.subject, key, authority.key, now, expires)
-        for extension, critical in (
-            (member.names, False),
-            (x509.BasicConstraints(ca=False, path_length=None), True),
-            (_key_usage(signs_certificates=False), True),
-            (member.usage, False),
-        ):
-            builder = builder.add_extension(extension, critical=critical)
-        certificate = builder.sign(authority.key, hashes.SHA256())
+        certificate = _sign_member(authority, name, member, key, days, now)
         # Write the certificate first. After a crash between the writes, it lets the next run replace the pair.
         write_file(path, _pem([certificate, *authority.links]), 0o644)
         write_file(key_path, _pem_of_key(key), 0o600)
-    return Issued(name, path, key_path, certificate.not_valid_after_utc, not can_keep)
+    return Issued(name, path, key_path, certificate.not_valid_after_utc, renewed=not can_keep)
+
+
+def _sign_member(
+    authority: CertificateAuthority,
+    name: str,
+    member: Member,
+    key: ec.EllipticCurvePrivateKey,
+    days: int,
+    now: datetime.datetime,
+) -> x509.Certificate:
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    # A certificate cannot outlast its CA.
+    expires = min(now + datetime.timedelta(days=days), authority.certificate.not_valid_after_utc)
+    builder = _builder(subject, authority.certificate.subject, key, authority.key, now, expires)
+    builder = builder.add_extension(member.names, critical=False)
+    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = builder.add_extension(_key_usage(signs_certificates=False), critical=True)
+    builder = builder.add_extension(member.usage, critical=False)
+    return builder.sign(authority.key, hashes.SHA256())
 
 
 def _builder(

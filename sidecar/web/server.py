@@ -131,8 +131,11 @@ class DashboardServer(HttpServer):
             return text_response(405, "API calls must use POST with Content-Type application/json")
         if headers.get("origin") and origin.netloc != host:
             return text_response(403, "cross-origin requests are not allowed")
+        return await self._respond_to_call(path.removeprefix("/call/"), headers, body, client)
 
-        operation = self._find_operation(path.removeprefix("/call/"))
+    async def _respond_to_call(self, name: str, headers: dict[str, str], body: bytes, client: str) -> Response:
+        """Serve the API method ``name``, and convert its result or error to an HTTP response."""
+        operation = self._find_operation(name)
         if operation is None:
             return text_response(404, "unknown API method")
         peer = self._peer(f"http:{client}", headers.get("authorization", ""))
@@ -182,9 +185,12 @@ class DashboardServer(HttpServer):
             # A long story takes a tenth of a second to convert, which would delay heartbeats on the event loop.
             return json.dumps(await asyncio.to_thread(MessageToDict, result)).encode()
         # The overview is large and shared by all open dashboards, so encode it only once.
-        if not any(result is known for known, _ in self._overviews):
-            self._overviews.append((result, json.dumps(MessageToDict(result)).encode()))
-        return next(encoded for known, encoded in self._overviews if result is known)
+        for known, encoded in self._overviews:
+            if result is known:
+                return encoded
+        encoded = json.dumps(MessageToDict(result)).encode()
+        self._overviews.append((result, encoded))
+        return encoded
 
 
 def _json_response(status: int, body: dict[str, Any]) -> Response:

@@ -70,26 +70,36 @@ def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
 
 def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
     """Yield (label, command) pairs: first a command to investigate the group's problem, then a command to repair it."""
+    yield "next", _investigation_command(group)
+    yield from _repair_commands(group)
+
+
+def _investigation_command(group: overview_pb2.JobGroup) -> str:
     job = group.example
     cause = group.example.cause
     tenant_flag = f"--tenant {display.quote(job.tenant)}"
-    held = job.condition == overview_pb2.JOB_CONDITION_HELD
+    is_held = job.condition == overview_pb2.JOB_CONDITION_HELD
     lacks_workers = cause in (overview_pb2.JOB_CAUSE_NO_WORKER, overview_pb2.JOB_CAUSE_NO_FREE_SLOT)
     if group.HasField("doubt"):
-        yield "next", preview_command(job.tenant, group.doubt.function, group.doubt.cause, "")
-    elif held:
-        yield "next", f"tenure job held {tenant_flag}"
-    elif lacks_workers or job.condition == overview_pb2.JOB_CONDITION_UNSERVED:
-        yield "next", f"tenure session ls {tenant_flag}"
-    elif cause == overview_pb2.JOB_CAUSE_BUDGET_MISSING:
-        yield "next", f"tenure budget ls {tenant_flag}"
-    elif cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED:
+        return preview_command(job.tenant, group.doubt.function, group.doubt.cause, "")
+    if is_held:
+        return f"tenure job held {tenant_flag}"
+    if lacks_workers or job.condition == overview_pb2.JOB_CONDITION_UNSERVED:
+        return f"tenure session ls {tenant_flag}"
+    if cause == overview_pb2.JOB_CAUSE_BUDGET_MISSING:
+        return f"tenure budget ls {tenant_flag}"
+    if cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED:
         scope_flag = "--fleet" if group.fleet_budget else tenant_flag
-        yield "next", f"tenure budget show {display.quote(group.budget)} {scope_flag}"
-    else:
-        yield "next", f"tenure explain {_name(job)}"
+        return f"tenure budget show {display.quote(group.budget)} {scope_flag}"
+    return f"tenure explain {_name(job)}"
 
-    # The repair. A single at_most_once job gets no retry command, because a retry could run its work twice.
+
+def _repair_commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
+    """Yield the (label, command) that repairs the group's problem, if there is one."""
+    job = group.example
+    cause = job.cause
+    is_held = job.condition == overview_pb2.JOB_CONDITION_HELD
+    # A single at_most_once job gets no retry command, because a retry could run its work twice.
     if cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE and group.count == 1:
         yield "repair", f"tenure resume {_name(job)} {REASON}"
     elif cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE:
@@ -102,7 +112,7 @@ def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
         yield _retry_group(group)
     elif job.failed_triggers and not job.at_most_once:
         yield "repair", f"tenure job retry {_name(job)} --all {_retry_filter(group)} {REASON}"
-    elif job.can_retry and not job.at_most_once and not held:
+    elif job.can_retry and not job.at_most_once and not is_held:
         yield (
             "repair",
             f"tenure job retry {_name(job)} {times.rfc3339(job.due_wall_ms)} --sequence {job.sequence} {REASON}",

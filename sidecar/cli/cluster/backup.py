@@ -226,11 +226,13 @@ def describe_restored(machine: Machine) -> list[str]:
 
     tenants = sorted(machine.usage["occurrences"].used)
     held = {tenant: len(machine.held(tenant, counts["occurrences"])) for tenant in tenants}
-    killed = switch.mode is SwitchMode.KILL
-    stopped = "The fleet was killed at the time of the backup. It stays killed" if killed else "All jobs are paused"
-    lines = [f"{stopped} until you resume the fleet."]
+    is_killed = switch.mode is SwitchMode.KILL
+    if is_killed:
+        lines = ["The fleet was killed at the time of the backup. It stays killed until you resume the fleet."]
+    else:
+        lines = ["All jobs are paused until you resume the fleet."]
     resume = ["To let the jobs run again:", "  tenure resume --fleet --reason '...'"]
-    if killed:
+    if is_killed:
         resume.append("That command also prints how to continue the work that the kill cancelled.")
     if not any(held.values()):
         return [*lines, "No occurrences need review.", *resume]
@@ -248,4 +250,4 @@ def describe_restored(machine: Machine) -> list[str]:
         *(f"  tenure dedup resolve --cause restored --tenant {tenant}" for tenant in tenants if held[tenant]),
     ]
     # A kill switch makes retries fail, so in that case list the resume command before the retry commands.
-    return [*lines, *resume, *retry, *answer] if killed else [*lines, *retry, *resume, *answer]
+    return [*lines, *resume, *retry, *answer] if is_killed else [*lines, *retry, *resume, *answer]

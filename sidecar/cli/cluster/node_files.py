@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from string import Template
 from typing import Annotated
@@ -60,27 +60,37 @@ def init(
         issue.write_certificates(out, cluster, new)
         with issue.explaining_file_errors(out):
             for node in new:
-                (out / node).mkdir()
-                (out / node).chmod(0o755)
-                issue.copy_to_node_directory(out, node)
-                for template in TEMPLATES.iterdir():
-                    text = Template(template.read_text()).substitute(shared | _listeners(*addresses[node]), node=node)
-                    issue.write_file(out / node / template.name, text.encode(), 0o644)
+                _write_node_directory(out, node, shared | _listeners(*addresses[node]))
     except CertificateError as error:
         raise CliError(str(error), reason="CERTIFICATE") from error
 
     if json:
         output.print_json([{"name": node, "directory": str(out / node), "bootstrap": not joins} for node in new])
         return
+    _print_install_steps(out, hosts={node: addresses[node][0] for node in new})
+    if joins:
+        print("The CA already existed, so bootstrap is off. To add a voter, see docs/operate/scale.md#add-a-voter")
+
+
+def _write_node_directory(out: Path, node: str, template_values: Mapping[str, object]) -> None:
+    from sidecar.tls import issue
+
+    (out / node).mkdir()
+    (out / node).chmod(0o755)
+    issue.copy_to_node_directory(out, node)
+    for template in TEMPLATES.iterdir():
+        text = Template(template.read_text()).substitute(template_values, node=node)
+        issue.write_file(out / node / template.name, text.encode(), 0o644)
+
+
+def _print_install_steps(out: Path, hosts: Mapping[str, str]) -> None:
     output.line(f"Keep {out / 'ca.key'} here: it renews the certificates. Copy each node's directory to its host:")
-    for node in new:
-        source, target = map(display.quote, (f"{out / node}", f"root@{addresses[node][0]}:/etc/tenure"))
+    for node, host in hosts.items():
+        source, target = map(display.quote, (f"{out / node}", f"root@{host}:/etc/tenure"))
         output.line(f"  scp -r {source} {target}")
     print("Then run one of these commands on each host:")
     print("  systemctl enable --now /etc/tenure/tenure.service")
     print("  docker compose -f /etc/tenure/compose.yaml up --detach")
-    if joins:
-        print("The CA already existed, so bootstrap is off. To add a voter, see docs/operate/scale.md#add-a-voter")
 
 
 def _select_new(nodes: list[str], out: Path, *, joins: bool) -> list[str]:

@@ -16,6 +16,7 @@ from sidecar.text import display
 
 RECENT_MAX = 10
 LOST_MAX = 3
+OBJECTS_MAX = 3
 ROWS_MAX = 10
 NEARLY_FULL = 0.8
 NODE_RUNBOOK = "docs/operate/on-call.md#a-node-is-down"
@@ -166,12 +167,19 @@ def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]
         if change.call == "ResolveRecord":  # The keys of records are long, and mean nothing to a reader.
             objects = f"{display.pluralize(len(change.objects), 'call')} of {change.tenant}"
         else:
-            objects = "/".join(filter(None, (change.tenant, ", ".join(change.objects[:3]))))
-            objects += f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else ""
+            names = ", ".join(change.objects[:OBJECTS_MAX])
+            objects = "/".join(filter(None, (change.tenant, names)))
+            if omitted := change.objects[OBJECTS_MAX:]:
+                objects += f" and {len(omitted)} more"
         author = display.author(change.identity, change.actor)
         rows.append((change.wall_ms, author, f"{change.call} {objects}", change.reason or "-"))
     rows += [(note.wall_ms, "-", note.text, "-") for note in now.notes]
-    return [(display.wall(at)[:19], *row) for at, *row in sorted(rows, reverse=True)[:RECENT_MAX]]
+    newest = sorted(rows, reverse=True)[:RECENT_MAX]
+    return [(_format_to_seconds(wall_ms), *cells) for wall_ms, *cells in newest]
+
+
+def _format_to_seconds(wall_ms: int) -> str:
+    return display.wall(wall_ms)[: len("YYYY-MM-DD hh:mm:ss")]
 
 
 def _node_row(node: overview_pb2.NodeSummary) -> tuple[str, ...]:
@@ -181,5 +189,5 @@ def _node_row(node: overview_pb2.NodeSummary) -> tuple[str, ...]:
     state = f"NOT READY: {node.not_ready_reason}" if node.not_ready_reason else role
     clock = f"{node.clock_offset_ms:+} ms" if node.HasField("clock_offset_ms") else "-"
     sizes = (f"{size // 10**6:,} MB" for size in (node.disk_free_bytes, node.memory_bytes))
-    started = display.wall(node.started_wall_ms)[:19]
+    started = _format_to_seconds(node.started_wall_ms)
     return (node.node_id, state, node.release, clock, f"{node.write_ms} ms", *sizes, started)

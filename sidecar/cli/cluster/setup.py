@@ -54,39 +54,21 @@ def certs(
     cluster or CA are never replaced.
     """
     from sidecar.tls.contexts import CertificateError
-    from sidecar.tls.issue import (
-        ALL_TENANTS,
-        LOCAL_HOSTS,
-        explaining_file_errors,
-        renew_certificates,
-        write_certificates,
-    )
+    from sidecar.tls.issue import LOCAL_HOSTS, explaining_file_errors, renew_certificates, write_certificates
     from sidecar.tls.ownership import hosts_in
 
-    clients: dict[str, tuple[str, str]] = {}  # each client's tenant and role
-    for role, words in (("agent", agent), ("viewer", viewer), ("operator", operator), ("admin", admin)):
-        for word in words or ():
-            tenant, _, name = word.rpartition("/")
-            if name in clients:
-                raise UsageError(f"client {name} is named twice")
-            default_tenant = DEFAULT_TENANT if role == "agent" else ALL_TENANTS
-            clients[name] = (tenant or default_tenant, role)
+    clients = _parse_clients({"agent": agent, "viewer": viewer, "operator": operator, "admin": admin})
 
-    named = bool(nodes or clients)
-    if renew and (named or cluster):
+    has_names = bool(nodes or clients)
+    if renew and (has_names or cluster):
         raise UsageError("--renew takes the names from the files: give none")
     if new_authority and not renew:
         raise UsageError("--new-authority needs --renew")
-    if not renew and not (named and cluster):
+    if not renew and not (has_names and cluster):
         message = "give --cluster and at least one node or client (such as --agent), or renew existing certificates"
         raise UsageError(f"{message} with --renew")
 
-    given_hosts = {}
-    for word in nodes or ():
-        node, _, hosts = word.partition("=")
-        if node in given_hosts:
-            raise UsageError(f"node {node} is named twice")
-        given_hosts[node] = tuple(filter(None, hosts.split(",")))
+    given_hosts = _parse_hosts(nodes or [])
 
     try:
         if renew:
@@ -117,6 +99,32 @@ def certs(
     output.print_table(("name", "certificate", "key", "expires", ""), rows)
     if renew and any(i.renewed for i in issued):
         print("\nCopy the new files to their machines, in any order. Sidecars need no restart.")
+
+
+def _parse_clients(words_by_role: dict[str, list[str] | None]) -> dict[str, tuple[str, str]]:
+    """Parse words of the form [TENANT/]NAME. Return each client's tenant and role by its name."""
+    from sidecar.tls.issue import ALL_TENANTS
+
+    clients: dict[str, tuple[str, str]] = {}
+    for role, words in words_by_role.items():
+        for word in words or ():
+            tenant, _, name = word.rpartition("/")
+            if name in clients:
+                raise UsageError(f"client {name} is named twice")
+            default_tenant = DEFAULT_TENANT if role == "agent" else ALL_TENANTS
+            clients[name] = (tenant or default_tenant, role)
+    return clients
+
+
+def _parse_hosts(words: list[str]) -> dict[str, tuple[str, ...]]:
+    """Parse words of the form NODE[=HOST,HOST...]."""
+    hosts_by_node = {}
+    for word in words:
+        node, _, hosts = word.partition("=")
+        if node in hosts_by_node:
+            raise UsageError(f"node {node} is named twice")
+        hosts_by_node[node] = tuple(filter(None, hosts.split(",")))
+    return hosts_by_node
 
 
 @takes_settings

@@ -47,6 +47,17 @@ async def status(
         target.print(calls.as_dict(now))
         return
 
+    _print_node_status(now)
+    await show_totals(target)
+
+    leads = now.role == cluster_pb2.NODE_ROLE_LEADER
+    rows = (_peer_row(peer, leads=leads) for peer in now.peers)
+    if now.peers:
+        print()
+        target.print_table(("peer", "address", "connected", "stored", "last response"), rows)
+
+
+def _print_node_status(now: cluster_pb2.GetStatusResponse) -> None:
     state = "ready" if now.ready else f"NOT READY: {now.not_ready_reason}"
     draining = ", draining" if now.draining else ""
     output.line(f"node      {now.node_id} of cluster {now.cluster_id}, {display.enum(now, 'role')}{draining}; {state}")
@@ -54,8 +65,8 @@ async def status(
     output.line(f"leader    {now.leader_id or 'none known'}, term {now.term}{not_voter}")
     stored = f"{now.last_index} stored, snapshot {now.snapshot_index}"
     output.line(f"log       applied {now.applied_index} of {now.commit_index} committed, {stored}")
-    state = ", ".join(display.pluralize(getattr(now, f"{noun}s"), noun) for noun in ("session", "lease", "record"))
-    output.line(f"state     {state}, revision {now.revision}")
+    counts = ", ".join(display.pluralize(getattr(now, f"{noun}s"), noun) for noun in ("session", "lease", "record"))
+    output.line(f"state     {counts}, revision {now.revision}")
     print_work(now)
     if now.HasField("feature_level"):
         output.line(f"releases  {format_releases(now)}; feature level {now.feature_level.level}")
@@ -67,13 +78,6 @@ async def status(
         output.line(f"access    {now.open_access}; docs/operate/access.md explains how to set up roles")
     for warning in now.warnings:
         output.line(f"WARNING   {warning}")
-    await show_totals(target)
-
-    leads = now.role == cluster_pb2.NODE_ROLE_LEADER
-    rows = (_peer_row(peer, leads=leads) for peer in now.peers)
-    if now.peers:
-        print()
-        target.print_table(("peer", "address", "connected", "stored", "last response"), rows)
 
 
 def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...]:
@@ -86,9 +90,11 @@ def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...
 
 def format_releases(now: cluster_pb2.GetStatusResponse) -> str:
     """Return ``0.2.0 on all 3 nodes``, or each node's release if they differ."""
-    known = {voter.release for voter in now.voters}
-    if len(known) == 1 and "" not in known:
-        return f"{known.pop()} on " + ("the only node" if len(now.voters) == 1 else f"all {len(now.voters)} nodes")
+    releases = {voter.release for voter in now.voters}
+    has_unknown_release = "" in releases
+    if len(releases) == 1 and not has_unknown_release:
+        nodes = "the only node" if len(now.voters) == 1 else f"all {len(now.voters)} nodes"
+        return f"{releases.pop()} on {nodes}"
     return ", ".join(f"{voter.node_id} {voter.release or 'not heard yet'}" for voter in now.voters)
 
 

@@ -46,8 +46,10 @@ class Change(NamedTuple):
         return job_yaml.diff(old, new, f"budget {self.after.name}", "before", "after")
 
     def lines(self, *, dry_run: bool) -> list[str]:
-        message = f"budget {self.after.name}: {'would be ' if dry_run else ''}"
-        return [*self.diff(), f"{message}changed"] if self.before else [f"{message}created"]
+        action = "changed" if self.before else "created"
+        status = f"would be {action}" if dry_run else action
+        diff = self.diff() if self.before else []
+        return [*diff, f"budget {self.after.name}: {status}"]
 
     def undo(self) -> str:
         """Return the command that reverts this change."""
@@ -113,9 +115,13 @@ def parents_first(budgets: BudgetsByKey) -> list[budget_pb2.Budget]:
 
 def find_changes(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> list[Change]:
     """Return the changes from ``found`` to ``wanted``. Parents come before their children, as the cluster requires."""
-    after = parents_first({**found, **{(each.tenant, each.name): each for each in wanted}})
-    pairs = ((found.get((each.tenant, each.name)), each) for each in after)
-    return [Change(old, new) for old, new in pairs if old is None or _differs(old, new)]
+    wanted_by_key = {(each.tenant, each.name): each for each in wanted}
+    changes = []
+    for new in parents_first({**found, **wanted_by_key}):
+        old = found.get((new.tenant, new.name))
+        if old is None or _differs(old, new):
+            changes.append(Change(old, new))
+    return changes
 
 
 def warnings_of_unchanged(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> list[str]:

@@ -161,31 +161,35 @@ def source_label(file: str) -> str:
 
 def print_applied(jobs: Sequence[job_pb2.AppliedJob], dry_run: bool, other_changes: Sequence[str]) -> None:
     """Print ``other_changes`` (budgets and limits), each job's diff and warnings, and a summary line."""
-    from sidecar.files import job_files, job_yaml
-
     output.lines(other_changes)
     counts = {"created": 0, "changed": 0, "unchanged": 0}
     for job in jobs:
-        name = f"{job.tenant}/{job.name}"
-        change = display.enum(job, "change")
-        counts[change] += 1
-        if job.change == job_pb2.JOB_CHANGE_CHANGED:
-            old = f"revision {job.revision - 1}"
-            new = f"revision {job.revision}"
-            if job.HasField("before"):
-                print("\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
-        if job.change != job_pb2.JOB_CHANGE_UNCHANGED:
-            output.line(f"{name}: {'would be ' if dry_run else ''}{change}, revision {job.revision}")
-            output.line(f"  {sentences.clauses(job.schedule_text)[0]}")
-        elif job.warnings:
-            output.line(f"{name}: unchanged")
-        for warning in job.warnings:
-            output.line(f"  warning: {job_files.to_file_notation(warning)}")
+        counts[display.enum(job, "change")] += 1
+        _print_applied_job(job, dry_run=dry_run)
     summary = ", ".join(f"{count} {word}" for word, count in counts.items())
     if dry_run:
-        output.line(f"dry run, nothing is changed{f': {summary}' if jobs else ''}")
+        output.line(f"dry run, nothing is changed: {summary}" if jobs else "dry run, nothing is changed")
     else:
         output.line(summary if jobs else "applied")
+
+
+def _print_applied_job(job: job_pb2.AppliedJob, *, dry_run: bool) -> None:
+    from sidecar.files import job_files, job_yaml
+
+    name = f"{job.tenant}/{job.name}"
+    change = display.enum(job, "change")
+    if job.change == job_pb2.JOB_CHANGE_CHANGED:
+        old = f"revision {job.revision - 1}"
+        new = f"revision {job.revision}"
+        if job.HasField("before"):
+            print("\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
+    if job.change != job_pb2.JOB_CHANGE_UNCHANGED:
+        output.line(f"{name}: {'would be ' if dry_run else ''}{change}, revision {job.revision}")
+        output.line(f"  {sentences.clauses(job.schedule_text)[0]}")
+    elif job.warnings:
+        output.line(f"{name}: unchanged")
+    for warning in job.warnings:
+        output.line(f"  warning: {job_files.to_file_notation(warning)}")
 
 
 @calling
@@ -291,8 +295,6 @@ async def show(target: Target, job: JobName) -> None:
 
 def print_job(job: job_pb2.Job, flags: str = "") -> None:
     spec = job.spec
-    zone = job.spec.schedule.zone
-    now_ms = times.now_ms()
     line = job_helpers.label
     mode = " (shadow: no runs are assigned)" if spec.mode == job_pb2.JOB_MODE_SHADOW else ""
     output.line(f"{line('job')}{job.tenant}/{job.name}, revision {job.revision}{mode}")
@@ -301,6 +303,32 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     output.line(f"{line('owner')}{spec.owner}")
     output.line(f"{line('runbook')}{spec.runbook_url}")
 
+    _print_schedule(job, flags)
+    _print_current_work(job)
+    # Shadow mode and canaries are meant to be temporary, so show how long one has been on.
+    if job.flag_age_ms:
+        flag = "shadow" if spec.mode == job_pb2.JOB_MODE_SHADOW else "canary"
+        output.line(f"{line('flag')}{flag}, for {format_age(job.flag_age_ms)}")
+
+    output.line(f"{line('totals')}{format_totals(job)}")
+    _print_cost_and_restrictions(job)
+
+    for number, each in enumerate(job.recent):
+        heading = "recent" if number == 0 else ""
+        due = format_zoned_time(each.due_wall_ms, spec.schedule.zone)
+        output.line(f"{line(heading)}{due}: {format_outcome(each)}")
+    author = display.author(job.changed_identity, job.changed_by) or "an unknown actor"
+    output.line(f"{line('changed')}{format_utc(job.changed_wall_ms)} by {author}")
+    if job.warnings:
+        from sidecar.files.job_files import to_file_notation
+
+        output.lines(f"{line('warning')}{to_file_notation(warning)}" for warning in job.warnings)
+
+
+def _print_schedule(job: job_pb2.Job, flags: str) -> None:
+    line = job_helpers.label
+    zone = job.spec.schedule.zone
+    now_ms = times.now_ms()
     for number, text in enumerate(sentences.clauses(job.schedule_text)):
         output.line(f"{line('' if number else 'schedule')}{text}")
     due = f"{format_zoned_time(job.next_due_wall_ms, zone)}, {format_relative(job.next_due_wall_ms, now_ms)}"
@@ -315,6 +343,9 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
             f"for details: tenure switch show {job.switch_id}{flags}"
         )
 
+
+def _print_current_work(job: job_pb2.Job) -> None:
+    line = job_helpers.label
     slots = "NO session serves it"
     if job.workers:
         serve = "1 session serves it" if job.workers == 1 else f"{job.workers} sessions serve it"
@@ -322,12 +353,11 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     output.line(f"{line('now')}{job.running} running, {job.pending} waiting; {slots}")
     for run in job.runs:
         output.line(f"{line('')}{run_line(run)}")
-    # Shadow mode and canaries are meant to be temporary, so show how long one has been on.
-    if job.flag_age_ms:
-        flag = "shadow" if spec.mode == job_pb2.JOB_MODE_SHADOW else "canary"
-        output.line(f"{line('flag')}{flag}, for {format_age(job.flag_age_ms)}")
 
-    output.line(f"{line('totals')}{format_totals(job)}")
+
+def _print_cost_and_restrictions(job: job_pb2.Job) -> None:
+    line = job_helpers.label
+    spec = job.spec
     if job.HasField("cost"):
         total, last, estimate = map(format_cost, (job.cost.total, job.cost.last, job.cost.estimate))
         in_doubt = format_unconfirmed(job.cost.in_doubt, "; ")
@@ -340,17 +370,6 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
         output.line(f"{line('cap')}{format_cap(spec)} for each occurrence, over all its attempts")
     if job.cost.budgets:
         output.line(f"{line('budgets')}{', '.join(job.cost.budgets)}")
-
-    for number, each in enumerate(job.recent):
-        output.line(
-            f"{line('' if number else 'recent')}{format_zoned_time(each.due_wall_ms, zone)}: {format_outcome(each)}"
-        )
-    author = display.author(job.changed_identity, job.changed_by) or "an unknown actor"
-    output.line(f"{line('changed')}{format_utc(job.changed_wall_ms)} by {author}")
-    if job.warnings:
-        from sidecar.files.job_files import to_file_notation
-
-        output.lines(f"{line('warning')}{to_file_notation(warning)}" for warning in job.warnings)
 
 
 def run_line(run: job_pb2.Run) -> str:
@@ -524,25 +543,24 @@ async def rollback(
     """
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
-        kept = {each.revision: each for each in await fetch_revisions(target, channel, tenant, name)}
-        current = max(kept)
+        revisions = {each.revision: each for each in await fetch_revisions(target, channel, tenant, name)}
+        current = max(revisions)
         wanted = to or current - 1
-        if wanted not in kept:
-            todo = "to list them:\ntenure job history JOB"
-            message = (
-                f"revision {wanted} of {job} is not retained; retained revisions: {', '.join(map(str, sorted(kept)))}"
+        if current == 1 and not to:
+            raise CliError(
+                f"{job} has never been changed: there is no older revision than 1", reason="JOB_REVISION_GONE"
             )
-            if current == 1 and not to:
-                message = f"{job} has never been changed: there is no older revision than 1"
-                todo = ""
-            raise CliError(message, reason="JOB_REVISION_GONE", todo=todo)
+        if wanted not in revisions:
+            retained = ", ".join(map(str, sorted(revisions)))
+            message = f"revision {wanted} of {job} is not retained; retained revisions: {retained}"
+            raise CliError(message, reason="JOB_REVISION_GONE", todo="to list them:\ntenure job history JOB")
 
-        lines = diff_revisions(f"{tenant}/{name}", kept[current], kept[wanted])
+        lines = diff_revisions(f"{tenant}/{name}", revisions[current], revisions[wanted])
         found = await job_helpers.get_job(target, channel, tenant, name)
         changes = []
         if found.cost.budgets and found.source and not keep_budgets:
             changes = budget_changes.plan_rollback(
-                await budget_changes.fetch_budgets(target, channel), found, kept[wanted].wall_ms
+                await budget_changes.fetch_budgets(target, channel), found, revisions[wanted].wall_ms
             )
         lines += [line for change in changes for line in change.lines(dry_run=dry_run)]
 
@@ -561,16 +579,16 @@ async def rollback(
             checked = await DryRuns(target, channel).send(file_request if changes else request)
             calls.print_warnings(target, getattr(checked, "warnings", ()))
             print_rollback(
-                target, job, lines, f"would roll back from revision {current} to revision {wanted}", kept[wanted]
+                target, job, lines, f"would roll back from revision {current} to revision {wanted}", revisions[wanted]
             )
             return
         if changes:
-            whole = await calls.send(target, file_request, channel)
-            calls.print_warnings(target, whole.warnings)
-            response = whole.rollback
+            file_response = await calls.send(target, file_request, channel)
+            calls.print_warnings(target, file_response.warnings)
+            response = file_response.rollback
         else:
             response = await calls.send(target, request, channel)
-        if changes or kept[current].spec.budget != kept[wanted].spec.budget:
+        if changes or revisions[current].spec.budget != revisions[wanted].spec.budget:
             await budget_changes.warn_of_unconfirmed_runs(target, channel)
 
     done = response.job

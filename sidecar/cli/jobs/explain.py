@@ -84,8 +84,17 @@ async def explain(
             listed = await calls.send(target, held, channel)
         complete = target.output is OutputFormat.WIDE
         has_held = bool(listed.occurrences)
-        about = (response, stories, f"{tenant}/{name}", due_ms, flags)
-        output.lines(explanation_lines(*about, complete=complete, has_held=has_held, approvals=approvals))
+        lines = explanation_lines(
+            response,
+            stories,
+            f"{tenant}/{name}",
+            due_ms,
+            flags,
+            complete=complete,
+            has_held=has_held,
+            approvals=approvals,
+        )
+        output.lines(lines)
         if not time:
             output.lines(other_held_lines(response, listed, flags))
 
@@ -170,23 +179,28 @@ async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str
     # This first parse only detects a skipped time.
     try:
         times.parse_when(time, zone or "UTC", sidecar_clock.now_ms())
-    except times.SkippedTimeError as left_out:
-        tenant, name = job
-        request = job_pb2.PreviewJobRequest(
-            tenant=tenant, name=name, from_wall_ms=left_out.from_ms, count=PREVIEW_COUNT
-        )
-        preview = await calls.send(target, request, channel)
-        for due in preview.due:
-            if due.due_wall_ms <= left_out.until_ms and sentences.is_moved_from_gap(due.clock_change):
-                target.print_notice(f"{left_out}; the job is due at {format_zoned_time(due.due_wall_ms, zone)} instead")
-                return int(due.due_wall_ms)
-        message = f"TIME: {left_out}, and the job is not due in its place"
-        command = f"tenure job preview {display.quote(f'{tenant}/{name}')} --from {left_out.from_ms}"
-        todo = f"to see when it is due:\n{command}{target.connection_flags}"
-        raise UsageError(message, todo=todo) from left_out
+    except times.SkippedTimeError as skipped:
+        return await _find_moved_due_time(target, channel, job, zone, skipped)
     except ValueError:
         pass  # parse_time below reports it as a usage error.
     return job_helpers.parse_time(time, zone, "TIME")
+
+
+async def _find_moved_due_time(
+    target: Target, channel: Channel, job: tuple[str, str], zone: str, skipped: times.SkippedTimeError
+) -> int:
+    """Return the due time that replaces a skipped local time. Raise UsageError if there is none."""
+    tenant, name = job
+    request = job_pb2.PreviewJobRequest(tenant=tenant, name=name, from_wall_ms=skipped.from_ms, count=PREVIEW_COUNT)
+    preview = await calls.send(target, request, channel)
+    for due in preview.due:
+        if due.due_wall_ms <= skipped.until_ms and sentences.is_moved_from_gap(due.clock_change):
+            target.print_notice(f"{skipped}; the job is due at {format_zoned_time(due.due_wall_ms, zone)} instead")
+            return int(due.due_wall_ms)
+    message = f"TIME: {skipped}, and the job is not due in its place"
+    command = f"tenure job preview {display.quote(f'{tenant}/{name}')} --from {skipped.from_ms}"
+    todo = f"to see when it is due:\n{command}{target.connection_flags}"
+    raise UsageError(message, todo=todo) from skipped
 
 
 def explanation_lines(
@@ -214,16 +228,7 @@ def explanation_lines(
             lines.append("")
         lines += occurrence_lines(occurrence, story, zone, response.explanation, complete=complete)
         lines += [f"  {line}" for line in loss_lines([occurrence])]
-
-        key = (occurrence.due_wall_ms, occurrence.sequence)
-        own_approvals = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
-        for approval in own_approvals[:APPROVALS_SHOWN_MAX]:
-            if approval.function:
-                lines.append(f"{label('approval')}{approval.approval_id}")
-            lines += fact_lines(approval, flags)
-        if len(own_approvals) > APPROVALS_SHOWN_MAX:
-            lines += [f"  And {len(own_approvals) - APPROVALS_SHOWN_MAX} more. To list them:"]
-            lines += [f"tenure approval ls --tenant {display.quote(occurrence.tenant)}{flags}"]
+        lines += _approval_lines(occurrence, approvals, flags)
 
     # Omit an explanation that only repeats the state, such as "succeeded".
     states = (display.enum(each, "state") for each in response.occurrences)
@@ -233,6 +238,23 @@ def explanation_lines(
         lines.append(heading + sentences.without_code(response.explanation))
     advice = advice_lines(response, stories, flags, has_held=has_held)
     return [*lines, *adjacent_due_lines(response, zone), *advice]
+
+
+def _approval_lines(
+    occurrence: job_pb2.Occurrence, approvals: Sequence[approval_pb2.Approval], flags: str
+) -> list[str]:
+    """Describe those of the ``approvals`` that belong to the occurrence."""
+    lines: list[str] = []
+    key = (occurrence.due_wall_ms, occurrence.sequence)
+    own_approvals = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
+    for approval in own_approvals[:APPROVALS_SHOWN_MAX]:
+        if approval.function:
+            lines.append(f"{label('approval')}{approval.approval_id}")
+        lines += fact_lines(approval, flags)
+    if len(own_approvals) > APPROVALS_SHOWN_MAX:
+        lines += [f"  And {len(own_approvals) - APPROVALS_SHOWN_MAX} more. To list them:"]
+        lines += [f"tenure approval ls --tenant {display.quote(occurrence.tenant)}{flags}"]
+    return lines
 
 
 def all_ended(response: job_pb2.ExplainOccurrenceResponse) -> bool:
@@ -246,7 +268,6 @@ def occurrence_lines(
     flags = "".join(f", {flag}" for flag in ("canary", "shadow") if getattr(occurrence, flag))
     number = f"sequence {occurrence.sequence}, " if occurrence.sequence else ""
     due = format_zoned_time(occurrence.due_wall_ms, zone)
-    progress = occurrence.progress
     # One history entry can stand for a range of due times.
     if occurrence.count > 1:
         due = f"{format_zoned_time(occurrence.first_due_wall_ms, zone)} to {due}, {occurrence.count} times"
@@ -257,6 +278,20 @@ def occurrence_lines(
         *timeline_lines(story, occurrence.due_wall_ms, explanation, complete=complete),
     ]
 
+    lines += _total_lines(occurrence)
+    if occurrence.result:
+        lines.append(f"{label('result')}{display.content(occurrence.result)}")
+
+    lines += failed_call_lines(story)
+    lines += _error_lines(occurrence)
+    for notice in story.notices:
+        lines += effect_list_lines("NOTICE", notice)
+    return lines
+
+
+def _total_lines(occurrence: job_pb2.Occurrence) -> list[str]:
+    progress = occurrence.progress
+    lines = []
     if progress.steps or progress.effects:
         doubts = f", {count_doubts(progress)} in doubt" if count_doubts(progress) else ""
         # An entry that holds a whole changed path is stored as an effect, but is not a call of the handler.
@@ -267,20 +302,18 @@ def occurrence_lines(
         lines.append(f"{label('cost')}{format_cost(occurrence.cost)}{format_unconfirmed(occurrence.in_doubt, '; ')}")
     if occurrence.attempt > 1:
         lines.append(f"{label('attempts')}{occurrence.attempt}")
-    if occurrence.result:
-        lines.append(f"{label('result')}{display.content(occurrence.result)}")
-
-    lines += failed_call_lines(story)
-    # The reason for a deferral is already in the timeline, and is not repeated as an error.
-    deferrals = (step.reason for step in occurrence.steps if step.cause == EndCause.DEFERRED)
-    if occurrence.error not in ("", *deferrals):
-        # The story gives its own advice and commands, so remove those in the error.
-        error = sentences.without_command(occurrence.error) if progress.effects else occurrence.error
-        error = sentences.without_code(without_advice(error))
-        lines.append(f"{label('error')}{error}")
-    for notice in story.notices:
-        lines += effect_list_lines("NOTICE", notice)
     return lines
+
+
+def _error_lines(occurrence: job_pb2.Occurrence) -> list[str]:
+    error = occurrence.error
+    deferral_reasons = [step.reason for step in occurrence.steps if step.cause == EndCause.DEFERRED]
+    if not error or error in deferral_reasons:  # The timeline already shows the reason for a deferral.
+        return []
+    # The story gives its own advice and commands, so remove those in the error.
+    if occurrence.progress.effects:
+        error = sentences.without_command(error)
+    return [f"{label('error')}{sentences.without_code(without_advice(error))}"]
 
 
 def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -> list[str]:
@@ -288,7 +321,8 @@ def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -
     lines = []
     # When the output shows an occurrence, omit the previous due time if the job did not exist yet at that time. The
     # user could mistake it for a missed run.
-    if response.previous_due_wall_ms > (response.job.created_wall_ms if response.occurrences else 0):
+    cutoff_ms = response.job.created_wall_ms if response.occurrences else 0
+    if response.previous_due_wall_ms > cutoff_ms:
         lines.append(f"{label('before')}due {format_zoned_time(response.previous_due_wall_ms, zone)}")
     if response.next_due_wall_ms:
         lines.append(f"{label('after')}due {format_zoned_time(response.next_due_wall_ms, zone)}")

@@ -13,7 +13,7 @@ from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.options import AllTenants, OutputFormat
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.redacted import is_placeholder
@@ -35,25 +35,18 @@ async def export(
     from sidecar.files import job_yaml
 
     request = job_pb2.ListJobsRequest(tenant="" if everywhere else target.tenant, prefix=prefix)
-    slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
     async with target.channel() as channel:
-
-        async def whole(job: job_pb2.Job) -> job_pb2.JobDefinition:
-            """Fetch a job's complete definition, including its payload."""
-            async with slots:
-                found = await job_helpers.get_job(target, channel, job.tenant, job.name)
-            return job_pb2.JobDefinition(tenant=job.tenant, name=job.name, spec=found.spec)
-
         listed = await calls.fetch_all(target, request, "jobs", channel)
-        jobs = await asyncio.gather(*map(whole, listed))
+        slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+        jobs = await asyncio.gather(*(_fetch_definition(target, channel, job, slots) for job in listed))
         budgets = await budget_changes.fetch_budgets(target, channel) if any(job.cost.budgets for job in listed) else {}
         fetching = limits.fetch_limits(target, channel, sorted({job.tenant for job in listed}))
         all_limits = await left_out.unless_unsupported(fetching, {})
         notes = await left_out.find(target, channel, request.tenant, listed) if listed else []
 
     covering = budget_changes.select_covering(budgets, listed)
-    redacted = any(is_placeholder(budget.spec.notify) for budget in covering)
-    if redacted or any(job_yaml.has_placeholders(job.spec) for job in jobs):
+    has_redacted_budget = any(is_placeholder(budget.spec.notify) for budget in covering)
+    if has_redacted_budget or any(job_yaml.has_placeholders(job.spec) for job in jobs):
         message = "the viewer role cannot read payloads and webhook URLs, so the exported file would be incomplete"
         raise CliError(message, reason="NOT_ALLOWED", todo="run the command as an agent or operator")
 
@@ -79,3 +72,12 @@ async def export(
     # Print these warnings even with --json, because nothing in the exported file shows that state was left out.
     for note in notes:
         print(display.foreign(f"tenure: warning: the export leaves out {note}"), file=sys.stderr)
+
+
+async def _fetch_definition(
+    target: Target, channel: Channel, job: job_pb2.Job, slots: asyncio.Semaphore
+) -> job_pb2.JobDefinition:
+    """Fetch a job's complete definition, including its payload."""
+    async with slots:
+        found = await job_helpers.get_job(target, channel, job.tenant, job.name)
+    return job_pb2.JobDefinition(tenant=job.tenant, name=job.name, spec=found.spec)

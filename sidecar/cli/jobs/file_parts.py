@@ -126,7 +126,9 @@ def locate_error(error: Exception, located: Sequence[Located]) -> CliError | Non
     from sidecar.files.job_files import to_file_notation
 
     failure = explain(error)
-    if failure is not None and failure.reason == "JOB_REVISION_MISMATCH" and failure.facts.get("expected") == "0":
+    if failure is None:
+        return None
+    if failure.reason == "JOB_REVISION_MISMATCH" and failure.facts.get("expected") == "0":
         todo = (
             "the file says expected_revision: 0, which only allows creating the job. Remove that key to change "
             "the job; or give this one another name ('tenure job import' has --prefix) to keep both"
@@ -134,8 +136,8 @@ def locate_error(error: Exception, located: Sequence[Located]) -> CliError | Non
         return CliError(failure.message, reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts)
 
     # The sidecar names the field like "jobs[3].spec.timeout_ms": the job's index, then the path within it.
-    found = _FIELD.match(failure.facts.get("field", "")) if failure is not None else None
-    if failure is None or found is None or int(found[1]) >= len(located):
+    found = _FIELD.match(failure.facts.get("field", ""))
+    if found is None or int(found[1]) >= len(located):
         return None
     job = located[int(found[1])]
     path = found[2]

@@ -61,16 +61,20 @@ async def fetch_held(target: Target, channel: Channel, jobs: Selection, limit: i
     for each in found:
         # A list has only the first doubts of an occurrence, and none before release 0.5.0.
         if len(each.progress.entries) < each.progress.effects_in_doubt:
-            response = await job_helpers.explain_at(target, channel, each.tenant, each.job, each.due_wall_ms)
-            for current in (one for one in response.occurrences if one.sequence == each.sequence):
-                # Take the full progress, but keep only its entries in doubt.
-                each.progress.CopyFrom(current.progress)
-                del each.progress.entries[:]
-                each.progress.entries.extend(facts.list_doubts(current))
+            await _load_all_doubts(target, channel, each)
         # An older sidecar states no cause, so derive it.
         for entry in each.progress.entries:
             entry.doubt_cause = cause_of(entry)
     return found
+
+
+async def _load_all_doubts(target: Target, channel: Channel, occurrence: job_pb2.Occurrence) -> None:
+    response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
+    for current in (one for one in response.occurrences if one.sequence == occurrence.sequence):
+        # Take the full progress, but keep only its entries in doubt.
+        occurrence.progress.CopyFrom(current.progress)
+        del occurrence.progress.entries[:]
+        occurrence.progress.entries.extend(facts.list_doubts(current))
 
 
 def list_doubts(occurrences: Iterable[job_pb2.Occurrence]) -> list[Doubt]:

@@ -98,14 +98,21 @@ def read_text(file: Path) -> str:
 def write_job_file(out: Path, text: str) -> None:
     """Write ``text`` to ``out``. An existing file is replaced only if it is empty or starts like an earlier import."""
     try:
-        if out.is_file() and out.stat().st_size:
-            with out.open("rb") as file:
-                if not re.match(rb"(#.*\n|---|\s)*jobs:", file.read(1 << 16)):
-                    message = f"{out} already exists and is not an earlier import, so it was not changed"
-                    raise CliError(message, reason="FILE_EXISTS", todo="name another file with --out")
+        if _has_other_content(out):
+            message = f"{out} already exists and is not an earlier import, so it was not changed"
+            raise CliError(message, reason="FILE_EXISTS", todo="name another file with --out")
         out.write_text(text)
     except OSError as error:
         raise UsageError(f"{out}: {error.strerror}") from error
+
+
+def _has_other_content(path: Path) -> bool:
+    """Return whether the file holds something other than an earlier import."""
+    if not path.is_file() or path.stat().st_size == 0:
+        return False
+    with path.open("rb") as file:
+        start = file.read(64 * 1024)
+    return re.match(rb"(#.*\n|---|\s)*jobs:", start) is None
 
 
 def finish(found: list[Imported], report: Report, prefix: str, files: str, out: Path | None, *, json: bool) -> None:
@@ -118,13 +125,12 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
     if not json:
         for line in report.lines:
             print(display.foreign(line), file=sys.stderr)
+    if not kept and not report.lines:
+        raise CliError(f"there is no job in {files}, only comments or nothing", reason="IMPORT")
     if not kept:
         # With --json, the report was not printed, so the error must carry it.
-        todo = "see the lines above" if report.lines and not json else " ".join(report.lines)
-        message = (
-            "no job could be carried over" if report.lines else f"there is no job in {files}, only comments or nothing"
-        )
-        raise CliError(message, reason="IMPORT", todo=todo)
+        todo = " ".join(report.lines) if json else "see the lines above"
+        raise CliError("no job could be carried over", reason="IMPORT", todo=todo)
 
     text = file_of(kept)
     if out is not None:
@@ -138,13 +144,15 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
     if out is None:
         print(text, end="")
 
+    _print_summary(report, len(kept), out)
+
+
+def _print_summary(report: Report, job_count: int, out: Path | None) -> None:
     lost = (
-        "everything is carried over"
-        if not report.lost
-        else f"{display.pluralize(report.lost, 'thing')} not carried over"
+        f"{display.pluralize(report.lost, 'thing')} not carried over" if report.lost else "everything is carried over"
     )
     remarks = f", {display.pluralize(len(report.lines), 'remark')} above" if report.lines else ""
-    print(f"{display.pluralize(len(kept), 'job')}; {lost}{remarks}", file=sys.stderr)
+    print(f"{display.pluralize(job_count, 'job')}; {lost}{remarks}", file=sys.stderr)
     print("what is different from now on:", file=sys.stderr)
     for difference in report.differences:
         print(f"  * {difference}", file=sys.stderr)

@@ -54,15 +54,7 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
     pending = await unless_unsupported(calls.fetch_all(target, request, "approvals", channel), [])
     approvals = sorted({f"{each.tenant}/{each.job}" for each in pending if (each.tenant, each.job) in names})
 
-    listing = calls.send(target, tenant_pb2.ListTenantsRequest(), channel)
-    listed = await unless_unsupported(listing, tenant_pb2.ListTenantsResponse())
-    own = [each for each in listed.tenants if each.tenant in tenants]
-    hooks = [f"tenant {each.tenant}" for each in own if each.hooks.ListFields()]
-    if listed.cluster.hooks.ListFields():
-        hooks.append("the fleet")
-    quotas = [f"tenant {each.tenant}" for each in own if each.has_shares]
-    if listed.default_shares:
-        quotas.append("the default for all tenants")
+    hooks, quotas = await _find_tenant_settings(target, channel, tenants)
 
     held_request = job_pb2.ListOccurrencesRequest(tenant=tenant, held_only=True)
     held = Counter(
@@ -79,6 +71,26 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
     ]
 
 
+async def _find_tenant_settings(
+    target: Target, channel: grpc.aio.Channel, tenants: set[str]
+) -> tuple[list[str], list[str]]:
+    """Return the scopes that set default webhooks for these tenants, and the scopes that set their quotas."""
+    listing = calls.send(target, tenant_pb2.ListTenantsRequest(), channel)
+    listed = await unless_unsupported(listing, tenant_pb2.ListTenantsResponse())
+    own = [each for each in listed.tenants if each.tenant in tenants]
+    hooks = [f"tenant {each.tenant}" for each in own if each.hooks.ListFields()]
+    if listed.cluster.hooks.ListFields():
+        hooks.append("the fleet")
+    quotas = [f"tenant {each.tenant}" for each in own if each.has_shares]
+    if listed.default_shares:
+        quotas.append("the default for all tenants")
+    return hooks, quotas
+
+
 def _format(switch: switch_pb2.Switch) -> str:
-    scope = f"tenant {switch.tenant}" if switch.tenant else "the fleet"
-    return f"{display.enum(switch, 'mode')} of {f'{switch.tenant}/{switch.job}' if switch.job else scope}"
+    mode = display.enum(switch, "mode")
+    if switch.job:
+        return f"{mode} of {switch.tenant}/{switch.job}"
+    if switch.tenant:
+        return f"{mode} of tenant {switch.tenant}"
+    return f"{mode} of the fleet"

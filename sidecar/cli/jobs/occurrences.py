@@ -99,8 +99,10 @@ async def trigger(
     request.reason = reason
     request.request_id = calls.new_request_id()
     request.despite_pause = despite_pause
-    if payload is not None or payload_file is not None:
-        request.payload = payload.encode() if payload is not None else read_file(payload_file) or b""
+    if payload is not None:
+        request.payload = payload.encode()
+    elif payload_file is not None:
+        request.payload = read_file(payload_file) or b""
     async with target.channel() as channel:
         if key is None:  # a key states which work is new
             await repairs.warn_before_trigger(target, channel, Selection(tenant, name, is_pattern=False), ask=not yes)
@@ -247,6 +249,10 @@ async def backfill(
     if target.json:
         target.print(calls.as_dict(response))
         return
+    _print_backfill(response, zone, dry_run=dry_run)
+
+
+def _print_backfill(response: job_pb2.BackfillJobResponse, zone: str, *, dry_run: bool) -> None:
     verb = "would run" if dry_run else "will run"
     words = {"created": verb, "succeeded": "has succeeded", "running": "is running", "pending": "is already queued"}
     words |= {what: why for what, (why, _) in bulk_backfill.LEFT_OUT.items()}
@@ -269,13 +275,11 @@ def parse_range(from_: str, to: str, zone: str) -> tuple[int, int]:
         to_ms = min(to_ms, now_ms)
     start = format_zoned_time(from_ms, zone)
     end = format_zoned_time(to_ms, zone)
-    message = ""
+    todo = "'now' means up to now"
     if to_ms > now_ms:
-        message = f"TO is {end}, which is in the future (it is {format_zoned_time(now_ms, zone)})"
-    elif from_ms >= to_ms:
-        message = f"FROM is {start}, which is not before TO, {end}"
-    if message:
-        raise UsageError(message, todo="'now' means up to now")
+        raise UsageError(f"TO is {end}, which is in the future (it is {format_zoned_time(now_ms, zone)})", todo=todo)
+    if from_ms >= to_ms:
+        raise UsageError(f"FROM is {start}, which is not before TO, {end}", todo=todo)
     return from_ms, to_ms
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Annotated
 
 import click
@@ -18,9 +19,36 @@ from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun
 from sidecar.cli.terminal.options import Actor
-from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+
+_FLEET = ""  # the tenant of a limit or budget that belongs to the fleet
+
+
+@dataclass(frozen=True)
+class _Files:
+    """The job files given with -f, and the names that they define now."""
+
+    paths: Sequence[str]
+    tenants: Sequence[str]
+    job_names: set[str]  # TENANT/NAME
+    limit_keys: set[tuple[str, str]]  # (tenant, name)
+    budget_keys: set[tuple[str, str]]
+
+
+@dataclass(frozen=True)
+class _Removed:
+    """The definitions that have left the code or the files, and that the cluster still stores."""
+
+    reason: str
+    jobs: Sequence[job_pb2.Job]
+    limits: Sequence[limit_pb2.Limit] = ()
+    budgets: Sequence[budget_pb2.Budget] = ()  # without their specs, so that storing them deletes them
+
+    @property
+    def count(self) -> int:
+        return len(self.jobs) + len(self.limits) + len(self.budgets)
 
 
 @calling
@@ -45,99 +73,137 @@ async def prune(
     first. Agents that are only temporarily down define their jobs again when they reconnect. Deleting a job
     cancels its waiting occurrences. Protected jobs are deleted only with -f, by an operator.
     """
-    from sidecar.files import job_files
-
-    located, limits_wanted, budgets_wanted = job_files.load_all(file, target.tenant) if file else ([], [], [])
-    wanted = {each.name for each in located}
-    named_tenants = {each.definition.tenant for each in located} | {limit.tenant for limit in limits_wanted}
-    tenants = sorted(named_tenants - {""}) or [target.tenant]
-
+    files = _read_files(file, target.tenant) if file else None
     async with target.channel() as channel:
-        requests = [job_pb2.ListJobsRequest(tenant=tenant) for tenant in tenants]
-        jobs = [job for each in requests for job in await calls.fetch_all(target, each, "jobs", channel)]
-        if file:
-            sources = {source_label(each) for each in file}
-            # Children first, because a budget cannot be deleted while it is a parent.
-            budgets = budget_changes.parents_first(await budget_changes.fetch_budgets(target, channel))[::-1]
-            known_sources = sorted(({job.source for job in jobs} | {budget.source for budget in budgets}) - {""})
-            if not sources & {*known_sources}:
-                todo = f"name the file as 'tenure job apply' did: {', '.join(known_sources)}" if known_sources else ""
-                raise CliError(f"no job was applied from {', '.join(file)}", reason="NOT_FOUND", todo=todo)
-            jobs_gone = [job for job in jobs if job.source in sources and f"{job.tenant}/{job.name}" not in wanted]
-
-            limit_keys = {(limit.tenant, limit.name) for limit in limits_wanted}
-            found = await limits.fetch_limits(target, channel, tenants)
-            limits_gone = [limit for key, limit in found.items() if limit.source in sources and key not in limit_keys]
-
-            kept = {(budget.tenant, budget.name) for budget in budgets_wanted}
-            scopes = {"", *tenants, *(tenant for tenant, _ in kept)}
-            of_file = [each for each in budgets if each.source in sources and each.tenant in scopes]
-            # Storing a budget without a spec deletes it.
-            budgets_gone = [budget_changes.with_spec(b, None) for b in of_file if (b.tenant, b.name) not in kept]
+        if files is None:
+            removed = await _find_removed_from_code(target, channel)
         else:
-            # Any agent can send a definition for a protected job. That must not get the job pruned.
-            of_code = [job for job in jobs if job.defined_by_code and not job.spec.protected]
-            jobs_gone = [job for job in of_code if not job.definers and not job.workers]
-            limits_gone = []
-            budgets_gone = []
-
-        # List what is removed.
-        reason = f"it has left {', '.join(file)}" if file else "it has left the code of the agents"
-        is_preview = dry_run or not yes
-        removed = "to be removed" if is_preview else "is removed"
-        cancels = "would cancel" if is_preview else "cancels"
-        for job in jobs_gone:
-            output.line(f"{job.tenant}/{job.name}: {removed}, {reason}")
-            if job.pending:
-                waiting = display.pluralize(job.pending, "waiting occurrence")
-                output.line(f"  this {cancels} {waiting}")
-        for limit in limits_gone:
-            output.line(f"limit {limit.name}: {removed}, {reason}")
-        for budget in budgets_gone:
-            output.line(f"budget {budget.name}: {removed}, {reason}")
-        count = len(jobs_gone) + len(limits_gone) + len(budgets_gone)
-        if not count:
-            output.line("nothing to remove")
-
-        deletes = [
-            job_pb2.DeleteJobRequest(
-                tenant=job.tenant, name=job.name, actor=actor, reason=reason, request_id=calls.new_request_id()
-            )
-            for job in jobs_gone
-        ]
-        # Setting a limit without bounds removes it.
-        removals = [
-            limits.build_request(type(each)(tenant=each.tenant, name=each.name), actor, reason) for each in limits_gone
-        ]
+            removed = await _find_removed_from_files(target, channel, files)
+        _print_removed(removed, is_preview=dry_run or not yes)
 
         if dry_run:
-            dry_runs = DryRuns(target, channel)
-            for request in (*removals, *deletes):
-                await dry_runs.send(request)
-            for budget in budgets_gone:
-                try:
-                    await dry_runs.send(budget_changes.build_request(budget, actor, reason))
-                except Exception as error:
-                    if reason_of(error) != "BUDGET_IN_USE":
-                        raise
-                    # The dry run has deleted nothing, so the budget's users may all be part of this prune.
-                    await reject_if_still_used(target, channel, budget, jobs_gone, budgets_gone)
-
-        if dry_run or not count:
+            await _check_deletion(target, channel, removed, actor)
             return
-        if not yes and not confirm_removal(count):
+        if not removed.count:
             return
+        if not yes and not confirm_removal(removed.count):
+            return
+        responses = await _delete(target, channel, removed, actor)
+    _report_deleted_jobs(target, responses)
 
-        for removal in removals:
-            await calls.send(target, removal, channel)
-        cancelled = 0
-        interrupted = 0
-        for request in deletes:
-            response = await calls.send(target, request, channel)
-            cancelled += response.cancelled
-            interrupted += response.interrupted
-        await budget_changes.store(target, channel, budgets_gone, actor, reason)
-    target.print_notice(f"removed {display.pluralize(len(jobs_gone), 'job')}; their history stays until it expires")
+
+def _read_files(paths: Sequence[str], default_tenant: str) -> _Files:
+    from sidecar.files import job_files
+
+    jobs, shared_limits, budgets = job_files.load_all(paths, default_tenant)
+    named_tenants = {job.definition.tenant for job in jobs} | {limit.tenant for limit in shared_limits}
+    return _Files(
+        paths=paths,
+        tenants=sorted(named_tenants - {_FLEET}) or [default_tenant],
+        job_names={job.name for job in jobs},
+        limit_keys={(limit.tenant, limit.name) for limit in shared_limits},
+        budget_keys={(budget.tenant, budget.name) for budget in budgets},
+    )
+
+
+async def _fetch_jobs(target: Target, channel: Channel, tenants: Sequence[str]) -> list[job_pb2.Job]:
+    jobs: list[job_pb2.Job] = []
+    for tenant in tenants:
+        jobs += await calls.fetch_all(target, job_pb2.ListJobsRequest(tenant=tenant), "jobs", channel)
+    return jobs
+
+
+async def _find_removed_from_code(target: Target, channel: Channel) -> _Removed:
+    jobs = await _fetch_jobs(target, channel, [target.tenant])
+    # Any agent can send a definition for a protected job. That must not get the job pruned.
+    candidates = [job for job in jobs if job.defined_by_code and not job.spec.protected]
+    abandoned = [job for job in candidates if not job.definers and not job.workers]
+    return _Removed(reason="it has left the code of the agents", jobs=abandoned)
+
+
+async def _find_removed_from_files(target: Target, channel: Channel, files: _Files) -> _Removed:
+    jobs = await _fetch_jobs(target, channel, files.tenants)
+    sources = {source_label(path) for path in files.paths}
+    # Children first, because a budget cannot be deleted while it is a parent.
+    budgets = budget_changes.parents_first(await budget_changes.fetch_budgets(target, channel))[::-1]
+    known_sources = sorted(({job.source for job in jobs} | {budget.source for budget in budgets}) - {""})
+    if sources.isdisjoint(known_sources):
+        todo = f"name the file as 'tenure job apply' did: {', '.join(known_sources)}" if known_sources else ""
+        raise CliError(f"no job was applied from {', '.join(files.paths)}", reason="NOT_FOUND", todo=todo)
+
+    stored_limits = await limits.fetch_limits(target, channel, files.tenants)
+    budget_tenants = {_FLEET, *files.tenants, *(tenant for tenant, _ in files.budget_keys)}
+    applied_budgets = [each for each in budgets if each.source in sources and each.tenant in budget_tenants]
+    return _Removed(
+        reason=f"it has left {', '.join(files.paths)}",
+        jobs=[job for job in jobs if job.source in sources and f"{job.tenant}/{job.name}" not in files.job_names],
+        limits=[each for key, each in stored_limits.items() if each.source in sources and key not in files.limit_keys],
+        budgets=[
+            budget_changes.with_spec(each, None)
+            for each in applied_budgets
+            if (each.tenant, each.name) not in files.budget_keys
+        ],
+    )
+
+
+def _print_removed(removed: _Removed, *, is_preview: bool) -> None:
+    status = f"to be removed, {removed.reason}" if is_preview else f"is removed, {removed.reason}"
+    for job in removed.jobs:
+        output.line(f"{job.tenant}/{job.name}: {status}")
+        if job.pending:
+            waiting = display.pluralize(job.pending, "waiting occurrence")
+            output.line(f"  this would cancel {waiting}" if is_preview else f"  this cancels {waiting}")
+    for limit in removed.limits:
+        output.line(f"limit {limit.name}: {status}")
+    for budget in removed.budgets:
+        output.line(f"budget {budget.name}: {status}")
+    if not removed.count:
+        output.line("nothing to remove")
+
+
+def _build_job_requests(removed: _Removed, actor: str) -> list[job_pb2.DeleteJobRequest]:
+    return [
+        job_pb2.DeleteJobRequest(
+            tenant=job.tenant, name=job.name, actor=actor, reason=removed.reason, request_id=calls.new_request_id()
+        )
+        for job in removed.jobs
+    ]
+
+
+def _build_limit_requests(removed: _Removed, actor: str) -> list[limit_pb2.SetLimitRequest]:
+    # Setting a limit without bounds deletes it.
+    unbounded = [limit_pb2.Limit(tenant=limit.tenant, name=limit.name) for limit in removed.limits]
+    return [limits.build_request(limit, actor, removed.reason) for limit in unbounded]
+
+
+async def _check_deletion(target: Target, channel: Channel, removed: _Removed, actor: str) -> None:
+    """Send each deletion as a dry run, and raise the first rejection."""
+    dry_runs = DryRuns(target, channel)
+    for request in (*_build_limit_requests(removed, actor), *_build_job_requests(removed, actor)):
+        await dry_runs.send(request)
+    for budget in removed.budgets:
+        try:
+            await dry_runs.send(budget_changes.build_request(budget, actor, removed.reason))
+        except Exception as error:
+            if reason_of(error) != "BUDGET_IN_USE":
+                raise
+            # The dry run has deleted nothing, so the budget's users may all be part of this prune.
+            await reject_if_still_used(target, channel, budget, removed.jobs, removed.budgets)
+
+
+async def _delete(target: Target, channel: Channel, removed: _Removed, actor: str) -> list[job_pb2.DeleteJobResponse]:
+    """Delete the limits, jobs and budgets. Return the response for each job."""
+    for request in _build_limit_requests(removed, actor):
+        await calls.send(target, request, channel)
+    responses = [await calls.send(target, each, channel) for each in _build_job_requests(removed, actor)]
+    await budget_changes.store(target, channel, removed.budgets, actor, removed.reason)
+    return responses
+
+
+def _report_deleted_jobs(target: Target, responses: Sequence[job_pb2.DeleteJobResponse]) -> None:
+    cancelled = sum(each.cancelled for each in responses)
+    interrupted = sum(each.interrupted for each in responses)
+    target.print_notice(f"removed {display.pluralize(len(responses), 'job')}; their history stays until it expires")
     if cancelled or interrupted:
         waiting = display.pluralize(cancelled, "waiting occurrence")
         runs = display.pluralize(interrupted, "run")
@@ -160,7 +226,7 @@ async def reject_if_still_used(
     removed |= {("budget", each.tenant, each.name) for each in budgets_gone}
     for kind, tenant, name in users:
         # The name can mean a budget of the user's tenant or of the fleet. Reject only if this is its sole match.
-        owners = {owner for owner in (tenant, "") if (owner, budget.name) in budgets}
+        owners = {owner for owner in (tenant, _FLEET) if (owner, budget.name) in budgets}
         if (kind, tenant, name) not in removed and owners == {budget.tenant}:
             message = f"{kind} {name} names budget {budget.name}: change or remove the {kind} first"
             raise CliError(message, reason="BUDGET_IN_USE")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, Outcome, has_outcome
@@ -61,26 +62,33 @@ async def _find_unrepaired(target: Target, channel: Channel, job: Selection) -> 
 
     Ignore a scheduled occurrence if a later occurrence has succeeded, unless it is held for review.
     """
-
-    async def find_latest(state: str, wanted: Callable[[job_pb2.Occurrence], bool] | None) -> job_pb2.Occurrence | None:
-        number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state}")
-        request = job_pb2.ListOccurrencesRequest(tenant=job.tenant, job=job.name, state=number)
-        pages = calls.fetch_pages(target, request, "occurrences", channel, wanted=wanted)
-        return await anext((each async for page in pages for each in page), None)
-
-    succeeded = await find_latest("SUCCEEDED", None)
-    success_ms = succeeded.due_wall_ms if succeeded else 0
-
-    def is_unrepaired(each: job_pb2.Occurrence) -> bool:
-        may_have_run = each.attempt or each.restored
-        if not may_have_run:
-            return False
-        if each.held:
-            return True
-        # A later success makes a scheduled occurrence obsolete, but each trigger is work of its own.
-        is_still_needed = each.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER or each.due_wall_ms > success_ms
-        return each.can_retry and is_still_needed
-
+    success = await _find_latest(target, channel, job, "SUCCEEDED")
+    wanted = partial(_is_unrepaired, last_success_ms=success.due_wall_ms if success else 0)
     states = ("FAILED", "UNKNOWN", "CANCELLED", "MISSED")
-    found = await asyncio.gather(*(find_latest(state, is_unrepaired) for state in states))
+    found = await asyncio.gather(*(_find_latest(target, channel, job, state, wanted) for state in states))
     return max(filter(None, found), key=lambda each: each.due_wall_ms, default=None)
+
+
+async def _find_latest(
+    target: Target,
+    channel: Channel,
+    job: Selection,
+    state: str,
+    wanted: Callable[[job_pb2.Occurrence], bool] | None = None,
+) -> job_pb2.Occurrence | None:
+    number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state}")
+    request = job_pb2.ListOccurrencesRequest(tenant=job.tenant, job=job.name, state=number)
+    pages = calls.fetch_pages(target, request, "occurrences", channel, wanted=wanted)
+    return await anext((each async for page in pages for each in page), None)
+
+
+def _is_unrepaired(occurrence: job_pb2.Occurrence, *, last_success_ms: int) -> bool:
+    may_have_run = occurrence.attempt or occurrence.restored
+    if not may_have_run:
+        return False
+    if occurrence.held:
+        return True
+    # A later success makes a scheduled occurrence obsolete, but each trigger is work of its own.
+    is_triggered = occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER
+    is_still_needed = is_triggered or occurrence.due_wall_ms > last_success_ms
+    return occurrence.can_retry and is_still_needed

@@ -85,11 +85,11 @@ async def retry(
     async with target.channel() as channel:
         await require_retries(target, channel)
         selection = await patterns.select(target, channel, job)
-        many = all_ or selection.is_pattern
-        is_search = bool(many or outcomes or since)
+        is_batch = all_ or selection.is_pattern
+        is_search = bool(is_batch or outcomes or since)
         if time and is_search:
             raise _usage("TIME selects one occurrence, so it cannot be used with a pattern, --all, --state or --since")
-        if from_step and many:
+        if from_step and is_batch:
             raise _usage("--from-step applies to one occurrence, so it cannot be used with a pattern or --all")
 
         # Find the occurrences. A pattern has no single job, so its definition stays empty and its times are UTC.
@@ -108,18 +108,12 @@ async def retry(
             latest = await retry_selection.find_latest(target, channel, selection)
             found = [latest] if latest is not None else []
 
-        if many:
+        if is_batch:
             status = await retry_batch.retry_all(target, channel, found, template, yes=yes)
             if status != DONE:
                 raise SystemExit(status)
-        elif not found:
-            message = f"{selection} has no matching occurrence that did not succeed"
-            todo = "" if outcomes else "to retry a success with effects not done, add --state not-done"
-            raise CliError(message, reason="NOTHING_TO_RETRY", todo=todo)
-        elif len(found) > 1:
-            raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
         else:
-            occurrence = found[0]
+            occurrence = _require_one(found, selection, has_state_filter=bool(outcomes))
             # With --from-step, retry_one asks, after its preview.
             ask = not (yes or dry_run or from_step)
             if repeat_at_most_once and facts.repeats_at_most_once(occurrence, definition):
@@ -128,6 +122,18 @@ async def retry(
                 template.drop_from_step = await retry_from_step.find_step(target, channel, occurrence, from_step)
             await later_effects.warn(target, channel, occurrence, ask=ask)
             await retry_one(target, channel, occurrence, template, yes=yes)
+
+
+def _require_one(
+    found: list[job_pb2.Occurrence], selection: patterns.Selection, *, has_state_filter: bool
+) -> job_pb2.Occurrence:
+    if not found:
+        message = f"{selection} has no matching occurrence that did not succeed"
+        todo = "" if has_state_filter else "to retry a success with effects not done, add --state not-done"
+        raise CliError(message, reason="NOTHING_TO_RETRY", todo=todo)
+    if len(found) > 1:
+        raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
+    return found[0]
 
 
 async def require_retries(target: Target, channel: Channel) -> None:
@@ -185,11 +191,15 @@ async def retry_one(
         # Add the dropped steps to the JSON output.
         response.from_step.CopyFrom(preview.from_step)
     kept = "The other steps and completed effects" if template.drop_from_step else "Completed steps and effects"
-    start = f"dry run, nothing is changed: {name} would be" if template.dry_run else f"{name} is"
+    headline = (
+        f"dry run, nothing is changed: {name} would be queued again."
+        if template.dry_run
+        else f"{name} is queued again."
+    )
     calls.print_result(
         target,
         response,
-        f"{start} queued again. It was {format_outcome(occurrence)}.",
+        f"{headline} It was {format_outcome(occurrence)}.",
         f"It keeps its key, payload and checkpoint. {kept} are not repeated.",
         *notes,
     )

@@ -27,8 +27,10 @@ async def notes(
     lines = cautions.list_notes(occurrences)
     if restored := sum(each.restored for each in occurrences):
         subject = "The occurrence" if len(occurrences) == 1 else display.pluralize(restored, "occurrence")
-        meaning = "With --nothing-since-backup, each effect without a record runs, even if it already happened."
-        meaning = meaning if request.nothing_since_backup else cautions.RESTORED
+        if request.nothing_since_backup:
+            meaning = "With --nothing-since-backup, each effect without a record runs, even if it already happened."
+        else:
+            meaning = cautions.RESTORED
         lines.append(f"{subject} {cautions.AFTER_BACKUP} {meaning}")
     return lines + await _switch_lines(target, channel, occurrences)
 

@@ -34,17 +34,20 @@ async def find_step(target: Target, channel: Channel, occurrence: job_pb2.Occurr
     if len(found) == 1:
         return str(found[0].key)
 
-    # No step matches, or several do. Offer a command for each candidate.
-    choices = found or steps
-    flags = target.connection_flags
-    todo = [f"Choose one of the latest {CHOICES_MAX}:" if len(choices) > CHOICES_MAX else "Choose one:"]
-    for each in choices[-CHOICES_MAX:]:
-        todo.append(f"{describe(each.name, each.detail)}, started {display.wall(each.started_wall_ms)}:")
-        todo.append(review.retry_command(occurrence, flags, f" --from-step {display.pasteable(each.key)}"))
-    if not choices:
-        todo = ["It has no stored steps, so a plain retry runs all of them:", review.retry_command(occurrence, flags)]
+    todo = _offer_steps(occurrence, found or steps, target.connection_flags)
     message = f"the occurrence has {display.pluralize(len(found), 'stored step')} named {display.pasteable(text)}"
     raise CliError(message, reason="STEP_AMBIGUOUS" if found else "STEP_NOT_FOUND", status=USAGE, todo="\n".join(todo))
+
+
+def _offer_steps(occurrence: job_pb2.Occurrence, steps: list[job_pb2.ProgressEntry], flags: str) -> list[str]:
+    """Return advice with a command that retries from each of the steps."""
+    if not steps:
+        return ["It has no stored steps, so a plain retry runs all of them:", review.retry_command(occurrence, flags)]
+    lines = [f"Choose one of the latest {CHOICES_MAX}:" if len(steps) > CHOICES_MAX else "Choose one:"]
+    for step in steps[-CHOICES_MAX:]:
+        lines.append(f"{describe(step.name, step.detail)}, started {display.wall(step.started_wall_ms)}:")
+        lines.append(review.retry_command(occurrence, flags, f" --from-step {display.pasteable(step.key)}"))
+    return lines
 
 
 def preview_lines(dropped: job_pb2.Progress) -> list[str]:

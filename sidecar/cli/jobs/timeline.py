@@ -80,6 +80,17 @@ def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
     if complete or len(calls) <= LISTED_MAX:
         return list(map(_format_call, calls))
 
+    lines = _group_total_lines(calls)
+
+    # List the latest calls, the latest unfinished ones, and all that need review.
+    unfinished = [each for each in calls if _state(each) not in ("done", "reused")]
+    kept = {each.number for each in (*unfinished[-LATEST_MAX:], *calls[-LATEST_MAX:])}
+    shown = [each for each in calls if each.number in kept or _state(each) in ("in doubt", "held")]
+    return [*lines, f"    {len(shown)} of them follow; -o wide lists all", *map(_format_call, shown)]
+
+
+def _group_total_lines(calls: Sequence[job_pb2.Call]) -> list[str]:
+    """Group the calls by kind, state and name. Return a line of totals for each of the largest groups."""
     groups: defaultdict[tuple[str, str, str], list[job_pb2.Call]] = defaultdict(list)
     for call in calls:
         groups[_kind(call), _state(call), call.name].append(call)
@@ -95,12 +106,7 @@ def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
         others -= len(group)
     if others:
         lines.append(f"    and {others} others")
-
-    # List the latest calls, the latest unfinished ones, and all that need review.
-    unfinished = [each for each in calls if _state(each) not in ("done", "reused")]
-    kept = {each.number for each in (*unfinished[-LATEST_MAX:], *calls[-LATEST_MAX:])}
-    shown = [each for each in calls if each.number in kept or _state(each) in ("in doubt", "held")]
-    return [*lines, f"    {len(shown)} of them follow; -o wide lists all", *map(_format_call, shown)]
+    return lines
 
 
 def _format_call(call: job_pb2.Call) -> str:

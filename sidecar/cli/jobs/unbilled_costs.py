@@ -144,12 +144,25 @@ def _describe_unlisted(budgets: Iterable[budget_pb2.Budget], runs: Iterable[budg
     for budget in budgets:
         charged = by_budget.get(f"{budget.tenant}/{budget.name}", ())
         for use in budget.uses:
-            # Leave out the runs that ended before this cap's current window.
-            total = _total(run for run in charged if not 0 < run.lost_wall_ms < use.starts_wall_ms)
+            total = _total(run for run in charged if _is_in_window(run, use.starts_wall_ms))
             listed_amount = getattr(total, Unit(use.cap.unit).name.lower())
-            if (rest := use.in_doubt - listed_amount) > 0:
-                others = "" if budget.tenant else " need an operator of all tenants and --all-tenants, or"
-                yield (
-                    f"warning: {format_amount(use.cap.unit, rest)} stays unconfirmed in budget {budget.name}, because "
-                    f"its runs{others} have left the history. If that blocks work, raise the budget."
-                )
+            unlisted_amount = use.in_doubt - listed_amount
+            if unlisted_amount > 0:
+                yield _format_unlisted_warning(budget, format_amount(use.cap.unit, unlisted_amount))
+
+
+def _is_in_window(run: budget_pb2.UnsettledRun, window_start_ms: int) -> bool:
+    has_ended = run.lost_wall_ms > 0
+    return not has_ended or run.lost_wall_ms >= window_start_ms
+
+
+def _format_unlisted_warning(budget: budget_pb2.Budget, amount: str) -> str:
+    is_fleet_budget = not budget.tenant
+    if is_fleet_budget:
+        cause = "its runs need an operator of all tenants and --all-tenants, or have left the history"
+    else:
+        cause = "its runs have left the history"
+    return (
+        f"warning: {amount} stays unconfirmed in budget {budget.name}, because {cause}. "
+        "If that blocks work, raise the budget."
+    )

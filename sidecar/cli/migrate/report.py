@@ -142,24 +142,10 @@ def _verdict(name: str, job: job_pb2.Job | None, comparison: Comparison | None, 
 
 def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
     """Print a job's verdict, and up to ``limit`` rows in time order. Prefer differences, then the latest rows."""
-    from sidecar.migrate.pairing import NO_RECORD
+    output.line(f"{verdict['job']}: {_describe_readiness(verdict)}")
+    output.lines(f"  * {each}" for each in verdict["obstacles"])
 
-    rows = verdict["rows"]
-    if verdict["obstacles"]:
-        message = "not ready"
-    elif verdict["mode"] == "shadow":
-        message = f"ready; all {len(rows)} due times agree" if rows else "ready; it was not due in either scheduler"
-    elif rows:
-        # A live job has rows only for work that both schedulers ran, or may have.
-        ran = "may have run" if any(row["tenure"] == NO_RECORD for row in rows) else "ran"
-        message = (
-            f"live, and {display.pluralize(len(rows), 'due time')} {ran} TWICE: remove it from the old scheduler now"
-        )
-    else:
-        message = "live"
-    output.lines([f"{verdict['job']}: {message}", *(f"  * {each}" for each in verdict["obstacles"])])
-
-    if rows:
+    if rows := verdict["rows"]:
         differences_last = sorted(range(len(rows)), key=lambda place: bool(rows[place]["difference"]))
         places = sorted(differences_last[-limit:])  # A limit of 0 keeps all rows.
         cells = ([cell or "-" for cell in rows[place].values()] for place in places)
@@ -167,6 +153,21 @@ def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
         if len(places) < len(rows):
             output.line(f"and {len(rows) - len(places)} more; --limit 0 shows all")
     output.line("")
+
+
+def _describe_readiness(verdict: dict[str, Any]) -> str:
+    from sidecar.migrate.pairing import NO_RECORD
+
+    rows = verdict["rows"]
+    if verdict["obstacles"]:
+        return "not ready"
+    if verdict["mode"] == "shadow":
+        return f"ready; all {len(rows)} due times agree" if rows else "ready; it was not due in either scheduler"
+    if not rows:
+        return "live"
+    # A live job has rows only for work that both schedulers ran, or may have.
+    ran = "may have run" if any(row["tenure"] == NO_RECORD for row in rows) else "ran"
+    return f"live, and {display.pluralize(len(rows), 'due time')} {ran} TWICE: remove it from the old scheduler now"
 
 
 def _conclusion(verdicts: list[dict[str, Any]]) -> str:

@@ -27,6 +27,16 @@ _UNFINISHED_TERM = re.compile(rb"\S*")
 _SCALES = {"usd": MICROS, "tokens": 1}
 
 
+def _without_unfinished_term(data: bytes) -> bytes:
+    """Cut off the last term unless white space follows it, so that the next read gets the whole term."""
+    unfinished = _UNFINISHED_TERM.match(data[::-1])
+    assert unfinished is not None
+    term_bytes = unfinished.end()
+    if term_bytes >= READ_BYTES_MAX:
+        return data  # The term fills a whole read. If it were cut off, reading would never advance.
+    return data[: len(data) - term_bytes]
+
+
 class CostFile:
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -51,20 +61,16 @@ class CostFile:
             self.warn(f"it cannot be read: {error.strerror or error}")
             return False
 
-        more = len(data) == READ_BYTES_MAX
-        if more or not final:
-            # Leave the last term for the next read. If it fills a whole read, take it, or reading would never advance.
-            unfinished = _UNFINISHED_TERM.match(data[::-1])
-            assert unfinished is not None
-            if unfinished.end() < READ_BYTES_MAX:
-                data = data[: len(data) - unfinished.end()]
+        has_more = len(data) == READ_BYTES_MAX
+        if has_more or not final:
+            data = _without_unfinished_term(data)
 
         self._position = self._position + len(data)
         # The next read compares these bytes, to detect that the file was rewritten.
         self._tail = (self._tail + data)[-TAIL_BYTES:]
         for word in data.split():
             self._add(word)
-        return more
+        return has_more
 
     def take(self) -> tuple[int | None, int | None]:
         """Return the millionths of a dollar and the tokens that are new since the last call, each None if unchanged."""

@@ -37,10 +37,15 @@ class CostFollower:
     async def __aexit__(self, *_: object) -> None:
         # Nothing here is awaited, so that a cancellation cannot lose the last costs.
         self._task.cancel()
-        # ``all`` stops at the end of the file, so it is true only if unread data remains.
-        if all(self._file.read(final=True) for _ in range(FINAL_READS_MAX)):
-            self._file.warn(f"over {FINAL_READS_MAX * READ_BYTES_MAX:,} bytes were unread when the command exited")
+        self._read_remaining()
         self._charge()
+
+    def _read_remaining(self) -> None:
+        for _ in range(FINAL_READS_MAX):
+            has_more = self._file.read(final=True)
+            if not has_more:
+                return
+        self._file.warn(f"over {FINAL_READS_MAX * READ_BYTES_MAX:,} bytes were unread when the command exited")
 
     def raise_if_stopped(self) -> None:
         """Raise OverBudget if the program was stopped for that reason."""

@@ -212,14 +212,7 @@ class LeasedCommand:
                     self.own_status = status
 
                 await child.wait_descendants()
-                if child.left:
-                    left = "; ".join(child.left)
-                    self._target.print_notice(
-                        f"tenure lock: the command left processes behind, which were ended: {left}"
-                    )
-                if child.stuck:
-                    log.error("the lease is kept because these processes are still running: %s", "; ".join(child.stuck))
-                    await child.wait_until_gone()
+                await self._handle_leftovers(child)
             except asyncio.CancelledError:  # Send SIGTERM now, and SIGKILL before the lease can change hands.
                 child.stop(lease.remaining() - KILL_MARGIN_S)
                 await child.wait_descendants()
@@ -227,6 +220,15 @@ class LeasedCommand:
                     log.error("these processes may still be running without the lease: %s", "; ".join(child.stuck))
                 raise
             return status
+
+    async def _handle_leftovers(self, child: GuardedChild) -> None:
+        """Report the processes that outlived the command, and wait for those that could not be ended."""
+        if child.left:
+            left = "; ".join(child.left)
+            self._target.print_notice(f"tenure lock: the command left processes behind, which were ended: {left}")
+        if child.stuck:
+            log.error("the lease is kept because these processes are still running: %s", "; ".join(child.stuck))
+            await child.wait_until_gone()
 
     def _forward(self, child: GuardedChild, number: signal.Signals) -> None:
         """Pass a signal on to the command. After a stop signal, kill the command if it outlasts --stop-wait."""

@@ -55,6 +55,7 @@ FULL_POLL_S = 0.05
 REPORT_S = 1.0
 ABANDON_S = 0.25
 LEFTOVERS_POLL_S = 0.02
+_CLOSED = -1  # in place of a file descriptor
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -163,12 +164,12 @@ class StderrForwarder:
         self._loop.call_later(FULL_POLL_S, self._resume_reading)
 
     def _resume_reading(self) -> None:
-        if self._source >= 0:
+        if self._source != _CLOSED:
             self._loop.add_reader(self._source, self._on_readable)
 
     def _read(self) -> bool:
         """Forward one chunk of output. Return False if none was available."""
-        if self._source < 0:  # already closed
+        if self._source == _CLOSED:
             return False
         try:
             data = os.read(self._source, PIPE_BYTES)
@@ -177,7 +178,7 @@ class StderrForwarder:
         if not data:  # end of file
             self._loop.remove_reader(self._source)
             os.close(self._source)
-            self._source = -1
+            self._source = _CLOSED
             return False
         self._onward.write(data)
         self.kept += data
@@ -315,7 +316,6 @@ class RunProcess:
         remark = "; ".join(filter(None, [*remarks, problem]))
 
         error = self._error(code) if status else ""
-        still_running = bool(self.child.stuck)
         deferral = None
         if status == NOT_NOW:
             content, _warning = read_bounded(self._later, NOT_NOW_BYTES_MAX)
@@ -323,7 +323,15 @@ class RunProcess:
             error = reason.strip() or error
         nothing_done = status == NOT_NOW and os.path.lexists(self._nothing_done)
         return Outcome(
-            status, error, result, checkpoint, remark, still_running, self.child.overdue, deferral, nothing_done
+            status=status,
+            error=error,
+            result=result,
+            state=checkpoint,
+            remark=remark,
+            still_running=bool(self.child.stuck),
+            overdue=self.child.overdue,
+            later=deferral,
+            nothing_done=nothing_done,
         )
 
     def _error(self, code: int) -> str:

@@ -277,8 +277,14 @@ def failure(ended: Outcome) -> Exception:
         error_class = tenure.Retry if ended.retryable else tenure.Permanent
         return error_class(ended.error)
 
-    # ``later`` is the first line of TENURE_NOT_NOW_FILE, such as '30 limit="search api" too many requests'.
-    after, named, rest = ended.later.partition("limit=")
+    return _parse_deferral(ended.later, ended)
+
+
+def _parse_deferral(line: str, ended: Outcome) -> tenure.NotNow:
+    """Parse the first line of TENURE_NOT_NOW_FILE, such as '30 limit="search api" too many requests'."""
+    import tenure
+
+    after, limit_keyword, rest = line.partition("limit=")
     # The name needs a clear end, because viewers can read names, but not the command's other text.
     name = re.match(r'(?:"([^"]+)"|([^\s"]\S*))(?!\S)', rest)
     limit = None
@@ -288,7 +294,7 @@ def failure(ended: Outcome) -> Exception:
         rest = rest[name.end() :]
 
     reason = "; ".join(filter(None, (rest.strip(), ended.error)))
-    if named and not name:
+    if limit_keyword and not name:
         reason += ' (TENURE_NOT_NOW_FILE: no limit is held; write limit=NAME or limit="NAME WITH SPACES")'
     try:
         return tenure.NotNow(reason, after=after.strip() or None, nothing_done=ended.nothing_done, limit=limit)

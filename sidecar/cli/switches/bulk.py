@@ -37,11 +37,7 @@ async def stop(
     verb = display.enum(template, "mode")
     arguments = scope.arguments + filters.arguments
 
-    # A single name comes here only in a dry run. It can mean a leader's lease instead of a job.
-    is_one_name = not selection.is_pattern and not filters
-    is_lease = is_one_name and await lease_helpers.is_only_lease(target, channel, scope.tenant, scope.job)
-    if is_one_name and not is_lease:  # A dry run rejects a mistyped name as the real command does.
-        await job_helpers.get_job(target, channel, scope.tenant, scope.job)
+    is_lease = await _names_a_lease(target, channel, selection, filters)
     jobs = [] if is_lease else await job_groups.find_jobs(target, channel, selection, filters)
     selected = [scope.job] if is_lease else [job.name for job in jobs]
 
@@ -79,6 +75,19 @@ async def stop(
     details += effect.lines(target.connection_flags) if batch.responses else []
     unacknowledged = [calls.as_dict(run) for run in effect.unacknowledged]
     batch.report(state, *details, uncertain=effect.is_uncertain, not_acknowledged=unacknowledged)
+
+
+async def _names_a_lease(target: Target, channel: Channel, selection: Selection, filters: Filters) -> bool:
+    """Return whether the selection is the name of a leader's lease. Raise if a single name is no lease and no job.
+
+    A single name comes here only in a dry run, which must reject a mistyped name as the real command does.
+    """
+    if selection.is_pattern or filters:
+        return False
+    if await lease_helpers.is_only_lease(target, channel, selection.tenant, selection.name):
+        return True
+    await job_helpers.get_job(target, channel, selection.tenant, selection.name)
+    return False
 
 
 def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.Switch | None) -> JobRequest:
@@ -166,6 +175,16 @@ async def resume(
     noun = "lease" if switches[0].of_lease and not selection.is_pattern else "job"
     batch = Batch(target, channel, selection, "resume", items, dry_run, noun)
 
+    batch.preview(*_cause_lines(target, switches))
+
+    batch.confirm(yes=yes)
+    await (batch.check() if dry_run else batch.send())
+    details = reports.resumed_work_lines(target, scope, batch.responses) if batch.responses else []
+    batch.report("resumed", *details)
+
+
+def _cause_lines(target: Target, switches: list[switch_pb2.Switch]) -> list[str]:
+    """Count the switches by mode, author and reason."""
     causes = Counter(
         f"{reports.format_state(each.mode)} by {reports.format_actor(each)}: {each.reason}" for each in switches
     )
@@ -173,9 +192,4 @@ async def resume(
     others = len(switches) - sum(count for _, count in shown)
     if others:
         shown.append(("with other reasons", others))
-    batch.preview(*(f"  {count} {cause}" for cause, count in shown))
-
-    batch.confirm(yes=yes)
-    await (batch.check() if dry_run else batch.send())
-    details = reports.resumed_work_lines(target, scope, batch.responses) if batch.responses else []
-    batch.report("resumed", *details)
+    return [f"  {count} {cause}" for cause, count in shown]

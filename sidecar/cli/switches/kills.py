@@ -60,6 +60,18 @@ async def observe(
         target.print_notice(f"  waiting for the end of {display.pluralize(left, 'run')} (Ctrl-C only stops waiting)")
         target.print_notice(effect.deadline_line)
 
+    await _refresh_until_runs_end(target, channel, switches, wait_s)
+
+    if effect.is_uncertain:
+        jobs = {each.job for each in switches if each.runs_left or each.runs_unacknowledged}
+        suspects = [run for run in interrupted if _is_covered(run, jobs)]
+        effect.unacknowledged = await find_unacknowledged(target, channel, suspects)
+    return effect
+
+
+async def _refresh_until_runs_end(
+    target: Target, channel: Channel, switches: Sequence[switch_pb2.Switch], wait_s: float
+) -> None:
     until = time.monotonic() + wait_s
     while time.monotonic() < until:
         unfinished = [each for each in switches if each.runs_left]
@@ -68,14 +80,8 @@ async def observe(
         await asyncio.sleep(POLL_S)
         for switch in unfinished:
             request = switch_pb2.GetSwitchRequest(switch_id=switch.switch_id, tenant=switch.tenant)
-            # Update the switch in place, because ``effect`` refers to the same message.
+            # Update the switch in place, because the caller's KillProgress refers to the same message.
             switch.CopyFrom((await calls.send(target, request, channel)).switch)
-
-    if effect.is_uncertain:
-        jobs = {each.job for each in switches if each.runs_left or each.runs_unacknowledged}
-        suspects = [run for run in interrupted if _is_covered(run, jobs)]
-        effect.unacknowledged = await find_unacknowledged(target, channel, suspects)
-    return effect
 
 
 async def await_holders(

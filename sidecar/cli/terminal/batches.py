@@ -158,12 +158,12 @@ class Batch:
         """Describe items that failed for the same reason, with the message and the advice of the first."""
         failure = items[0].failure
         assert failure is not None
-        what = "the outcome is unknown" if failure.status == UNKNOWN else f"cannot {self.verb}"
-        preposition = " for" if failure.status == UNKNOWN else ""
-        heading = (
-            f"{what}{preposition} {display.pluralize(len(items), self.noun)}: {failure.message} [{failure.reason}]"
-        )
-        return [heading, *self._name_lines(items), *([f"  {failure.todo}"] if failure.todo else [])]
+        count = display.pluralize(len(items), self.noun)
+        problem = f"the outcome is unknown for {count}" if failure.status == UNKNOWN else f"cannot {self.verb} {count}"
+        lines = [f"{problem}: {failure.message} [{failure.reason}]", *self._name_lines(items)]
+        if failure.todo:
+            lines.append(f"  {failure.todo}")
+        return lines
 
     def _name_lines(self, items: Sequence[JobRequest]) -> list[str]:
         shown = items if self.target.output is OutputFormat.WIDE else items[:NAMES_MAX]

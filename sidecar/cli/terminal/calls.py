@@ -48,11 +48,7 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
         for name in SHARED_OPTIONS:
             if name not in own:
                 del given[name]
-        if options["output"] is OutputFormat.MARKDOWN and "output" not in own:
-            raise UsageError("only 'tenure job apply' prints Markdown")
-        if options["output"] in (OutputFormat.JSON, OutputFormat.YAML):
-            options["json"] = True  # ``json`` stands for any structured output.
-        target = Target(**options)
+        target = _build_target(options, allows_markdown="output" in own)
         target.warn_of_unknown_variables()
 
         work: Any = function
@@ -73,6 +69,14 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
     return command
 
 
+def _build_target(options: dict[str, Any], *, allows_markdown: bool) -> Target:
+    if options["output"] is OutputFormat.MARKDOWN and not allows_markdown:
+        raise UsageError("only 'tenure job apply' prints Markdown")
+    if options["output"] in (OutputFormat.JSON, OutputFormat.YAML):
+        options["json"] = True  # ``json`` stands for any structured output.
+    return Target(**options)
+
+
 def before_command(function: Callable[..., None]) -> Callable[..., None]:
     """Like ``calling``, but for the root function of ``tenure``, which takes the options before the command name."""
     untyped: Any = function
@@ -84,9 +88,9 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return the function's own parameters, followed by the options of ``Target`` that it does not override."""
     found = inspect.signature(function, eval_str=True).parameters.items()
     own = {name: each for name, each in found if each.annotation is not Target and each.kind is not each.VAR_KEYWORD}
-    every = {**inspect.signature(Target, eval_str=True).parameters, **own}
-    names = [*own, *(name for name in every if name not in own)]
-    return inspect.Signature([every[name].replace(kind=inspect.Parameter.KEYWORD_ONLY) for name in names])
+    shared = inspect.signature(Target, eval_str=True).parameters
+    parameters = [*own.values(), *(each for name, each in shared.items() if name not in own)]
+    return inspect.Signature([each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in parameters])
 
 
 def new_request_id() -> str:
@@ -135,7 +139,7 @@ async def fetch_pages(
         yield apply_limit(target, page, limit, found)
         size = PAGE_SIZE
         found += len(page)
-        is_past_limit = 0 < limit < found
+        is_past_limit = limit > 0 and found > limit
         if not response.next_page_token or is_past_limit:
             break
         request.page_token = response.next_page_token

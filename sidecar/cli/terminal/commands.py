@@ -125,14 +125,21 @@ def build_parameter(parameter: inspect.Parameter) -> click.Parameter:
 
 def format_help_suffix(parameter: inspect.Parameter, declaration: Option) -> str:
     """Return the suffix of an option's help that shows its default and its environment variable."""
+    notes = []
+    if default := declaration.show_default or _format_default(parameter):
+        notes.append(f"default: {default}")
+    if declaration.envvar:
+        notes.append(declaration.envvar)
+    return f"  [{'; '.join(notes)}]" if notes else ""
+
+
+def _format_default(parameter: inspect.Parameter) -> str:
+    """Return the default as the help shows it, or "" for a flag or an option without a default."""
     default = parameter.default
-    shown = declaration.show_default
-    if not shown and default not in ("", None, parameter.empty) and not isinstance(default, bool):
-        # Durations are the only options of type float.
-        seconds = get_args(parameter.annotation)[0] is float
-        shown = f"{default:g}s" if seconds else str(default)
-    text = "; ".join(filter(None, (shown and f"default: {shown}", declaration.envvar)))
-    return f"  [{text}]" if text else ""
+    if default in ("", None, parameter.empty) or isinstance(default, bool):
+        return ""
+    is_duration = get_args(parameter.annotation)[0] is float  # No other options have this type.
+    return f"{default:g}s" if is_duration else str(default)
 
 
 def choose_type(kind: Any, declaration: Option) -> Any:

@@ -37,10 +37,11 @@ def name_completer(kind: str) -> Callable[[click.Context, click.Parameter, str],
 
 async def fetch_names(target: Target, kind: str, incomplete: str) -> list[str]:
     """Return the names of this kind that start with the typed text. Only a job's name can start with TENANT/."""
-    tenant, slash, prefix = incomplete.partition("/") if kind == "job" else ("", "", incomplete)
-    if not slash:
-        tenant = ""
-        prefix = incomplete
+    tenant = ""
+    slash = ""
+    prefix = incomplete
+    if kind == "job" and "/" in incomplete:
+        tenant, slash, prefix = incomplete.partition("/")
 
     # Derive the RPC from the kind. For jobs, it is JobService.ListJobs.
     file, plural, field = KINDS[kind]

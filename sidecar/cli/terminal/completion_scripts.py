@@ -72,14 +72,17 @@ def install(shell: Shell) -> str:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(SCRIPTS[shell])
     if startup_file:
-        file = Path.home() / startup_file
-        before = file.read_text(errors="replace") if file.exists() else ""
-        if loading_line not in before:
-            with file.open("a") as stream:  # Rewriting the user's file would lose it on a full disk.
-                if before and not before.endswith("\n"):
-                    stream.write("\n")
-                stream.write(f"{loading_line}\n")
+        _append_once(Path.home() / startup_file, loading_line)
     return f"{shell} completion is installed in {path}; start a new shell to use it"
+
+
+def _append_once(file: Path, line: str) -> None:
+    before = file.read_text(errors="replace") if file.exists() else ""
+    if line not in before:
+        with file.open("a") as stream:  # Rewriting the user's file would lose it on a full disk.
+            if before and not before.endswith("\n"):
+                stream.write("\n")
+            stream.write(f"{line}\n")
 
 
 def print_completions(app: click.Command, request: str) -> int:
@@ -115,12 +118,12 @@ def words_before_cursor() -> tuple[list[str], bool]:
 
     single_quotes = len(re.findall(r"(?<!\\)'", line))
     double_quotes = len(re.findall(r'(?<!\\)"', line))
-    opened = single_quotes % 2 == 1 or double_quotes % 2 == 1
-    starts_new_word = line[-1:].isspace() and not opened
+    is_quote_open = single_quotes % 2 == 1 or double_quotes % 2 == 1
+    starts_new_word = line[-1:].isspace() and not is_quote_open
     # The first word is "tenure" itself, which is never the one to complete.
     if len(words) < 2 or starts_new_word:
         words.append("")
-    return words, opened
+    return words, is_quote_open
 
 
 def format_for_bash(value: str, incomplete: str, opened: bool) -> str:

@@ -27,20 +27,14 @@ class DryRuns:
         # A batch sends concurrently. The lock makes only its first call check the version.
         async with self._lock:
             if self._is_supported is None:
-                # Check the sidecar's version first. A 0.1.0 sidecar would ignore the unknown ``dry_run`` field and
-                # really make the change.
-                status = await calls.send(self._target, cluster_pb2.GetStatusRequest(), self._channel)
-                if status.version.startswith("0.1."):
-                    self._give_up()
-                else:
-                    self._is_supported = True
+                await self._detect_support()
         if not self._is_supported:
             return None
 
         copy = type(request)(dry_run=True)
         copy.MergeFrom(request)
         # The user may omit --reason in a dry run, but the sidecar requires a reason, so supply one.
-        if not getattr(copy, "reason", True):
+        if hasattr(copy, "reason") and not copy.reason:
             copy.reason = "dry run"
         try:
             return await calls.send(self._target, copy, self._channel)
@@ -50,6 +44,14 @@ class DryRuns:
         # The sidecar has rejected a field that it does not know, so it is too old for this dry run.
         self._give_up()
         return None
+
+    async def _detect_support(self) -> None:
+        # A 0.1.0 sidecar would ignore the unknown ``dry_run`` field and really make the change.
+        status = await calls.send(self._target, cluster_pb2.GetStatusRequest(), self._channel)
+        if status.version.startswith("0.1."):
+            self._give_up()
+        else:
+            self._is_supported = True
 
     def _give_up(self) -> None:
         """Send no more dry runs, and warn once that the sidecar is too old for them."""

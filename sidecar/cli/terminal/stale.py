@@ -33,6 +33,7 @@ DISPLAYING = frozenset(
     ("status", "explain", "runs", "audit", "ls", "show", "get", "history", "occurrences", "held", "preview", "members")
 )
 NOT_CONFIRMED = "READ_NOT_CONFIRMED"
+_UNKNOWN_AGE_MS = -1
 
 
 @dataclass
@@ -128,7 +129,7 @@ async def _read_locally(target: Target, fallback: _Fallback, channel: grpc.aio.C
     response = await find_rpc(channel, local)(local, timeout=target.timeout)
     # The status may lack the age of the state, because the sidecar is older or has only just lost its majority. In that
     # case, take the age from the read's response.
-    age_ms = response.read.staleness_ms if hasattr(response, "read") else -1
+    age_ms = response.read.staleness_ms if hasattr(response, "read") else _UNKNOWN_AGE_MS
     _announce(target, fallback, status.node_id, cluster_pb2.StaleState(age_ms=age_ms))
     return response
 

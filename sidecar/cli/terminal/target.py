@@ -96,15 +96,15 @@ class Target:
         ``tenant`` defaults to this target's tenant. Return "" if the shell would select that tenant anyway.
         """
         tenant = tenant or self.tenant
-        return (
-            ""
-            if tenant == (os.environ.get("TENURE_TENANT") or DEFAULT_TENANT)
-            else f" --tenant {display.quote(tenant)}"
-        )
+        shell_tenant = os.environ.get("TENURE_TENANT") or DEFAULT_TENANT
+        return "" if tenant == shell_tenant else f" --tenant {display.quote(tenant)}"
 
     def print(self, value: Any) -> None:
         """Print ``value`` as JSON, or as YAML with -o yaml."""
-        (output.print_yaml if self.output is OutputFormat.YAML else output.print_json)(value)
+        if self.output is OutputFormat.YAML:
+            output.print_yaml(value)
+        else:
+            output.print_json(value)
 
     def table(self, headings: Sequence[str], extra: Sequence[str]) -> Table:
         return Table(headings, extra=extra, wide=self.output is OutputFormat.WIDE)
@@ -121,7 +121,6 @@ class Target:
         ``ready=False`` to skip the readiness check, for commands that inspect one particular sidecar.
         """
         from tenure._session.connection import addresses
-        from tenure.errors import ConnectError
 
         credentials = self.credentials()
         try:
@@ -130,27 +129,33 @@ class Target:
         except ValueError as error:
             raise UsageError(str(error)) from error
 
-        problems = []
-        listening = []
-        for candidate in candidates:
-            with self.notice_if_slow(str(candidate), self.timeout):
-                found = await addresses.probe(candidate, self.timeout)
-            if not found.listening:
-                problems.append(found.problem)
-                continue
-            listening.append(candidate)
-            if not ready or len(candidates) == 1 or await self._is_ready(candidate, credentials):
-                chosen = candidate
-                break
-        else:
-            if not listening:
-                raise ConnectError("; ".join(problems))
-            chosen = listening[0]  # None is ready.
+        chosen = await self._choose_address(candidates, credentials, prefer_ready=ready and len(candidates) > 1)
 
         async with addresses.open_channel(chosen, credentials) as opened:
             with self.notice_if_slow(str(chosen), self.timeout):
                 await self._wait_until_connected(opened, str(chosen))
             yield opened
+
+    async def _choose_address(
+        self, candidates: Sequence[SidecarAddress], credentials: grpc.ChannelCredentials | None, *, prefer_ready: bool
+    ) -> SidecarAddress:
+        from tenure._session.connection import addresses
+        from tenure.errors import ConnectError
+
+        problems = []
+        not_ready = []
+        for candidate in candidates:
+            with self.notice_if_slow(str(candidate), self.timeout):
+                found = await addresses.probe(candidate, self.timeout)
+            if not found.listening:
+                problems.append(found.problem)
+            elif prefer_ready and not await self._is_ready(candidate, credentials):
+                not_ready.append(candidate)
+            else:
+                return candidate
+        if not_ready:
+            return not_ready[0]
+        raise ConnectError("; ".join(problems))
 
     async def _is_ready(self, address: SidecarAddress, credentials: grpc.ChannelCredentials | None) -> bool:
         """Return whether the sidecar at ``address`` is ready. If it is not, tell the user that it is skipped."""

@@ -74,8 +74,9 @@ class RenewSessions(Command, frozen=True, tag=11):
     connections: tuple[str, ...] = ()
 
     def problem(self) -> str | None:
-        matched = not self.connections or len(self.connections) == len(self.sessions)
-        return None if matched else "connections must be empty or as many as sessions"
+        if self.connections and len(self.connections) != len(self.sessions):
+            return "connections must be empty or as many as sessions"
+        return None
 
 
 class AttachSession(Command, frozen=True, tag=12):

@@ -645,11 +645,11 @@ class Leases(Part):
         """Return the holder of a fencing token if ``session`` may release or transfer it. Session "" is an operator."""
         lease = self.table.get((tenant, name))
         holder = None if lease is None else _holder(lease, token)
+        if holder is None and token > self.last_token:
+            facts = self.current_facts(tenant, name)
+            message = f"token {token} was never granted; it comes from elsewhere"
+            return Rejected(reason=Reason.TOKEN_UNKNOWN, message=message, facts=facts)
         if holder is None:
-            if token > self.last_token:
-                facts = self.current_facts(tenant, name)
-                message = f"token {token} was never granted; it comes from elsewhere"
-                return Rejected(reason=Reason.TOKEN_UNKNOWN, message=message, facts=facts)
             return self._token_stale((tenant, name), token)
         if session and holder.session != session:
             message = f"token {token} belongs to another session"

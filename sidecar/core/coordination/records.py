@@ -496,15 +496,10 @@ class Records(Part):
             Resolution.RETRY: RecordState.RETRYABLE,
         }[command.resolution]
 
-        effect = record.effect
-        if effect is not None:
-            # If the attempt was held for leaving its recorded path, note whether the operator accepts the new path.
-            if record.holds_whole_path:
-                effect = replace(effect, cleared=state is not RecordState.FAILED)
-            elif state is RecordState.RETRYABLE and effect.placement.stands_for:
-                effect = replace(effect, cleared=command.new_path)
+        if record.effect is not None:
+            is_cleared = _is_new_path_accepted(record, record.effect, command)
             # The decision replaces the owner's statement that no attempt can have happened.
-            record = replace(record, effect=replace(effect, rejected=False))
+            record = replace(record, effect=replace(record.effect, cleared=is_cleared, rejected=False))
 
         if state is not RecordState.COMPLETED:
             return self._with_outcome(record, state, error=command.error)
@@ -591,7 +586,7 @@ class Records(Part):
 
     def _expires_ms(self, key: RecordKey) -> int | None:
         record = self.table.get(key)
-        return None if record is None or not record.expires_ms else record.expires_ms
+        return record.expires_ms if record is not None and record.expires_ms else None
 
     # ---- reads ---------------------------------------------------------------------------------------------------
 
@@ -600,7 +595,8 @@ class Records(Part):
         return None if record is None or self._is_expired(record) else record
 
     def _is_expired(self, record: Record) -> bool:
-        return 0 < record.expires_ms <= self._context.now_ms and not self._is_retained(record)
+        has_expiry = record.expires_ms > 0
+        return has_expiry and record.expires_ms <= self._context.now_ms and not self._is_retained(record)
 
     def _is_retained(self, record: Record) -> bool:
         """Return whether an occurrence still needs the record, as an effect or a trigger's key, despite its expiry."""
@@ -713,11 +709,9 @@ class Records(Part):
             record = replace(record, effect=replace(record.effect, stopped_ms=record.ended_ms or now_ms))
         elif record.state is RecordState.UNKNOWN:
             record = self._with_past_doubt(record)
-        if (
-            record.state is RecordState.IN_PROGRESS
-            and record.effect is not None
-            and self._context.has(Feature.RECORDED_PATHS)
-        ):
+
+        was_running = record.state is RecordState.IN_PROGRESS
+        if was_running and record.effect is not None and self._context.has(Feature.RECORDED_PATHS):
             # The revision of the coming event orders the effect among steps and checkpoints.
             record = replace(record, effect=replace(record.effect, ended_revision=self._context.revision + 1))
         return replace(
@@ -829,6 +823,15 @@ def _inherit(effect: Effect, earlier: Effect) -> Effect:
     if earlier.past_doubts:
         effect = replace(effect, past_doubts=earlier.past_doubts)
     return effect
+
+
+def _is_new_path_accepted(record: Record, effect: Effect, command: ResolveRecord) -> bool:
+    """Return whether the occurrence may leave its recorded path after an operator's decision about the record."""
+    if record.holds_whole_path:
+        return command.resolution is not Resolution.FAILED
+    if command.resolution is Resolution.RETRY and effect.placement.stands_for:
+        return command.new_path
+    return effect.cleared  # The decision is not about the path.
 
 
 def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:

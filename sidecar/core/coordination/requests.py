@@ -167,12 +167,15 @@ class Requests(Part):
         """Drop a request's cached result, so that a retry counts as a new request."""
         if key is None:
             return
-        if not key.origin:
-            if self.unary.pop((key.tenant, key.name), None) is not None:
+        if key.origin:
+            answer = self.stream.pop((key.origin, key.sequence), None)
+            if answer is not None:
+                self._drop_operation(key.origin, key.sequence)
+        else:
+            answer = self.unary.pop((key.tenant, key.name), None)
+            if answer is not None:
                 del self._queue[(key.tenant, key.name)]
                 self.used[key.tenant] -= 1
-        elif self.stream.pop((key.origin, key.sequence), None) is not None:
-            self._drop_operation(key.origin, key.sequence)
 
     def remove_expired(self, *, is_tick: bool) -> None:
         while self._queue and self._drop_oldest(self._context.limits.request_retention_ms):

@@ -104,16 +104,18 @@ class StepSpace:
         if not largest:
             return None
 
-        evicts_results = self._context.has(Feature.STEP_EVICTION)
-        if evicts_results and largest != tenant:
+        may_evict_needed_steps = self._context.has(Feature.STEP_EVICTION)
+        if may_evict_needed_steps and largest != tenant:
             # The largest user may have only unfinished work, so take the largest that has steps to give.
             largest = max(self._by_size, key=lambda each: (used[each], each), default=tenant)
 
-        # Fall back to the tenant's own steps, and never take from a tenant that uses less than it does.
+        # Fall back to the tenant's own steps, and never take from a smaller tenant.
         for owner in (largest, tenant):
-            if owner in self._by_size and used[owner] >= used.get(tenant, 0):
-                need, _, job = next(iter(self._by_size[owner]))
-                if evicts_results or need is Need.NONE:
-                    _, oldest = next(iter(self._by_age[owner, need, job]))
-                    return oldest
+            has_evictable_steps = owner in self._by_size
+            if not has_evictable_steps or used[owner] < used.get(tenant, 0):
+                continue
+            need, _, job = next(iter(self._by_size[owner]))
+            if need is Need.NONE or may_evict_needed_steps:
+                _, oldest = next(iter(self._by_age[owner, need, job]))
+                return oldest
         return None

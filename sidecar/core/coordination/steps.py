@@ -57,8 +57,10 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     def precedes(self, record: Record) -> bool:
         """Return whether the step was saved before an effect stopped running."""
         assert record.effect is not None
-        if not record.ended_ms:
+        is_still_running = not record.ended_ms
+        if is_still_running:
             return True
+        # An effect that was in doubt stopped running before its record got an outcome.
         stopped_ms = record.effect.stopped_ms or record.ended_ms
         return (self.ended_ms, self.revision) <= (stopped_ms, record.effect.ended_revision)
 
@@ -213,7 +215,7 @@ class Steps(Part):
                 self._records.require_path(self._records.effects(occurrence))
             steps = [step for step in self.of(occurrence).values() if step.result is not None]
             if steps:
-                self._note_loss(steps, "")
+                self._note_loss(steps, run="")
         self.forget(occurrence)
 
     def _note_loss(self, steps: list[StoredStep], run: str) -> None:
@@ -222,9 +224,10 @@ class Steps(Part):
         before = self.losses.get(occurrence)
         count = len(steps)
         names = [step.name or "unnamed" for step in steps]
-        # Add to an earlier loss only within its run, or at an eviction after it (run ""). A later run has repeated the
-        # steps that were lost before it, so they are not counted twice.
-        if before is not None and before.run and run in ("", before.run):
+        # Add to a run's loss only within that run, or at an eviction. A later run has repeated the steps that were lost
+        # before it, so they are not counted twice.
+        is_eviction = not run
+        if before is not None and before.run and (is_eviction or run == before.run):
             count += before.count
             names = [*before.names, *names]
         distinct = tuple(dict.fromkeys(names))

@@ -268,14 +268,10 @@ class Switches(Part):
         return row
 
     def _stale_refusal(self, row: Switch) -> Rejected:
-        now = self.of_scope(row.tenant, row.job)
-        follows = f"{now.switch} is in force now" if now is not None else "none of its scope is in force now"
-        return reject(
-            Reason.SWITCH_STALE,
-            f"switch {row.switch} has ended ({row.end_cause}); {follows}",
-            current_switch_id=now.switch if now is not None else "",
-            end_cause=row.end_cause,
-        )
+        active = self.of_scope(row.tenant, row.job)
+        active_id = "" if active is None else active.switch
+        message = f"switch {row.switch} has ended ({row.end_cause}); {active_id or 'none of its scope'} is in force now"
+        return reject(Reason.SWITCH_STALE, message, current_switch_id=active_id, end_cause=row.end_cause)
 
     def _check_role(self, row: Switch, by: Author | None) -> Rejected | None:
         if by is None or row.may_be_ended_by(by.identity, by.role):
@@ -349,26 +345,23 @@ class Switches(Part):
         for row in self.pauses_over(tenant, job):
             # A pause of the fleet has no tenant, and only a fleet-wide role reaches it.
             is_within_reach = bool(row.tenant) or for_fleet
-            if is_within_reach and row.may_be_ended_by(by.identity, by.role):
-                continue
-
-            # Ending another caller's switch needs the role that set it, and at least that of an operator.
-            needed = max(row.role, Role.OPERATOR).name.lower()
-            role = by.role.name.lower()
-            needed_in = "" if row.tenant else " in all tenants"
-            role_in = "" if for_fleet else f" in tenant {tenant}"
-            return reject(
-                Reason.SWITCH_PROTECTED,
-                (
-                    f"job {job} is paused by switch {row.switch} of {row.describe_setter(self._context.level)}. "
-                    "Overriding that pause needs the "
-                    f"role {needed}{needed_in}, and {by.identity} has the role {role}{role_in}"
-                ),
-                switch_id=row.switch,
-                needs=needed,
-                role=role,
-            )
+            may_end = is_within_reach and row.may_be_ended_by(by.identity, by.role)
+            if not may_end:
+                return self._override_refusal(row, tenant, job, by, for_fleet=for_fleet)
         return None
+
+    def _override_refusal(self, pause: Switch, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Rejected:
+        # Ending another caller's switch needs the role that set it, and at least that of an operator.
+        needed = max(pause.role, Role.OPERATOR).name.lower()
+        role = by.role.name.lower()
+        needed_with_scope = needed if pause.tenant else f"{needed} in all tenants"
+        role_with_scope = role if for_fleet else f"{role} in tenant {tenant}"
+        message = (
+            f"job {job} is paused by switch {pause.switch} of {pause.describe_setter(self._context.level)}. "
+            f"Overriding that pause needs the role {needed_with_scope}, "
+            f"and {by.identity} has the role {role_with_scope}"
+        )
+        return reject(Reason.SWITCH_PROTECTED, message, switch_id=pause.switch, needs=needed, role=role)
 
     def refusal(self, tenant: str, job: str) -> Rejected | None:
         row = self.effective(tenant, job)
@@ -459,21 +452,27 @@ class Switches(Part):
 
     def _older_than(self, after: str) -> Iterator[Switch]:
         end = bisect_left(self._numbers, _number(after)) if after else len(self._numbers)
-        for index in range(end - 1, -1, -1):
+        for index in reversed(range(end)):
             yield self.table[f"k{self._numbers[index]}"]
 
     # ---- helpers -------------------------------------------------------------------------------------------------
 
     def _check_capacity(self, command: SetSwitch, by: Author | None) -> Rejected | None:
         """Return a rejection if the tenant has no capacity for another switch. A fleet switch is always allowed."""
-        refusal = self._usage.refusal(command.tenant) if command.tenant else None
+        if not command.tenant:
+            return None
+        refusal = self._usage.refusal(command.tenant)
+        if refusal is None:
+            return None
+
         is_operator = by is not None and by.role >= Role.OPERATOR
-        if refusal is None or not is_operator or not self._context.has(Feature.TENANT_ISOLATION):
-            return refusal
-        # The switches of agents do not count against an operator, or they could prevent a kill.
-        active = self._active.get(command.tenant, {}).values()
-        of_agents = sum(self.table[switch].role is Role.AGENT for switch in active)
-        return None if self._usage.fits(command.tenant, 1 - of_agents) else refusal
+        if is_operator and self._context.has(Feature.TENANT_ISOLATION):
+            # The switches of agents do not count against an operator, or they could prevent a kill.
+            active = self._active.get(command.tenant, {}).values()
+            agent_switch_count = sum(self.table[switch].role is Role.AGENT for switch in active)
+            if self._usage.fits(command.tenant, growth=1 - agent_switch_count):
+                return None
+        return refusal
 
     def _raise_epoch(self, command: SetSwitch) -> None:
         """Increment the kill epoch. A kill of a tenant or the fleet makes its earlier fencing tokens stale.

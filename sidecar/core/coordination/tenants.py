@@ -158,23 +158,28 @@ class Usage:
     def refusal_of(self, growths: Mapping[str, int]) -> Rejected | None:
         """Return a rejection unless all of these tenants can grow by the given amounts at once."""
         total = sum(growths.values())
-        refusals = (self.refusal(tenant, growth, beside=total - growth) for tenant, growth in growths.items())
-        return next((refusal for refusal in refusals if refusal is not None), None)
+        for tenant, growth in growths.items():
+            refusal = self.refusal(tenant, growth, beside=total - growth)
+            if refusal is not None:
+                return refusal
+        return None
 
     def refusal(self, tenant: str, growth: int = 1, what: str = "", beside: int = 0) -> Rejected | None:
         """Return a rejection if the tenant cannot grow by ``growth``, or None. A growth of 0 or less always fits."""
         if growth <= 0 or self.fits(tenant, growth, beside):
             return None
+        return self._capacity_refusal(tenant, growth, what or self.what)
 
-        # Blame the tenant's own quota if that is exceeded, and otherwise the cluster's limit and its largest user.
+    def _capacity_refusal(self, tenant: str, growth: int, what: str) -> Rejected:
+        """Blame the tenant's own quota if that is exceeded, and otherwise the cluster's limit and its largest user."""
         name = self.limit_name
         limit = self.limit
         used = self.used.get(tenant, 0)
         quota = self._tenants.quota(tenant, self.kind)
-        message = f"{what or self.what}: the limit {name} of {limit} is reached"
+        message = f"{what}: the limit {name} of {limit} is reached"
         facts = [("limit", name), ("limit_value", str(limit))]
         if quota is not None and used + growth > quota:
-            message = f"{what or self.what}: tenant {tenant} uses {used} of its share of {quota} {self.kind}"
+            message = f"{what}: tenant {tenant} uses {used} of its share of {quota} {self.kind}"
             facts = [("limit", f"share of {self.kind}"), ("limit_value", str(quota))]
         elif self._tenants.fairness_enabled and self.used:
             largest_user = self.largest_user()

@@ -150,14 +150,17 @@ class Gates(Part, StartChecks):
         elif policy is WhenSpent.ASK:
             self._approvals.ask_to_exceed(row, job, wait, shortage.text)
         else:
-            by_ms = self._start_by_ms(row, job)
-            if wait.spent and shortage.can_ever_fit:
-                # The run can start in the next window, so its deadline counts from then.
-                by_ms = max(by_ms, self._cluster_ms(shortage.ends_wall_ms) + job.spec.starting_deadline_ms)
-            is_new_wait = row.steps[-1].what != Why.OVER_BUDGET
-            if is_new_wait:
-                row = self._occurrences.with_timeline_entry(row, Why.OVER_BUDGET.value, reason=shortage.text)
-            self._occurrences.set_aside(row, wait, by_ms)
+            self._wait_for_budget(row, job, shortage, wait)
+
+    def _wait_for_budget(self, row: Occurrence, job: Job, shortage: Shortage, wait: Wait) -> None:
+        by_ms = self._start_by_ms(row, job)
+        if wait.spent and shortage.can_ever_fit:
+            # The run can start in the next window, so its deadline counts from then.
+            by_ms = max(by_ms, self._cluster_ms(shortage.ends_wall_ms) + job.spec.starting_deadline_ms)
+        is_new_wait = row.steps[-1].what != Why.OVER_BUDGET
+        if is_new_wait:
+            row = self._occurrences.with_timeline_entry(row, Why.OVER_BUDGET.value, reason=shortage.text)
+        self._occurrences.set_aside(row, wait, by_ms)
 
     def _start_by_ms(self, row: Occurrence, job: Job) -> int:
         """Return the deadline of a wait for a budget: the row's starting deadline, or a new one if it has none.
@@ -188,8 +191,9 @@ class Gates(Part, StartChecks):
 
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time of the next budget window, or None if no occurrence waits for a budget."""
-        waited_for = self._occurrences.budget_waiters and self._budgets.table
-        return self._cluster_ms(self._budgets.until_wall_ms) if waited_for else None
+        if self._occurrences.budget_waiters and self._budgets.table:
+            return self._cluster_ms(self._budgets.until_wall_ms)
+        return None
 
     def after_request(self) -> None:
         """Resume the occurrences whose budget has changed.
@@ -223,7 +227,8 @@ class Gates(Part, StartChecks):
                 and budget.spec.when_spent is WhenSpent.ASK
                 and not waiter.wait.need.fits(budget.seen_by(row.tenant).remaining())
             )
-            if waiter.wait.question is None or not would_ask_again:
+            keeps_request = waiter.wait.question is not None and would_ask_again
+            if not keeps_request:
                 self._occurrences.resume(row)
 
     def _reopen_fitting(self, key: Key) -> None:

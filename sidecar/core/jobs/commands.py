@@ -56,12 +56,7 @@ class ApplyJobs(Command, frozen=True, tag=40):
         for job in self.jobs:
             if not bounds.fits(job.tenant, 1, bounds.TENANT_BYTES_MAX):
                 return f"tenant must be 1 to {bounds.TENANT_BYTES_MAX} bytes of UTF-8"
-            found = job_name_problem(job.name) or specification_problem(job.spec)
-            if found is None and not -1 <= job.expected_revision <= bounds.COUNT_MAX:
-                found = "expected_revision must be -1 or more"
-            if found is None and not bounds.fits(job.source, 0, bounds.NAME_BYTES_MAX):
-                found = f"source must be at most {bounds.NAME_BYTES_MAX} bytes of UTF-8"
-            if found is not None:
+            if found := _definition_problem(job):
                 return f"job {job.name[:100]}: {found}"
         return None
 
@@ -333,3 +328,13 @@ class RetryOccurrence(Command, frozen=True, tag=49):
     repeat_at_most_once: bool = False
     nothing_since_backup: bool = False
     drop_from_step: Annotated[Key, Since(Feature.REPAIRS)] = ""
+
+
+def _definition_problem(job: JobDefinition) -> str | None:
+    if found := job_name_problem(job.name) or specification_problem(job.spec):
+        return found
+    if not -1 <= job.expected_revision <= bounds.COUNT_MAX:
+        return "expected_revision must be -1 or more"
+    if not bounds.fits(job.source, 0, bounds.NAME_BYTES_MAX):
+        return f"source must be at most {bounds.NAME_BYTES_MAX} bytes of UTF-8"
+    return None

@@ -29,7 +29,8 @@ DOUBLINGS_MAX = 32
 
 def backs_off(command: FailRun, level: int) -> bool:
     """Return whether a deferral counts toward the backoff of consecutive deferrals."""
-    return level >= Feature.DEFERRAL_BACKOFF and not command.needed
+    is_budget_stop = bool(command.needed)
+    return level >= Feature.DEFERRAL_BACKOFF and not is_budget_stop
 
 
 def count_in_a_row(row: Occurrence, command: FailRun, now_ms: int) -> Occurrence:
@@ -57,23 +58,26 @@ def _outage_since_ms(row: Occurrence) -> int:
 def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, level: int) -> int:
     """Return the delay before jitter. ``row`` already counts this deferral, and must start within ``left_ms``."""
     requested_ms = command.retry_after_ms
-    source = command.delay_source
     # A budget stop is no consecutive deferral, so its requested delay does not grow.
     if not backs_off(command, level):
         return max(requested_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
 
-    is_polling = requested_ms >= POLL_MIN_MS and source in (DelaySource.UNKNOWN, DelaySource.HANDLER)
-    if not requested_ms:
-        wanted_ms = backoff_ms(retry, row, step=row.deferrals_in_a_row)
-    elif is_polling:
-        wanted_ms = requested_ms
-    else:
-        doubled_ms = DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX)
-        longest_ms = max(BACKOFF_MAX_MS, retry.max_ms)
-        wanted_ms = max(requested_ms, min(doubled_ms, longest_ms))
-
+    wanted_ms = _grown_delay_ms(row, retry, command)
     if wanted_ms >= left_ms:
         wanted_ms = left_ms * 3 // 4  # so that one more attempt can start before the deadline
     # A requested delay is a lower bound, even past the deadline, unless the client has only guessed it.
-    required_ms = 0 if source is DelaySource.GUESS else requested_ms
+    required_ms = 0 if command.delay_source is DelaySource.GUESS else requested_ms
     return max(wanted_ms, required_ms, DELAY_MIN_MS)
+
+
+def _grown_delay_ms(row: Occurrence, retry: Retry, command: FailRun) -> int:
+    """Return the delay after consecutive deferrals, without regard to the deadline. A polling delay does not grow."""
+    requested_ms = command.retry_after_ms
+    if not requested_ms:
+        return backoff_ms(retry, row, step=row.deferrals_in_a_row)
+    is_polling = requested_ms >= POLL_MIN_MS and command.delay_source in (DelaySource.UNKNOWN, DelaySource.HANDLER)
+    if is_polling:
+        return requested_ms
+    doubled_ms = DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX)
+    longest_ms = max(BACKOFF_MAX_MS, retry.max_ms)
+    return max(requested_ms, min(doubled_ms, longest_ms))

@@ -136,8 +136,12 @@ class Definitions(Part):
             replaces=command.replaces,
             identity=command.identity,
         )
+        return self._register(key, definer, received)
 
-        others = [row for row in self._definers.get(key, {}).values() if row.session != session.session]
+    def _register(self, key: Key, definer: SessionDefinition, received: Definition) -> JobsApplied | Rejected:
+        """Apply the newest definition among ``received`` and those of the other sessions, then store ``received``."""
+        known = self._known.get(key, {})
+        others = [row for row in self._definers.get(key, {}).values() if row.session != definer.session]
         newest = max([*others, definer], key=_rank)
         winning = received if newest.number == received.number else known[newest.number]
         applied = self._apply_definition(key, newest, winning)

@@ -88,13 +88,7 @@ class Holds(Part):
         self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
 
         if state is OccurrenceState.RETRYING:
-            # The job's canary rollout may have changed while the occurrence was held.
-            canary = is_canary(self._jobs.table[key].spec, *key, row.due_ms)
-            ready_ms = self._context.now_ms
-            if row.reason == Why.IN_DOUBT:
-                ready_ms = max(ready_ms, row.ready_ms)  # The delay of a deferral before the hold still applies.
-            again = replace(row, state=state, canary=canary, reason="", ready_ms=ready_ms)
-            self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
+            self._queue_next_attempt(row)
         else:
             ended = self._occurrences.put_ended(row, state, ended_for)
             for listener in self._context.parts(JobListener):
@@ -103,6 +97,16 @@ class Holds(Part):
         revision = self._occurrences.emit(Kind.OCCURRENCE_RESOLVED, row, cause=cause, actor=actor, reason=reason)
         self._occurrences.trim_history(key)
         return revision
+
+    def _queue_next_attempt(self, row: Occurrence) -> None:
+        key = (row.tenant, row.job)
+        # The job's canary rollout may have changed while the occurrence was held.
+        canary = is_canary(self._jobs.table[key].spec, *key, row.due_ms)
+        ready_ms = self._context.now_ms
+        if row.reason == Why.IN_DOUBT:
+            ready_ms = max(ready_ms, row.ready_ms)  # The delay of a deferral before the hold still applies.
+        again = replace(row, state=OccurrenceState.RETRYING, canary=canary, reason="", ready_ms=ready_ms)
+        self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
 
     def on_doubts_settled(self, occurrence: ProgressKey, actor: str, reason: str) -> None:
         """Continue an occurrence once none of its effects is in doubt any more, unless an operator must decide."""

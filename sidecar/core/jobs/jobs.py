@@ -410,7 +410,7 @@ class Jobs(Part):
             created_wall_ms=wall_ms,
             changed_wall_ms=wall_ms,
             changed_by=actor,
-            settled_ms=self._settled_ms(definition.spec, None),
+            settled_ms=self._settled_ms(definition.spec, job=None),
             flag_since_ms=wall_ms if _is_flagged(definition.spec) else 0,
         )
         if job.spec.is_expected:
@@ -427,8 +427,9 @@ class Jobs(Part):
         """
         wall_ms = self._context.stamp.wall_ms
         at_ms = spec.schedule.at_ms
-        just_passed = 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
-        if just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
+        is_one_shot = at_ms > 0
+        has_just_passed = is_one_shot and at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
+        if has_just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
             return at_ms - 1  # so that the one-shot time is still due
         # Never move back, even if the clock has, or a settled time could become due again.
         return max(0 if job is None else job.settled_ms, wall_ms)

@@ -317,10 +317,9 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def restarts_in_a_row(self) -> int:
         """The number of consecutive restarts just before the current attempt."""
-        first, last = self.restart_series
-        if not last or last != self.attempt - 1:
-            return 0
-        return last - first + 1
+        first_attempt, last_attempt = self.restart_series
+        was_just_restarted = last_attempt != 0 and last_attempt == self.attempt - 1
+        return last_attempt - first_attempt + 1 if was_just_restarted else 0
 
     @property
     def is_final_success(self) -> bool:

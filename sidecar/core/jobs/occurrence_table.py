@@ -253,7 +253,7 @@ class OccurrenceTable(Part, ABC):
 
     def held(self, tenant: str, limit: int) -> list[Occurrence]:
         """Return the tenant's occurrences that are held for review, longest held first."""
-        jobs = self.held_order.after(tenant, "", "")
+        jobs = self.held_order.after(tenant, prefix="", after="")
         rows = [self.table[(*job, *position)] for job in jobs for position in self.by_job[job].held]
         return sorted(rows, key=lambda row: (row.ended_ms, row.job, row.due_ms, row.sequence))[:limit]
 
@@ -562,7 +562,7 @@ class OccurrenceTable(Part, ABC):
             return self._old_history.evict_for_one()
 
         # Over the byte limit, large results go before whole rows. A growth of 0 asks whether that limit is exceeded.
-        self._drop_results(tenant, 0)
+        self._drop_results(tenant, growth=0)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = self._rows.tenant_to_evict(tenant, count) or self._bytes.tenant_to_evict(tenant, 0)
             if not largest_user:
@@ -637,14 +637,21 @@ class OccurrenceTable(Part, ABC):
             _, owner, job, due_ms, sequence = next(iter(large))
             row = self.table[owner, job, due_ms, sequence]
             if row.resumable:
-                # Give up the inputs of a retry first. Without its payload, the row counts against ``history_count``.
-                result = row.result if row.state is OccurrenceState.SUCCEEDED else b""
-                self.put(replace(row, result=result, payload=None, checkpoint=b"", resumable=False))
-                self.trim_history((row.tenant, row.job))
-                continue
-            reason = row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones")
-            result_type = ResultType.NOT_KEPT if self._context.has(Feature.RESULT_TYPES) else row.result_type
-            self.put(replace(row, result=b"", reason=reason, result_type=result_type))
+                self._drop_retry_inputs(row)
+            else:
+                self._drop_result(row)
+
+    def _drop_retry_inputs(self, row: Occurrence) -> None:
+        """Drop the payload and the checkpoint that a row keeps for a retry. A success keeps its result for now."""
+        result = row.result if row.state is OccurrenceState.SUCCEEDED else b""
+        self.put(replace(row, result=result, payload=None, checkpoint=b"", resumable=False))
+        # Without its payload, the row counts against ``history_count``.
+        self.trim_history((row.tenant, row.job))
+
+    def _drop_result(self, row: Occurrence) -> None:
+        reason = row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones")
+        result_type = ResultType.NOT_KEPT if self._context.has(Feature.RESULT_TYPES) else row.result_type
+        self.put(replace(row, result=b"", reason=reason, result_type=result_type))
 
 
 def lane_of(row: Occurrence) -> Lane:

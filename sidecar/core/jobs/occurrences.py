@@ -239,7 +239,7 @@ class Occurrences(OccurrenceTable):
         if command.key and payload is None:
             # With its own payload, the occurrence is always queued, so the overlap policy cannot skip keyed work.
             payload = job.spec.payload
-        if refusal := self._reserve(command.tenant, 1, len(payload or b"")):
+        if refusal := self._reserve(command.tenant, count=1, size=len(payload or b"")):
             return refusal
 
         due_ms = self._context.stamp.wall_ms
@@ -294,7 +294,7 @@ class Occurrences(OccurrenceTable):
         job = self._find_backfillable(command)
         if isinstance(job, Rejected):
             return job
-        refusal = self._reserve(command.tenant, len(command.due_ms), 0)
+        refusal = self._reserve(command.tenant, count=len(command.due_ms), size=0)
         if refusal is not None:
             return refusal
 
@@ -319,9 +319,11 @@ class Occurrences(OccurrenceTable):
 
     def _find_backfillable(self, command: BackfillJob) -> Job | Rejected:
         job = self._find_startable(command.tenant, command.name)
-        if isinstance(job, Rejected) or job.revision == command.revision:
+        if isinstance(job, Rejected):
             return job
-        return revision_mismatch(job, command.revision)
+        if job.revision != command.revision:
+            return revision_mismatch(job, command.revision)
+        return job
 
     def _find_startable(self, tenant: str, name: str, *, despite_pause: bool = False) -> Job | Rejected:
         """Return the job, or a rejection if it is missing or a switch forbids new occurrences."""
@@ -399,7 +401,7 @@ class Occurrences(OccurrenceTable):
         if scheduled:  # A trigger or a backfill has already reserved its capacity.
             fits = self._evict_for(job.tenant)
             if not fits and not self._may_exceed_capacity(job, due_ms):
-                self._miss(job, due_ms, due_ms, 1, reasons.write(Why.TABLE_FULL))
+                self._miss(job, due_ms, due_ms, count=1, reason=reasons.write(Why.TABLE_FULL))
                 return
 
         row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
@@ -580,11 +582,9 @@ class Occurrences(OccurrenceTable):
 
         It waits if it overlaps with only one run, because that run may have ended and its report may be in flight.
         """
-        if (
-            not self._context.has(Feature.OVERLAP_WAITS)
-            or job.spec.overlap is not Overlap.SKIP
-            or origin is not Origin.SCHEDULE
-        ):
+        if not self._context.has(Feature.OVERLAP_WAITS):
+            return False
+        if job.spec.overlap is not Overlap.SKIP or origin is not Origin.SCHEDULE:
             return False
         index = self.by_job[(job.tenant, job.name)]
         return len(index.unfinished) == index.running == 1
@@ -613,8 +613,8 @@ class Occurrences(OccurrenceTable):
     def is_overtaken(self, row: Occurrence) -> bool:
         """Return whether this occurrence blocks a later scheduled occurrence that is already due."""
         job = self._jobs.table.get((row.tenant, row.job))
-        recurring = not (row.sequence or self.is_accepted(row))
-        if not recurring or not self._context.has(Feature.OVERLAP_WAITS):
+        is_recurring = not row.sequence and not self.is_accepted(row)
+        if not is_recurring or not self._context.has(Feature.OVERLAP_WAITS):
             return False
         # Only the policy SKIP drops a later occurrence because of this one.
         if job is None or job.spec.overlap is not Overlap.SKIP:
@@ -688,7 +688,7 @@ class Occurrences(OccurrenceTable):
 
     def _hold_missed_one_shot(self, job: Job, due_ms: int, reason: str) -> bool:
         """Hold a one-shot job's occurrence for review, because it is too late to run. Return False for other jobs."""
-        row = self._new_row(job, due_ms, 0, Origin.CATCH_UP, None, "", "")
+        row = self._new_row(job, due_ms, sequence=0, origin=Origin.CATCH_UP, payload=None, actor="", reason="")
         if not row.one_shot:
             return False
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=row.origin.name.lower())

@@ -66,7 +66,6 @@ class Retries(Part):
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
         """Queue an ended occurrence again with all its attempts, after dropping any steps that the command names."""
         by = self._context.by
-        now_ms = self._context.now_ms
         # Only an audited request has an author. Any other request is not restricted.
         role = Role.OPERATOR if by is None else by.role
         row = self.check(command, role)
@@ -85,11 +84,23 @@ class Retries(Part):
             dropped = self._steps.drop_since(step)
             name = step.name or step.key
 
-        # Clear the outcome, and restart the deadline and the counts of attempts.
         row = self._occurrences.with_timeline_entry(
             row, "retried", cause=name, actor=command.actor, reason=command.reason
         )
-        row = replace(
+        row = self._reopened(row, command, role)
+        self._occurrences.queue(replace(row, parked=self._occurrences.is_switched_off(row)))
+        revision = self._occurrences.emit(
+            Kind.OCCURRENCE_RESOLVED, row, cause="retry", actor=command.actor, reason=command.reason
+        )
+        if dropped:
+            return StepsDropped(revision=revision, summary=f"steps dropped: {dropped}, starting with {name}")
+        return Done(revision=revision)
+
+    def _reopened(self, row: Occurrence, command: RetryOccurrence, role: Role) -> Occurrence:
+        """Return the row without its outcome, with a new deadline and restarted counts of attempts."""
+        key = (row.tenant, row.job)
+        now_ms = self._context.now_ms
+        return replace(
             row,
             state=OccurrenceState.PENDING,
             reason="",
@@ -117,14 +128,6 @@ class Retries(Part):
             deferrals_in_a_row=0,
             nothing_since_backup=row.nothing_since_backup or command.nothing_since_backup,
         )
-
-        self._occurrences.queue(replace(row, parked=self._occurrences.is_switched_off(row)))
-        revision = self._occurrences.emit(
-            Kind.OCCURRENCE_RESOLVED, row, cause="retry", actor=command.actor, reason=command.reason
-        )
-        if dropped:
-            return StepsDropped(revision=revision, summary=f"steps dropped: {dropped}, starting with {name}")
-        return Done(revision=revision)
 
     def check(self, command: RetryOccurrence, role: Role) -> Occurrence | Rejected:
         """Return the occurrence that the command would retry, or the rejection for a caller with ``role``."""

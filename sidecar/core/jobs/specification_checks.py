@@ -70,9 +70,8 @@ def _schedule_problem(schedule: s.Schedule) -> str | None:
     # A one-shot needs an absolute time or a delay. A negative ``after_ms`` means that there is no delay.
     if schedule.kind is s.ScheduleKind.ONCE and not schedule.at_ms and schedule.after_ms < 0:
         return "schedule.at_ms is required for a one-shot"
-    if len(schedule.exclude) > s.EXCLUDE_MAX or not all(
-        bounds.fits(each, 1, s.EXCLUDE_BYTES_MAX) for each in schedule.exclude
-    ):
+    has_too_many = len(schedule.exclude) > s.EXCLUDE_MAX
+    if has_too_many or not all(bounds.fits(each, 1, s.EXCLUDE_BYTES_MAX) for each in schedule.exclude):
         return f"schedule.exclude must be at most {s.EXCLUDE_MAX} dates and windows"
     if schedule.end_ms and schedule.end_ms <= schedule.start_ms:
         return "schedule.end_ms must be after schedule.start_ms"
@@ -115,11 +114,22 @@ def _policy_problem(spec: s.JobSpec) -> str | None:
         return "expected_by and expected_within_ms say the same: one of them must be left out"
     if spec.is_expected and spec.schedule.kind is s.ScheduleKind.MANUAL:
         return "nothing can be expected of a job that is never due"
+    return _estimate_problem(spec) or _at_most_once_problem(spec)
+
+
+def _estimate_problem(spec: s.JobSpec) -> str | None:
     has_estimate = bool(spec.estimated_cost_micros or spec.estimated_tokens)
     if spec.free and has_estimate:
         return "a free job cannot have an estimate"
-    if 0 < spec.max_cost_micros < spec.estimated_cost_micros or 0 < spec.max_tokens < spec.estimated_tokens:
+    # A maximum of 0 means that there is no cap.
+    exceeds_cost_cap = 0 < spec.max_cost_micros < spec.estimated_cost_micros
+    exceeds_token_cap = 0 < spec.max_tokens < spec.estimated_tokens
+    if exceeds_cost_cap or exceeds_token_cap:
         return "an estimate cannot exceed max_cost_micros or max_tokens"
+    return None
+
+
+def _at_most_once_problem(spec: s.JobSpec) -> str | None:
     if spec.delivery is not s.Delivery.AT_MOST_ONCE:
         return None
     if spec.retry.attempts_max != 1:

@@ -38,7 +38,9 @@ def _hash_bytes(payload: bytes | None) -> bytes:
 
 def _canonical_json(payload: bytes) -> bytes | None:
     """Return a form that is equal for equal JSON objects or arrays, or None for any other payload."""
-    if not 0 < _depth_of(payload) <= DEPTH_MAX:
+    depth = _depth_of(payload)
+    is_object_or_array = depth > 0
+    if not is_object_or_array or depth > DEPTH_MAX:
         return None
     try:
         return msgspec.json.encode(_DECODER.decode(payload), order="sorted")

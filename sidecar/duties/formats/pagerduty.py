@@ -18,15 +18,9 @@ DETAILS_MAX = 30_000
 def body(rows: Sequence[Notification], sender: Sender) -> object:
     """Return the event that triggers or resolves the one alert to which all ``rows`` belong."""
     last = rows[-1]
-    # All events of an alert need the same dedup_key. A test has its own, so that it cannot resolve a real alert.
-    # An alert that several jobs share is identified by ``shared_ms``, the time at which it was opened.
-    _, opened_by = last.alert
-    identity = last.shared_ms or (*last.subject, opened_by)
-    is_test = TEST in (last.what, last.ends)
-    named = json.dumps((sender.cluster, last.tenant, identity, is_test))
     event = {
         "routing_key": option_of(last.target, "routing_key"),
-        "dedup_key": f"tenure-{hashlib.blake2b(named.encode(), digest_size=16).hexdigest()}",
+        "dedup_key": _dedup_key(last, sender),
     }
     if last.is_ending:
         return event | {"event_action": "resolve"}
@@ -49,6 +43,16 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
     }
     found = [{"href": url, "text": label} for label, url in links(rows, sender).items()]
     return event | {"event_action": "trigger", "client": "Tenure", "payload": payload, "links": found}
+
+
+def _dedup_key(row: Notification, sender: Sender) -> str:
+    """Return the key that all events of an alert share. A test has its own, so that it cannot resolve a real alert."""
+    _, opened_by = row.alert
+    # An alert that several jobs share is identified by ``shared_ms``, the time at which it was opened.
+    identity = row.shared_ms or (*row.subject, opened_by)
+    is_test = TEST in (row.what, row.ends)
+    named = json.dumps((sender.cluster, row.tenant, identity, is_test))
+    return f"tenure-{hashlib.blake2b(named.encode(), digest_size=16).hexdigest()}"
 
 
 def severity(rows: Sequence[Notification]) -> str:

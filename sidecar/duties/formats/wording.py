@@ -132,7 +132,8 @@ def _story(rows: Sequence[Notification]) -> str:
         singular, _ = _PHRASES[what]
         steps.append(singular + (f" ({times} times)" if times > 1 else ""))
     if len(steps) > 4:
-        steps[1:-2] = [f"changed {len(steps) - 3} times"]
+        first, *middle, second_last, last = steps
+        steps = [first, f"changed {len(middle)} times", second_last, last]
     return ", then ".join(steps)
 
 
@@ -159,13 +160,18 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
     else:
         lines = _summarize(subjects)
 
+    _fit_lines(lines, escape, most)
+    return [lines[0], *decision, *lines[1:]]
+
+
+def _fit_lines(lines: list[str], escape: Callable[[str], str], most: int) -> None:
+    """Escape and shorten the lines in place, so that together they take at most ``most`` UTF-16 code units."""
     # The shortest line goes first, so that longer ones get the space that it does not need.
     shortest_first = sorted(range(len(lines)), key=lambda at: len(lines[at]))
     for done, at in enumerate(shortest_first):
         equal_part = most // (len(lines) - done)
         lines[at] = _fit(lines[at], escape, equal_part - 1)  # The line break takes one unit.
         most -= length(lines[at]) + 1
-    return [lines[0], *decision, *lines[1:]]
 
 
 def length(text: str) -> int:
@@ -200,10 +206,12 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
 
     causes = Counter(filter(None, (cause_of(row) for each in subjects for row in each)))
     owners = Counter(shorten(each[-1].owner, NAME_MAX) for each in subjects if each[-1].owner)
-    first_line = "; ".join(counts) + "." + _most_common("Cause", causes, 1) + _most_common("Owner", owners, 5)
+    latest = [each[-1] for each in subjects]
+    first_line = "; ".join(counts) + "."
+    first_line += _most_common("Cause", causes, most=1) + _most_common("Owner", owners, most=5)
+    first_line += _time(max(row.wall_ms for row in latest)) + advise_settling(latest)
     lists = (f"{count}: {', '.join(names)}" for count, names in zip(counts, outcomes.values(), strict=True))
-    first_line += _time(max(each[-1].wall_ms for each in subjects)) + advise_settling(each[-1] for each in subjects)
-    return [first_line, *lists, *advice_lines(each[-1] for each in subjects)]
+    return [first_line, *lists, *advice_lines(latest)]
 
 
 def _describe_outcome(count: int, noun: str, story: Sequence[str]) -> str:

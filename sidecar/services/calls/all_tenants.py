@@ -86,13 +86,21 @@ class _TenantPager:
             self._found.MergeFrom(page)
         found = self._found
         self._token = getattr(page, "next_page_token")  # noqa: B009  every list has one
-        if not self._token:
+        is_tenant_finished = not self._token
+        if is_tenant_finished:
             self._tenants.pop(0)
-            if self._tenants and len(getattr(found, self._field)) < self._size and found.ByteSize() < ITEM_BYTES_MAX:
+            if self._tenants and self._has_space(found):
                 # A local read responds at once. Without this, the scans of all tenants would block the event loop.
                 asyncio.get_running_loop().call_soon(self.query_tenant)
                 return
-        found.next_page_token = (
-            encode_page_token(self._scope, f"{self._tenants[0]}\n{self._token}") if self._tenants else ""
-        )
+        found.next_page_token = self._next_page_token()
         self._answer(found)
+
+    def _has_space(self, response: Message) -> bool:
+        return len(getattr(response, self._field)) < self._size and response.ByteSize() < ITEM_BYTES_MAX
+
+    def _next_page_token(self) -> str:
+        """Encode the next tenant with that tenant's own page token. Return "" after the last tenant."""
+        if not self._tenants:
+            return ""
+        return encode_page_token(self._scope, f"{self._tenants[0]}\n{self._token}")

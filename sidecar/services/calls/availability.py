@@ -10,20 +10,23 @@ from __future__ import annotations
 from sidecar.proposer import Failed, Failure
 from sidecar.runtime import Runtime
 from sidecar.services.calls.caller import Operation, Peer
-from sidecar.services.calls.errors import error_from_failure
+from sidecar.services.calls.errors import ApiError, error_from_failure
 
 RETRY_DELAY_MS = 200
 
 
 def check_available(runtime: Runtime, operation: Operation, peer: Peer) -> None:
-    """Raise ApiError if one of the rules applies to the call."""
+    """Raise ApiError if a rule in the module docstring rejects the call."""
     # ``ours`` excludes the standard gRPC services, such as health checks.
-    if peer.relayed and operation.ours and operation.name != "GetStatus" and runtime.node.may_bootstrap():
-        message = f"this voter has not joined a cluster yet: {runtime.node.status().reason}"
-    elif runtime.proposer.halted and operation.name == "CheckLease":  # rule 2; ``halted`` holds the reason
-        message = runtime.proposer.halted
-    else:
-        return
-    raise error_from_failure(
+    is_relayed_work = peer.relayed and operation.ours and operation.name != "GetStatus"
+    if is_relayed_work and runtime.node.may_bootstrap():
+        raise _unavailable(f"this voter has not joined a cluster yet: {runtime.node.status().reason}")
+    halt_reason = runtime.proposer.halted
+    if halt_reason and operation.name == "CheckLease":
+        raise _unavailable(halt_reason)
+
+
+def _unavailable(message: str) -> ApiError:
+    return error_from_failure(
         Failed(failure=Failure.NO_LEADER, definite=True, message=message, retry_delay_ms=RETRY_DELAY_MS)
     )

@@ -31,8 +31,8 @@ class Batcher:
         self._is_committing = is_committing
         self._closed: asyncio.Event | None = None  # None unless a batch is open
         self._age_limit: asyncio.TimerHandle | None = None  # None unless that batch waits for an earlier write
-        self._active = 0  # the writes between ``join`` and ``leave``
-        self._quiet = 0  # the event loop iterations without a new call, while a batch is closing
+        self._active_writes = 0  # the writes between ``join`` and ``leave``
+        self._quiet_iterations = 0  # the event loop iterations without a new call, while a batch is closing
         self._arrived_s = self._until_s = -math.inf
 
     async def join(self) -> None:
@@ -40,21 +40,21 @@ class Batcher:
         loop = asyncio.get_running_loop()
         previous_s = self._arrived_s
         self._arrived_s = loop.time()
-        self._active += 1
+        self._active_writes += 1
         if self._closed is None:  # No batch is open.
-            is_only_write = self._active == 1
+            is_only_write = self._active_writes == 1
             is_occasional = self._arrived_s - previous_s >= GAP_S
             if is_only_write or is_occasional or not self._is_committing():
                 return
             self._closed = asyncio.Event()
             self._until_s = self._arrived_s + AGE_MAX_S
             self._age_limit = loop.call_at(self._until_s, self._begin_closing)
-        self._quiet = 0
+        self._quiet_iterations = 0
         await self._closed.wait()
 
     def leave(self) -> None:
         """Record that a write has finished."""
-        self._active -= 1
+        self._active_writes -= 1
         self._begin_closing()
 
     def _begin_closing(self) -> None:
@@ -66,8 +66,8 @@ class Batcher:
 
     def _close_if_complete(self, loop: asyncio.AbstractEventLoop) -> None:
         """Close the batch if no more calls arrive or it is too old. Otherwise check again in the next iteration."""
-        self._quiet += 1
-        if self._quiet < QUIET_ITERATIONS and loop.time() < self._until_s:
+        self._quiet_iterations += 1
+        if self._quiet_iterations < QUIET_ITERATIONS and loop.time() < self._until_s:
             loop.call_soon(self._close_if_complete, loop)
         elif self._closed is not None:
             self._closed.set()

@@ -310,35 +310,26 @@ class Admission:
         if peer.access.role < needs:  # checked first, so that errors reveal nothing about tenants
             raise _insufficient_role(peer, operation.name, needs)
         if operation.creates_credential and peer.access.from_link:
-            message = (
-                f"{peer.access.identity} belongs to a dashboard link, which cannot create access tokens or approval "
-                "links; use the operator socket, a certificate or another access token"
-            )
-            raise reject_caller(peer, operation.name, message)
+            raise _reject_dashboard_link(peer, operation.name)
         if operation.strict:
             reject_unknown_fields(request)
+
         confined_to = peer.access.tenant
         tenants = self._tenants
         if confined_to:
             tenants = (confined_to,) if confined_to in tenants else ()
-        everywhere = needs is Role.ADMIN  # whether the caller needs the role in all tenants
-        # The request names one tenant, or each of its items does. Some operations accept none, which means the fleet or
-        # all tenants that the caller may see.
+        needs_role_everywhere = needs is Role.ADMIN
         if operation.names_tenant:
             stated = request.tenant
-            if stated or tenant or not operation.allows_empty_tenant:
+            is_for_one_tenant = stated or tenant or not operation.allows_empty_tenant
+            if is_for_one_tenant:
                 tenant = self._resolve_tenant(operation, peer, stated, tenant)
                 tenants = (tenant,)
-            elif operation.needs_for_fleet is not None:
+            elif operation.needs_for_fleet is not None:  # Other operations cover the tenants that the caller may see.
                 needs = operation.needs_for_fleet
-                everywhere = True
+                needs_role_everywhere = True
         elif operation.names_by_item:
-            # The operation itself rejects a longer list.
-            items = getattr(request, operation.names_by_item)[:ITEMS_MAX]
-            tenants = tuple(
-                self._resolve_tenant(operation, peer, item.tenant, tenant, f"{operation.names_by_item}[{index}].tenant")
-                for index, item in enumerate(items)
-            )
+            tenants = self._resolve_item_tenants(operation, peer, request, stream_tenant=tenant)
             if tenants and not tenant:
                 tenant = tenants[0]
         if operation.names:
@@ -351,7 +342,7 @@ class Admission:
             tenant=tenant,
             tenants=tenants,
             needs=needs,
-            everywhere=everywhere,
+            everywhere=needs_role_everywhere,
             session=session,
             sequence=sequence,
             acknowledged=acknowledged,
@@ -390,6 +381,17 @@ class Admission:
         access = Access(f"token {token.name}", token.role, token.tenant, is_link_name(token.name))
         return msgspec.structs.replace(peer, access=access)
 
+    def _resolve_item_tenants(
+        self, operation: Operation, peer: Peer, request: Any, stream_tenant: str
+    ) -> tuple[str, ...]:
+        """Return the tenant of each item, for a request whose items name their own tenants."""
+        field = operation.names_by_item
+        items = getattr(request, field)[:ITEMS_MAX]  # The operation itself rejects a longer list.
+        return tuple(
+            self._resolve_tenant(operation, peer, item.tenant, stream_tenant, f"{field}[{index}].tenant")
+            for index, item in enumerate(items)
+        )
+
     def _resolve_tenant(
         self, operation: Operation, peer: Peer, stated: str, stream_tenant: str, field: str = "tenant"
     ) -> str:
@@ -409,6 +411,14 @@ class Admission:
             message = f"the stream belongs to tenant {stream_tenant}; leave the field empty"
             raise problem(Problem.FIELD_INVALID, message, field=field, value=stated)
         return known
+
+
+def _reject_dashboard_link(peer: Peer, operation: str) -> ApiError:
+    message = (
+        f"{peer.access.identity} belongs to a dashboard link, which cannot create access tokens or approval "
+        "links; use the operator socket, a certificate or another access token"
+    )
+    return reject_caller(peer, operation, message)
 
 
 def _insufficient_role(peer: Peer, operation: str, needs: Role, what: str = "") -> ApiError:

@@ -83,14 +83,17 @@ def url(value: str, field: str) -> str:
     if not value:
         raise problem(Problem.FIELD_REQUIRED, f"{field} is required: {allowed}", field=field, allowed=allowed)
     text(value, field, URL_BYTES_MAX)
-    try:
-        parts = urlsplit(value)
-        good = parts.scheme in ("http", "https") and bool(parts.hostname) and value.isprintable() and " " not in value
-    except ValueError:
-        good = False
-    if not good:
+    if not _is_http_url(value):
         raise invalid(Problem.FIELD_INVALID, field, value, allowed)
     return value
+
+
+def _is_http_url(value: str) -> bool:
+    try:
+        parts = urlsplit(value)
+        return parts.scheme in ("http", "https") and bool(parts.hostname) and value.isprintable() and " " not in value
+    except ValueError:
+        return False
 
 
 def job_patterns(values: Sequence[str]) -> tuple[str, ...]:
@@ -98,8 +101,13 @@ def job_patterns(values: Sequence[str]) -> tuple[str, ...]:
     number(len(values), "jobs", 0, field_bounds.SERVED_JOBS_MAX)
     for index, value in enumerate(values):
         if value.endswith("*"):
-            start = value[:-1]
-            if size_of(start) > JOB_NAME_BYTES_MAX or not start.isprintable() or "/" in start or start[-1:] == "*":
+            prefix = value.removesuffix("*")
+            if (
+                size_of(prefix) > JOB_NAME_BYTES_MAX
+                or not prefix.isprintable()
+                or "/" in prefix
+                or prefix.endswith("*")
+            ):
                 allowed = "a job name, or a prefix followed by one '*'"
                 raise invalid(Problem.NAME_INVALID, f"jobs[{index}]", value, allowed)
         else:

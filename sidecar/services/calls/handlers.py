@@ -181,7 +181,7 @@ class Handlers:
             peer = self._authenticator.peer(context)
             await self._admission.wait_for_token(peer)
             if not operation.names_tenant:
-                self._admission.admit(operation, None, peer, 0)
+                self._admission.admit(operation, None, peer, timeout_ms=0)
             await operation.serve(context, peer)
 
         async def handle(_: object, context: Context) -> None:

@@ -25,6 +25,7 @@ SIZE_DEFAULT = 100
 SIZE_MAX = 1_000
 # A token for all tenants wraps a tenant's token, which can hold a record's key and a prefix of the same length.
 TOKEN_BYTES_MAX = 4_096
+_TOKEN_VERSION = 1
 # The total size of a page's items. The rest of the 1 MiB is left for the other response fields.
 ITEM_BYTES_MAX = 900 * 1024
 # A filtered list scans at most SCAN_MAX rows per page, and fetches them SCAN_STEP at a time. Otherwise a filter that
@@ -123,20 +124,20 @@ def walk(fetch: Callable[[str, int], Sequence[R]], after: str, name_of: Callable
 
 
 def encode_page_token(scope: tuple[str, ...], after: str) -> str:
-    return base64.urlsafe_b64encode(msgspec.msgpack.encode(_Token(1, scope, after))).decode().rstrip("=")
+    return base64.urlsafe_b64encode(msgspec.msgpack.encode(_Token(_TOKEN_VERSION, scope, after))).decode().rstrip("=")
 
 
 def decode_page_token(token: str, scope: tuple[str, ...]) -> str:
     """Return the name of the previous page's last item. Raise ApiError unless the token was issued for ``scope``."""
-    found = None
-    if len(token) <= TOKEN_BYTES_MAX and token.isascii():
-        try:
-            padding = "=" * (-len(token) % 4)
-            raw = base64.b64decode(token + padding, altchars=b"-_", validate=True)
-            found = msgspec.msgpack.decode(raw, type=_Token)
-        except (ValueError, msgspec.MsgspecError):
-            raise invalid_token(token) from None
-    if found is None or found.version != 1 or found.scope != scope or not found.after:
+    if len(token) > TOKEN_BYTES_MAX or not token.isascii():
+        raise invalid_token(token)
+    try:
+        padding = "=" * (-len(token) % 4)
+        raw = base64.b64decode(token + padding, altchars=b"-_", validate=True)
+        found = msgspec.msgpack.decode(raw, type=_Token)
+    except (ValueError, msgspec.MsgspecError):
+        raise invalid_token(token) from None
+    if found.version != _TOKEN_VERSION or found.scope != scope or not found.after:
         raise invalid_token(token)
     return found.after
 

@@ -64,13 +64,17 @@ class NameNormalizer:
                 # The name is in a nested message, or in each of a list of them. Only such a list has ``add``.
                 holders = found if hasattr(found, "add") else [found]
             for holder in holders:
-                value = getattr(holder, path[-1])
-                owner = getattr(holder, "tenant", "") or tenant
-                if isinstance(value, str):
-                    if not value.isascii():
-                        setattr(holder, path[-1], self._choose_form(kind, owner, value))
-                elif not all(map(str.isascii, value)):
-                    value[:] = [self._choose_form(kind, owner, each) for each in value]
+                self._normalize_field(holder, path[-1], kind, tenant)
+
+    def _normalize_field(self, holder: Any, field: str, kind: str, default_tenant: str) -> None:
+        """Normalize a field that holds one name or a list of names."""
+        value = getattr(holder, field)
+        tenant = getattr(holder, "tenant", "") or default_tenant
+        if isinstance(value, str):
+            if not value.isascii():
+                setattr(holder, field, self._choose_form(kind, tenant, value))
+        elif not all(map(str.isascii, value)):
+            value[:] = [self._choose_form(kind, tenant, each) for each in value]
 
     def _choose_form(self, kind: str, tenant: str, name: str) -> str:
         """Return the name in NFC, unless the lease, job or record is stored only under another form."""

@@ -144,8 +144,9 @@ def propose_until_decided(
         if then is None:
             proposer.submit(command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS)
         else:
+            second_command, second_key = then
             proposer.submit(command, lambda _: None, timeout_ms=RETRY_TIMEOUT_MS)
-            proposer.submit(then[0], on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=then[1])
+            proposer.submit(second_command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=second_key)
 
     def on_outcome(outcome: Outcome) -> None:
         if done is not None:
@@ -217,9 +218,9 @@ def propose_change(
         else:
             done(outcome)
 
-    proposer.submit(
-        command, on_outcome, timeout_ms=max(1, timeout_ms), key=derive_key(key, tries) if tries else key, by=by
-    )
+    # A repeat needs a new key, because the cluster remembers the rejection under the previous key.
+    attempt_key = derive_key(key, tries) if tries else key
+    proposer.submit(command, on_outcome, timeout_ms=max(1, timeout_ms), key=attempt_key, by=by)
 
 
 def derive_key(key: RequestKey, number: int) -> RequestKey:

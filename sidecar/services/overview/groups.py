@@ -85,21 +85,25 @@ class Group(NamedTuple):
             message.doubt.cause = first.doubt.cause
             message.question.CopyFrom(ask_group(first.doubt.cause, first.doubt.function))
 
-        # Describe a retry of the whole group: the occurrence states to select, and whether the prefix selects no other
-        # job.
         can_retry = example.can_retry or first.cause != JobCause.JOB_CAUSE_HELD
         state = _retry_state(first)
         if can_retry and state is not None:
-            message.retry_state = job_pb2.OccurrenceState.ValueType(state)
-            trigger_states = {row.state for health in self.members for row in health.failed_triggers.examples}
-            states = sorted({state, *trigger_states})
-            message.retry_states.extend(job_pb2.OccurrenceState.ValueType(each) for each in states)
-            message.prefix_is_exact = all(_is_exact(message.job_prefix, set(names), each, scan) for each in states)
+            self._add_group_retry(message, state, names, scan)
         if first.shortage is not None or first.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             message.budget = first.detail
             # The key starts with the budget's tenant, which is empty for the fleet.
             message.fleet_budget = first.shortage is not None and not first.shortage.budget.key[0]
         return message
+
+    def _add_group_retry(
+        self, message: overview_pb2.JobGroup, state: OccurrenceState, names: list[str], scan: Sequence[JobHealth]
+    ) -> None:
+        """Add the occurrence states that a retry of the group selects, and whether its prefix selects no other job."""
+        message.retry_state = job_pb2.OccurrenceState.ValueType(state)
+        trigger_states = {row.state for health in self.members for row in health.failed_triggers.examples}
+        states = sorted({state, *trigger_states})
+        message.retry_states.extend(job_pb2.OccurrenceState.ValueType(each) for each in states)
+        message.prefix_is_exact = all(_is_exact(message.job_prefix, set(names), each, scan) for each in states)
 
 
 def group_by_cause(problems: Iterable[JobHealth]) -> list[Group]:
@@ -123,12 +127,15 @@ def most_important(groups: Iterable[Group]) -> list[Group]:
     Only GROUPS_MAX groups are shown, so they are picked from each kind of cause in turn. Otherwise thousands of groups
     for distinct errors could push out the only group for another cause, such as a missing budget.
     """
-    seen: Counter[int] = Counter()
-    turns = []
+    groups_by_cause: Counter[int] = Counter()
+    ranked = []
     for group in sorted(groups, key=lambda group: -len(group.members)):
-        seen[group.members[0].cause] += 1
-        turns.append((seen[group.members[0].cause], group))
-    shown = [group for _, group in sorted(turns, key=lambda turn: turn[0])[:GROUPS_MAX]]
+        cause = group.members[0].cause
+        groups_by_cause[cause] += 1
+        rank_within_cause = groups_by_cause[cause]
+        ranked.append((rank_within_cause, group))
+    ranked.sort(key=lambda each: each[0])
+    shown = [group for _, group in ranked[:GROUPS_MAX]]
     return sorted(shown, key=_repair_order)
 
 
@@ -170,6 +177,7 @@ def _retry_state(health: JobHealth) -> OccurrenceState | None:
 def _is_exact(prefix: str, names: set[str], state: OccurrenceState, scan: Sequence[JobHealth]) -> bool:
     """Return whether ``names`` are the only jobs with this prefix that have had an occurrence in ``state``."""
     start = bisect_left(scan, prefix, key=lambda health: health.job.name)
-    jobs = takewhile(lambda job: job.name.startswith(prefix), (health.job for health in islice(scan, start, None)))
-    counter = state.name.lower()
-    return not any(getattr(job, counter) and job.name not in names for job in jobs)
+    from_prefix = (health.job for health in islice(scan, start, None))
+    with_prefix = takewhile(lambda job: job.name.startswith(prefix), from_prefix)
+    counter = state.name.lower()  # A job counts its outcomes in fields such as ``failed``.
+    return all(job.name in names for job in with_prefix if getattr(job, counter))

@@ -211,7 +211,7 @@ class HealthCheck:
         by_ms = expected_ms(job)
         is_overdue = 0 < by_ms < self._views.wall_ms()
         if is_overdue:
-            newest = next(iter(self._machine.occurrences(job.tenant, job.name, None, 1)), None)
+            newest = next(iter(self._machine.occurrences(job.tenant, job.name, before=None, limit=1)), None)
             # The job has met its expectation through ``met_ms``, so only a later occurrence can be the overdue one.
             about = newest if newest is not None and newest.due_ms > job.met_ms else None
             overdue = blocked or JobHealth(job, _LATE, JobCause.JOB_CAUSE_OVERDUE, about)
@@ -229,7 +229,10 @@ class HealthCheck:
             return JobHealth(job, unserved, JobCause.JOB_CAUSE_NO_WORKER, waiting, since_ms, selector)
         if waiting is None or waiting.question is not None:  # the overview lists pending approvals separately
             return None
+        return self._check_wait(job, waiting)
 
+    def _check_wait(self, job: Job, waiting: Occurrence) -> JobHealth | None:
+        """Report a queued occurrence that is late, or may miss its starting deadline for lack of slots."""
         cause, _, subject = self._machine.waits_for(waiting) or Waiting(WaitCause.FREE_SLOT)
         ready_for_ms = self._views.now_ms() - waiting.ready_ms
         # For a retried, backfilled, deferred or approved occurrence, measure the wait from when it became ready. Its

@@ -1,6 +1,6 @@
 """Recent history for the overview: occurrence outcomes, and agents that connected or were lost.
 
-Outcomes are counted in *buckets* of EVERY_MS, by due time. ``first`` is the oldest bucket that is shown.
+Outcomes are counted in *buckets* of EVERY_MS, by due time.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class OccurrenceCounts:
         self._by_job: dict[tuple[str, str], tuple[Job, Counts]] = {}
         self._by_tenant: dict[str, Counts] = {}
 
-    def update_job(self, job: Job, first: int) -> None:
-        """Recount a job's occurrences if the job has changed. ``first`` is the oldest time bucket to count."""
+    def update_job(self, job: Job, from_bucket: int) -> None:
+        """Recount a job's occurrences if the job has changed."""
         key = (job.tenant, job.name)
         seen, counts = self._by_job.get(key, (None, Counts()))
         has_changed = seen is not job  # Rows are immutable, so each change makes a new object.
@@ -55,16 +55,16 @@ class OccurrenceCounts:
             total = self._by_tenant.setdefault(job.tenant, Counts())
             total.subtract(counts)
             counts = Counts()
-            for row in self._since(job, first):
-                for bucket, count in _spread(row, first):
+            for row in self._walk_since(job, from_bucket):
+                for bucket, count in _spread(row, from_bucket):
                     counts[bucket, _KINDS.get(row.state, "open")] += count
                     if row.held:
                         counts[bucket, "held"] += count
             total.update(counts)
             self._by_job[key] = (job, counts)
 
-    def forget(self, first: int) -> None:
-        """Drop the counts of deleted jobs and of time buckets before ``first``."""
+    def forget(self, from_bucket: int) -> None:
+        """Drop the counts of deleted jobs and of time buckets before ``from_bucket``."""
         deleted = [key for key in self._by_job if self._machine.job(*key) is None]
         for tenant, name in deleted:
             _, counts = self._by_job.pop((tenant, name))
@@ -72,22 +72,22 @@ class OccurrenceCounts:
         for total in self._by_tenant.values():
             for key, count in list(total.items()):
                 bucket = key[0]
-                if bucket < first or not count:
+                if bucket < from_bucket or not count:
                     del total[key]
 
-    def summarize(self, tenant: str, first: int) -> overview_pb2.Lately:
+    def summarize(self, tenant: str, from_bucket: int) -> overview_pb2.Lately:
         total = self._by_tenant.get(tenant, Counts())
-        buckets = range(first, first + BUCKETS)
+        buckets = range(from_bucket, from_bucket + BUCKETS)
         lists = {kind: [total[at, kind] for at in buckets] for kind in {*_KINDS.values(), "open", "held"}}
-        return overview_pb2.Lately(from_wall_ms=first * EVERY_MS, every_ms=EVERY_MS, **lists)
+        return overview_pb2.Lately(from_wall_ms=from_bucket * EVERY_MS, every_ms=EVERY_MS, **lists)
 
-    def _since(self, job: Job, first: int) -> Iterator[Occurrence]:
-        """Yield up to SCAN_MAX of a job's occurrences, newest first, back to the time bucket ``first``."""
+    def _walk_since(self, job: Job, from_bucket: int) -> Iterator[Occurrence]:
+        """Yield up to SCAN_MAX of a job's occurrences, newest first, back to the time bucket ``from_bucket``."""
         before: tuple[int, int] | None = None
         for _ in range(0, SCAN_MAX, SCAN_STEP):
             rows = self._machine.occurrences(job.tenant, job.name, before, SCAN_STEP)
             for row in rows:
-                if row.due_ms < first * EVERY_MS:
+                if row.due_ms < from_bucket * EVERY_MS:
                     return
                 yield row
             if len(rows) < SCAN_STEP:
@@ -100,7 +100,7 @@ def first_bucket(wall_ms: int) -> int:
     return wall_ms // EVERY_MS - BUCKETS + 1
 
 
-def _spread(row: Occurrence, first: int) -> Iterator[tuple[int, int]]:
+def _spread(row: Occurrence, from_bucket: int) -> Iterator[tuple[int, int]]:
     """Yield (time bucket, count) pairs for an occurrence row.
 
     One row can stand for several consecutive missed occurrences. They are assumed to be evenly spaced.
@@ -108,13 +108,13 @@ def _spread(row: Occurrence, first: int) -> Iterator[tuple[int, int]]:
     if row.count < 2 or not row.first_due_ms:
         yield row.due_ms // EVERY_MS, row.count
         return
-    every_ms = max(1.0, (row.due_ms - row.first_due_ms) / (row.count - 1))
+    spacing_ms = max(1.0, (row.due_ms - row.first_due_ms) / (row.count - 1))
     left = row.count
     newest_bucket = row.due_ms // EVERY_MS
-    oldest_bucket = max(first, row.first_due_ms // EVERY_MS)
+    oldest_bucket = max(from_bucket, row.first_due_ms // EVERY_MS)
     for bucket in range(newest_bucket, oldest_bucket - 1, -1):
         # Buckets are visited newest first. This many occurrences were due before the current one starts.
-        before = min(left, max(0, ceil((bucket * EVERY_MS - row.first_due_ms) / every_ms)))
+        before = min(left, max(0, ceil((bucket * EVERY_MS - row.first_due_ms) / spacing_ms)))
         yield bucket, left - before
         left = before
 
@@ -153,10 +153,7 @@ class AgentHistory:
                 after = rows[-1].session
 
     def _on_events(self, events: Sequence[Event]) -> None:
-        """Count the sessions that open and end, and record each expired one as a lost agent.
-
-        A lost agent is *silent* unless the end of its stream shortened its session.
-        """
+        """Count the sessions that open and end, and track each one's agent and stream."""
         for event in events:
             if event.kind not in _SESSION_EVENTS:
                 continue
@@ -172,12 +169,19 @@ class AgentHistory:
                 self._count(event, 1)
             elif event.kind in (Kind.SESSION_CLOSED, Kind.SESSION_EXPIRED):
                 self._count(event, -1)
-                agent, host, node = self._known.pop(event.subject, ("", "", ""))
-                if event.kind is Kind.SESSION_EXPIRED:
-                    silent = event.subject not in self._detached
-                    lost = self._lost.setdefault(event.tenant, deque(maxlen=LOST_MAX))
-                    lost.append(LostAgent(event.wall_ms, event.tenant, agent, host, node, silent))
-                self._detached.discard(event.subject)
+                self._on_session_ended(event)
+
+    def _on_session_ended(self, event: Event) -> None:
+        """Forget the session, and record an expired one as a lost agent.
+
+        A lost agent is *silent* unless the end of its stream shortened its session.
+        """
+        agent, host, node = self._known.pop(event.subject, ("", "", ""))
+        if event.kind is Kind.SESSION_EXPIRED:
+            silent = event.subject not in self._detached
+            lost = self._lost.setdefault(event.tenant, deque(maxlen=LOST_MAX))
+            lost.append(LostAgent(event.wall_ms, event.tenant, agent, host, node, silent))
+        self._detached.discard(event.subject)
 
     def _was_shortened(self, event: Event) -> bool:
         """Return whether the end of a stream shortened the session's deadline to its disconnect grace period.
@@ -192,7 +196,8 @@ class AgentHistory:
         if event.wall_ms >= self._since_ms:
             minutes = self._changes.setdefault(event.tenant, Counter())
             minutes[event.wall_ms // MINUTE_MS] += change
-            for old in [minute for minute in minutes if minute < (event.wall_ms - HOUR_MS) // MINUTE_MS]:
+            oldest_minute = (event.wall_ms - HOUR_MS) // MINUTE_MS
+            for old in [minute for minute in minutes if minute < oldest_minute]:
                 del minutes[old]
 
     def fill_agent_counts(self, team: overview_pb2.Team) -> None:

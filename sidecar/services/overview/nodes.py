@@ -32,7 +32,9 @@ class Nodes:
         heard = self._collect_vitals()
         leader = status.leader or ""
         # Clocks are shown relative to the leader's, as the leader has measured them.
-        offsets = heard[leader].vitals.clock_offsets_ms | {leader: 0} if leader in heard else {}
+        offsets: dict[str, int] = {}
+        if leader in heard:
+            offsets = heard[leader].vitals.clock_offsets_ms | {leader: 0}
         for node in sorted({own, *status.peers}):
             report = heard.get(node, PeerReport(Vitals(), 0))
             vitals = report.vitals

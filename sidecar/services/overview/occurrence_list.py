@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 
 from google.protobuf.message import Message
@@ -107,8 +107,10 @@ class _Query:
     def walk_by_job(self, tenant: str, after: str) -> Iterator[Occurrence]:
         """Yield the occurrences after a page position, ordered by job name and then newest first."""
         reached, before = _parse_position(after)
-        for name in [self._job] if self._job else chain([reached], self._list_jobs(tenant, reached)):
-            yield from self._walk(tenant, name, before if name == reached else None)
+        names: Iterable[str] = [self._job] if self._job else chain([reached], self._list_jobs(tenant, reached))
+        for name in names:
+            is_partly_listed = name == reached
+            yield from self._walk(tenant, name, before if is_partly_listed else None)
 
     def walk_by_time(self, tenants: Sequence[str], after: str) -> Iterator[Occurrence]:
         """Yield the occurrences after a page position, newest first. Ties are ordered by tenant and job."""

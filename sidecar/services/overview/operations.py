@@ -78,7 +78,7 @@ class Overviews(Resource):
         self._occurrence_counts = OccurrenceCounts(self._runtime)
         self._scans: dict[str, _Scan] = {}  # by tenant
         self._health_check = HealthCheck(self._machine, self._views)
-        self._first = 0  # the oldest time bucket shown
+        self._from_bucket = 0  # the oldest time bucket shown
         self._good_until_s = 0.0
         self._scan_task: asyncio.Task[None] | None = None
         self._answers: dict[bytes, overview_pb2.GetOverviewResponse] = {}
@@ -118,24 +118,24 @@ class Overviews(Resource):
     async def _scan_all(self) -> None:
         """Scan all tenants and publish the results together. Only the time spent scanning lengthens the pause."""
         clock = self._runtime.clock
-        first = first_bucket(self._views.wall_ms())
+        from_bucket = first_bucket(self._views.wall_ms())
         scans = {tenant: _Scan() for tenant in self._runtime.settings.tenants}
         took_s = 0.0
         began_s = clock.monotonic_s()
         for tenant, scan in scans.items():
-            for _ in self._scan_tenant(tenant, scan, first):
+            for _ in self._scan_tenant(tenant, scan, from_bucket):
                 took_s += clock.monotonic_s() - began_s
                 await asyncio.sleep(0)
                 began_s = clock.monotonic_s()
         took_s += clock.monotonic_s() - began_s
 
-        self._occurrence_counts.forget(first)
+        self._occurrence_counts.forget(from_bucket)
         self._scans = scans
-        self._first = first
+        self._from_bucket = from_bucket
         self._answers.clear()
         self._good_until_s = clock.monotonic_s() + max(SCAN_INTERVAL_S, took_s * SCAN_PAUSE_FACTOR)
 
-    def _scan_tenant(self, tenant: str, scan: _Scan, first: int) -> Iterator[None]:
+    def _scan_tenant(self, tenant: str, scan: _Scan, from_bucket: int) -> Iterator[None]:
         """Fill ``scan``. Yield after each batch, so that the event loop can run."""
         holds = yield from self._scan_holds(tenant, scan)
         problems: list[JobHealth] = []
@@ -145,7 +145,7 @@ class Overviews(Resource):
                 found = self._health_check.assess(job, holds.pop(job.name, []))
                 scan.jobs.append(found[0])  # The first entry stands for the job as a whole.
                 problems += (each for each in found if each.troubled)
-                self._occurrence_counts.update_job(job, first)
+                self._occurrence_counts.update_job(job, from_bucket)
             after = rows[-1].name
             if len(rows) == JOBS_STEP:
                 yield
@@ -166,7 +166,7 @@ class Overviews(Resource):
                     holds.add(row)
                 before = (rows[-1].due_ms, rows[-1].sequence)
                 scan.held += len(rows)
-                if not scan.held % HOLDS_STEP:
+                if scan.held % HOLDS_STEP == 0:
                     yield
             found[name] = list(holds.describe())
         return found
@@ -183,22 +183,15 @@ class Overviews(Resource):
         troubled = sorted((health for health in scan if health.troubled), key=lambda health: -health.condition)
         groups = [group for tenant in tenants for group in self._scans[tenant].groups]
 
-        selected = scan
-        if request.group_id:
-            selected = next((group.members for group in groups if group.group_id == request.group_id), [])
-        wanted = list(_matching(selected, request.search.casefold(), set(request.conditions)))
+        wanted = _select_jobs(request, scan, groups)
         scope = ("overview", caller.tenant, request.search, request.group_id, *map(str, sorted(request.conditions)))
         page = Page(scope, request.page_size, request.page_token)
-        rest = wanted
-        if page.after:
-            after = tuple(page.after.split("/", 1))
-            rest = [health for health in wanted if (health.job.tenant, health.job.name) > after]
+        rest = _jobs_after(wanted, page.after)
 
-        switches = [row for row in self._machine.switches(None, False, "", sys.maxsize) if row.tenant in ("", *tenants)]
+        all_switches = self._machine.switches(tenant=None, include_ended=False, after="", limit=sys.maxsize)
+        switches = [row for row in all_switches if row.tenant in (FLEET, *tenants)]
         postponed = [health for health in scan if health.postponed]
         problems = [health for group in groups for health in group.members]
-        distinct_problems = {(health.cause, health.name) for health in problems}
-        causes = Counter(cause for cause, _ in distinct_problems)  # Each job counts once for a cause.
         held = sum(self._scans[tenant].held for tenant in tenants)
 
         may_see_all_tenants = not caller.peer.access.tenant
@@ -247,7 +240,7 @@ class Overviews(Resource):
             ],
             attention=list_attention(problems, held, nodes, budgets, approvals_total),
             groups_total=len(groups),
-            causes=[overview_pb2.CauseCount(cause=cause, jobs=jobs) for cause, jobs in sorted(causes.items())],
+            causes=_count_jobs_by_cause(problems),
         )
 
     def _costliest(self, scan: Iterable[JobHealth]) -> list[JobHealth]:
@@ -275,7 +268,7 @@ class Overviews(Resource):
                 workers=workers,
                 free_slots=free_slots,
                 runs=runs,
-                lately=self._occurrence_counts.summarize(tenant, self._first),
+                lately=self._occurrence_counts.summarize(tenant, self._from_bucket),
             )
             self._agent_history.fill_agent_counts(team)
             yield team
@@ -284,7 +277,7 @@ class Overviews(Resource):
         job = health.job
         about = health.about
         _, _, workers, free_slots = self._machine.job_counts(job.tenant, job.name)
-        newest = self._machine.occurrences(job.tenant, job.name, None, RECENT_SCAN_MAX)
+        newest = self._machine.occurrences(job.tenant, job.name, before=None, limit=RECENT_SCAN_MAX)
         recent = list(islice((row for row in newest if row.state in ENDED), RECENT_MAX))
         switch = self._machine.effective_switch(job.tenant, job.name)
         summary = overview_pb2.JobSummary(
@@ -361,9 +354,9 @@ class Overviews(Resource):
         if about is not None and about.state is OccurrenceState.PENDING:
             outcome = "is held for review" if self._machine.is_accepted(about) else "counts as missed"
             return f"it {outcome} in {duration(about.start_by_ms - self._views.now_ms())}"
-        return (
-            f"it is due again at {utc(job.next_due_ms)}" if job.next_due_ms > 0 else "it is not scheduled to run again"
-        )
+        if job.next_due_ms > 0:
+            return f"it is due again at {utc(job.next_due_ms)}"
+        return "it is not scheduled to run again"
 
     def _describe_end_of_hold(self, row: Occurrence | None) -> str:
         if row is not None:
@@ -380,6 +373,30 @@ def _describe_triggers(health: JobHealth) -> str:
     count = health.failed_triggers.total
     triggers = "1 trigger with a payload" if count == 1 else f"{count} triggers with payloads"
     return f"{triggers} did not succeed in the last {FAILED_TRIGGER_HOURS} hours" if count else ""
+
+
+def _count_jobs_by_cause(problems: Iterable[JobHealth]) -> list[overview_pb2.CauseCount]:
+    distinct_problems = {(health.cause, health.name) for health in problems}
+    causes = Counter(cause for cause, _ in distinct_problems)
+    return [overview_pb2.CauseCount(cause=cause, jobs=jobs) for cause, jobs in sorted(causes.items())]
+
+
+def _select_jobs(
+    request: overview_pb2.GetOverviewRequest, scan: list[JobHealth], groups: list[Group]
+) -> list[JobHealth]:
+    """Return the jobs that match the request's group, search text and conditions."""
+    selected = scan
+    if request.group_id:
+        selected = next((group.members for group in groups if group.group_id == request.group_id), [])
+    return list(_matching(selected, request.search.casefold(), set(request.conditions)))
+
+
+def _jobs_after(jobs: list[JobHealth], position: str) -> list[JobHealth]:
+    """Return the jobs after the page position "TENANT/NAME". The first page has an empty position."""
+    if not position:
+        return jobs
+    after = tuple(position.split("/", 1))
+    return [health for health in jobs if (health.job.tenant, health.job.name) > after]
 
 
 def _matching(scan: Iterable[JobHealth], search: str, conditions: set[JobCondition.ValueType]) -> Iterator[JobHealth]:

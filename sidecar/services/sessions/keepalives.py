@@ -30,7 +30,7 @@ class Keepalives:
         self._push = push
         # The id and arrival time of each unacknowledged keepalive, oldest first.
         self._unconfirmed: deque[tuple[int, float]] = deque()
-        self._jeopardy = False
+        self._is_in_jeopardy = False
         self._timer: asyncio.TimerHandle | None = None
 
     def record_arrival(self, number: int, arrived_s: float) -> None:
@@ -51,14 +51,14 @@ class Keepalives:
             self._unconfirmed.popleft()
         if number is not None:
             self._acknowledge(session_pb2.KeepAliveAck(id=number, ttl_ms=self.ttl_ms))
-        if self._jeopardy:  # The agent was warned that its session may expire.
-            self._jeopardy = False
+        if self._is_in_jeopardy:  # The agent was warned that its session may expire.
+            self._is_in_jeopardy = False
             self._push(session_pb2.Push(safe=session_pb2.SessionSafe()))
 
     def report_jeopardy(self, cause: str) -> None:
         """Warn the agent that its session may expire (SessionJeopardy), unless the agent has already been warned."""
-        if not self._jeopardy:
-            self._jeopardy = True
+        if not self._is_in_jeopardy:
+            self._is_in_jeopardy = True
             remaining_s = max(0.0, self._confirmed_s + self.ttl_s - self._loop.time())
             warning = session_pb2.SessionJeopardy(remaining_ms=int(remaining_s * 1000), cause=cause)
             self._push(session_pb2.Push(jeopardy=warning))
@@ -70,12 +70,16 @@ class Keepalives:
     def _watch(self) -> None:
         """Schedule a check for when the oldest unconfirmed keepalive has waited a third of the TTL."""
         if self._timer is None and self._unconfirmed:
-            self._timer = self._loop.call_at(self._unconfirmed[0][1] + self.ttl_s / 3, self._check)
+            _, oldest_arrived_s = self._unconfirmed[0]
+            self._timer = self._loop.call_at(oldest_arrived_s + self.ttl_s / 3, self._check)
 
     def _check(self) -> None:
         """Warn the agent if a keepalive has waited a third of the TTL. Otherwise watch the one that is now oldest."""
         self._timer = None
-        if self._unconfirmed and self._loop.time() >= self._unconfirmed[0][1] + self.ttl_s / 3:
+        if not self._unconfirmed:
+            return
+        _, oldest_arrived_s = self._unconfirmed[0]
+        if self._loop.time() >= oldest_arrived_s + self.ttl_s / 3:
             self.report_jeopardy("the cluster does not confirm renewals")
         else:
             self._watch()

@@ -58,14 +58,6 @@ class Sessions(Resource):
         if known is not None and known.tenant != caller.tenant:
             raise _wrong_tenant(session)
 
-        def on_outcome(outcome: Outcome) -> None:
-            if isinstance(outcome, results.SessionsRenewed):
-                # Respond only after this event loop iteration has dispatched its events. The response then lists any
-                # lease or run that the session lost before this renewal.
-                asyncio.get_running_loop().call_soon(respond)
-            else:
-                answer(error_from_outcome(outcome))
-
         def respond() -> None:
             row = self._machine.session(session)
             if row is None:
@@ -74,6 +66,14 @@ class Sessions(Resource):
                 answer(_wrong_tenant(session))
             else:
                 answer(self._notifications.build_renewal(row))
+
+        def on_outcome(outcome: Outcome) -> None:
+            if isinstance(outcome, results.SessionsRenewed):
+                # Respond only after this event loop iteration has dispatched its events. The response then lists any
+                # lease or run that the session lost before this renewal.
+                asyncio.get_running_loop().call_soon(respond)
+            else:
+                answer(error_from_outcome(outcome))
 
         self._proposer.renew(session, on_outcome, timeout_ms=caller.timeout_ms)
 

@@ -132,7 +132,8 @@ class RunFeed:
     def _queue_allowance(self, row: Run) -> None:
         """Queue a changed allowance, once. A run that has not been sent yet will carry its allowance itself."""
         was_sent = row.claimed or row.run in self._known
-        if row.change.version and was_sent and row.run not in self._allowance_waiting:
+        has_changed = row.change.version > 0
+        if has_changed and was_sent and row.run not in self._allowance_waiting:
             self._allowance_waiting.add(row.run)
             self._waiting.append((_ALLOWANCE, row.run, ""))
 

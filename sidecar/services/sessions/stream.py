@@ -64,6 +64,7 @@ from sidecar.services.sessions.run_feed import RUN_EVENTS, RunFeed
 from sidecar.services.translate.job_views import Views
 
 OPERATIONS_MAX = 1_024
+KEEPALIVE_TIMEOUT_MIN_MS = 100
 KEEPALIVE_TIMEOUT_MAX_MS = 5_000
 RENEWALS_PER_TTL = 5  # Operations trigger at most this many renewals per TTL. Keepalives do not count.
 ATTACH_TIMEOUT_MS = 5_000
@@ -74,6 +75,7 @@ HELD_MAX = 10_000
 # lists only HELD_LONG_MAX of them, to stay within the client's message size limit.
 HELD_BYTES_MAX = 1 << 20
 HELD_LONG_MAX = 3_500
+LEASE_FRAMING_BYTES = 4  # the protobuf tag and length of a listed lease
 GENERATION_MAX = 2**62
 FLUSH_MAX_S = 5.0
 
@@ -143,8 +145,8 @@ class AgentStream:
         self._end_error: ApiError | None = None  # the error that ends the stream, if any
         self._agent_left = False
         # Rule 4 in the module docstring: whether the agent counts on the grace period, and whether it uses this stream.
-        self._agreed = False
-        self._adopted = False
+        self._has_agreed_to_grace = False
+        self._is_in_use = False
         self._session = ""
         self._tenant = ""
         self._generation = 0  # the agent's number for this stream, by which the cluster rejects a stale attach
@@ -211,9 +213,9 @@ class AgentStream:
         self._cleanups.append(self._streams.admission.open_calls.acquire(caller.peer.socket_id, caller.tenants))
         self._tenant = caller.tenant
         self._generation = check.number(attach.generation, "attach.generation", 0, GENERATION_MAX)
-        self._agreed = disconnects.agreed_to_grace(attach, self._peer.socket_id)
+        self._has_agreed_to_grace = disconnects.agreed_to_grace(attach, self._peer.socket_id)
         # A resumed stream counts as in use only once the agent sends another message (rule 4).
-        self._adopted = not attach.session_id
+        self._is_in_use = not attach.session_id
         sent_before_s = self._received_s = self._loop.time()
 
         if attach.session_id:
@@ -229,10 +231,14 @@ class AgentStream:
 
         self._keepalives = Keepalives(row.ttl_ms, sent_before_s, self._acknowledge, self._push)
         self._listen()
+        self._send_attached(attach, row)
+
+    def _send_attached(self, attach: session_pb2.Attach, row: Session) -> None:
+        """Queue the attach response, followed by the pushes about killed leases and a draining node."""
         attached = self._build_attached(row, resumed=bool(attach.session_id))
         attached.ignored_field = find_unknown_field(attach)
         if not self._peer.relayed:  # Only the relay knows its rule, because it can move the stream to an older voter.
-            attached.disconnect_rule = disconnects.rule_of(self._agreed)
+            attached.disconnect_rule = disconnects.rule_of(self._has_agreed_to_grace)
         self._outbox.reserve(attached).attached.CopyFrom(attached)
         # The agent may never have seen the grant of a killed lease, and only the agent can free that slot. Limit these
         # pushes, because an overfull outbox would end every new stream.
@@ -267,7 +273,8 @@ class AgentStream:
             if not is_killed(self._machine, lease, token)
         ]
         # The leases, runs and switches together must fit within the client's message size limit.
-        most = HELD_MAX if sum(lease.ByteSize() + 4 for lease in held) <= HELD_BYTES_MAX else HELD_LONG_MAX
+        held_bytes = sum(lease.ByteSize() + LEASE_FRAMING_BYTES for lease in held)
+        most = HELD_MAX if held_bytes <= HELD_BYTES_MAX else HELD_LONG_MAX
         return session_pb2.Attached(
             session=session_message(row, self._proposer.cluster_now_ms()),
             node_id=self._runtime.settings.node_id,
@@ -318,7 +325,7 @@ class AgentStream:
                     self._end(None)
                     return
                 self._received_s = self._loop.time()
-                self._adopted = True
+                self._is_in_use = True
                 self._handle_request(require_parsed(message))
         except ApiError as error:
             self._end(error)
@@ -337,7 +344,7 @@ class AgentStream:
             # Operations renew the session too (rule 3), but only a few times per TTL.
             renew_every_s = self._keepalives.ttl_ms / 1000 / RENEWALS_PER_TTL
             if self._received_s - self._renewed_s >= renew_every_s:
-                self._renew(None)
+                self._renew(number=None)
 
         cancelled_ids = frozenset(request.cancelled_ids)
         for operation in request.operations:
@@ -440,7 +447,7 @@ class AgentStream:
             elif isinstance(outcome, Failed) and outcome.failure is Failure.NO_LEADER:
                 keepalives.report_jeopardy("no leader")
 
-        timeout_ms = min(KEEPALIVE_TIMEOUT_MAX_MS, max(100, keepalives.ttl_ms))
+        timeout_ms = min(KEEPALIVE_TIMEOUT_MAX_MS, max(KEEPALIVE_TIMEOUT_MIN_MS, keepalives.ttl_ms))
         self._proposer.renew(self._session, on_outcome, timeout_ms=timeout_ms, connection=self._connection)
 
     # ---- events -----------------------------------------------------------------------------------------------------
@@ -448,13 +455,7 @@ class AgentStream:
     def on_event(self, event: Event | None) -> None:
         """Handle a committed event of this session. None means that this node has missed events, or has halted."""
         if event is None or event.kind is Kind.SESSION_ATTACHED:
-            row = self._machine.session(self._session)
-            if row is None or self._proposer.halted:
-                self._end_session_lost("expired")
-            elif row.connection != self._connection:
-                self._end(self._taken_over())
-            elif event is None and self._feed is not None:
-                self._feed.on_gap()
+            self._reread_session(has_missed_events=event is None)
         elif event.kind in RUN_EVENTS:
             if self._feed is not None:
                 self._feed.on_event(event)
@@ -474,6 +475,16 @@ class AgentStream:
                 self._end(None)
             else:
                 self._end_session_lost("closed")
+
+    def _reread_session(self, *, has_missed_events: bool) -> None:
+        """End the stream if its session is gone or was taken over. Otherwise catch up on any missed run events."""
+        row = self._machine.session(self._session)
+        if row is None or self._proposer.halted:
+            self._end_session_lost("expired")
+        elif row.connection != self._connection:
+            self._end(self._taken_over())
+        elif has_missed_events and self._feed is not None:
+            self._feed.on_gap()
 
     def _lease_lost(self, event: Event) -> None:
         """Push the loss of a lease, unless the agent released or transferred it on this stream."""
@@ -556,8 +567,8 @@ class AgentStream:
                 # broke.
                 await self._context.write(session_pb2.ConnectResponse())
                 # The relay closed the stream on purpose, so it vouches for its agent (rule 4).
-                self._agreed = True
-                self._adopted = True
+                self._has_agreed_to_grace = True
+                self._is_in_use = True
         except grpc.aio.BaseError:  # the connection broke during the write
             self._agent_left = True
         self._over.set()
@@ -586,7 +597,7 @@ class AgentStream:
         if row is None or row.connection != self._connection or not self._agent_left or self._runtime.stopping:
             return
         silent_s = self._loop.time() - self._received_s
-        agent_knows = self._agreed and self._adopted
+        agent_knows = self._has_agreed_to_grace and self._is_in_use
         detach = build_detach_command(row, self._machine.level, agent_knows=agent_knows, silent_s=silent_s)
         if detach is not None:
             propose_until_decided(self._proposer, detach)
@@ -607,12 +618,12 @@ def build_detach_command(
     Below feature level 2, DetachSession always shortens the session's deadline to its disconnect grace period. That is
     unsafe if the agent is unaware of the disconnect, so this function then returns None.
     """
-    unaware = not agent_knows or silent_s > SILENCE_MAX_S
-    if unaware and row.disconnect_grace_ms >= row.ttl_ms:
-        unaware = False  # the grace period cannot shorten this session, so a plain detach is safe
-    if unaware and level < Feature.LOST_WORKERS:
+    may_be_unaware = not agent_knows or silent_s > SILENCE_MAX_S
+    grace_shortens_session = row.disconnect_grace_ms < row.ttl_ms
+    needs_full_ttl = may_be_unaware and grace_shortens_session
+    if needs_full_ttl and level < Feature.LOST_WORKERS:
         return None
-    return commands.DetachSession(session=row.session, connection=row.connection, agent_unaware=unaware)
+    return commands.DetachSession(session=row.session, connection=row.connection, agent_unaware=needs_full_ttl)
 
 
 def _result(outcome: Outcome, expected: type[Any]) -> Any:

@@ -71,10 +71,11 @@ def budget_of(message: budget_pb2.BudgetSpec, at: str) -> BudgetSpec:
     caps: dict[tuple[Unit, Window], Cap] = {}
     for index, each in enumerate(message.caps):
         here = f"{at}.caps[{index}]"
-        kind = Unit(check_enum(each, "unit", here)), Window(check_enum(each, "window", here))
-        if kind in caps:
-            raise check.invalid(Problem.FIELD_INVALID, here, kind[1].name.lower(), "one cap for each unit and window")
-        caps[kind] = Cap(*kind, check.number(each.amount, f"{here}.amount", 0, AMOUNT_MAX))
+        unit = Unit(check_enum(each, "unit", here))
+        window = Window(check_enum(each, "window", here))
+        if (unit, window) in caps:
+            raise check.invalid(Problem.FIELD_INVALID, here, window.name.lower(), "one cap for each unit and window")
+        caps[unit, window] = Cap(unit, window, check.number(each.amount, f"{here}.amount", 0, AMOUNT_MAX))
     try:
         zone = zones.zone(check.text(message.zone, f"{at}.zone", s.TEXT_BYTES_MAX))
     except zones.UnknownZoneError as error:

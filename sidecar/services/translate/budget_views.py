@@ -53,12 +53,13 @@ def budgets(
         if not row.tenant or row.tenant in tenants:
             current = row.at(wall_ms, machine.revision)
             unsettled = lost.get(key, ())
-            found.append(_budget(machine, current, tenants, unsettled))
+            budget = _budget(machine, current, tenants, unsettled)
             if details:
-                found[-1].costliest_runs.extend(_costliest_runs(machine, current, tenants, unsettled))
-            for each in row.revisions if details else ():
-                facts = {"actor": each.actor, "reason": each.reason, "wall_ms": each.wall_ms}
-                found[-1].revisions.add(revision=each.revision, spec=budget_message(each.spec), **facts)
+                budget.costliest_runs.extend(_costliest_runs(machine, current, tenants, unsettled))
+                for each in row.revisions:
+                    facts = {"actor": each.actor, "reason": each.reason, "wall_ms": each.wall_ms}
+                    budget.revisions.add(revision=each.revision, spec=budget_message(each.spec), **facts)
+            found.append(budget)
     return found
 
 
@@ -85,17 +86,9 @@ def _costliest_runs(
     for cap in row.spec.caps:
         opened = row.account(cap).opened
         runs = list(unsettled)
-        # A fleet budget has runs of all tenants. ``by_cost`` yields the most expensive first.
-        for tenant in [row.tenant] if row.tenant else tenants:
-            # A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
-            entire = 0
-            for run in machine.run_costs.by_cost(row.key, tenant, cap.unit, opened):
-                runs.append(run)
-                in_window = run.held_by(row.key, cap.window).spent.of(cap.unit)
-                if in_window >= run.booked.spent.of(cap.unit):
-                    entire += 1
-                if entire == RUNS_SHOWN_PER_CAP:
-                    break
+        spenders = [row.tenant] if row.tenant else tenants  # A fleet budget has runs of all tenants.
+        for tenant in spenders:
+            runs += _costliest_candidates(machine, row, cap, tenant)
         held = ((run.held_by(row.key, cap.window).spent.of(cap.unit), run) for run in runs if run.revision > opened)
         largest = heapq.nlargest(RUNS_SHOWN_PER_CAP, held, key=lambda each: each[0])
         found |= {run.run: run for amount, run in largest if amount}
@@ -115,6 +108,21 @@ def urgency(budget: budget_pb2.Budget) -> tuple[bool, float]:
     """Return whether the budget blocks work, and the fraction of it that is used."""
     used = max(1 - use.left / max(1, use.cap.amount + use.raised) for use in budget.uses)
     return used >= 1 or budget.waiting > 0, used
+
+
+def _costliest_candidates(machine: Machine, row: Budget, cap: Cap, tenant: str) -> Iterator[RunCost]:
+    """Yield a tenant's runs, most expensive first, until no further run can be among the costliest of a cap's window.
+
+    A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
+    """
+    entire_runs = 0
+    for run in machine.run_costs.by_cost(row.key, tenant, cap.unit, row.account(cap).opened):
+        yield run
+        in_window = run.held_by(row.key, cap.window).spent.of(cap.unit)
+        if in_window >= run.booked.spent.of(cap.unit):
+            entire_runs += 1
+        if entire_runs == RUNS_SHOWN_PER_CAP:
+            return
 
 
 def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Iterable[RunCost]) -> budget_pb2.Budget:
@@ -241,7 +249,9 @@ def add_unconfirmed(machine: Machine, found: Iterable[budget_pb2.Budget], tenant
     """List in each budget the runs of ``tenants`` that may not know yet that their allowance was withdrawn."""
     by_key = {(budget.tenant, budget.name): budget for budget in found}
     for run in machine.unconfirmed_runs():
-        for key in run.share.budgets if run.tenant in tenants else ():
+        if run.tenant not in tenants:
+            continue
+        for key in run.share.budgets:
             if budget := by_key.get(key):
                 budget.unconfirmed_total += 1
                 if len(budget.unconfirmed) < UNCONFIRMED_SHOWN_MAX:

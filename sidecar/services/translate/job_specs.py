@@ -163,7 +163,8 @@ def _check_estimates(spec: JobSpec, at: str) -> None:
         if estimate and spec.free:
             allowed = "no value, because a free job costs nothing. Remove the estimate, or remove free"
             raise check.invalid(Problem.FIELD_INVALID, f"{at}.estimated_{unit}", estimate, allowed)
-        if 0 < cap < estimate:
+        has_cap = cap > 0
+        if has_cap and estimate > cap:
             allowed = f"at most max_{unit} ({cap}), or a typical run would fail at its cap"
             raise check.invalid(Problem.FIELD_INVALID, f"{at}.estimated_{unit}", estimate, allowed)
 
@@ -247,19 +248,23 @@ _KINDS = {
 
 def _schedule_error(schedule: Schedule, wrong: schedules.Problem, at: str) -> ApiError:
     """Convert a schedule's problem to an error that names the API's field, and for cron also the faulty part."""
+    if wrong.field.startswith("cron"):
+        return _cron_error(schedule, wrong, at)
     allowed = wrong.allowed  # empty if no other value would fix the problem
-    if not wrong.field.startswith("cron"):
-        field = f"{at}.{SCHEDULE_FIELDS.get(wrong.field, wrong.field)}"
-        shown = wrong.value if wrong.field.endswith("_ms") else shorten(repr(wrong.value), 64)
-        return problem(
-            Problem.FIELD_INVALID, f"{field} is {shown}{wrong.explanation}", field=field, value=shown, allowed=allowed
-        )
+    field = f"{at}.{SCHEDULE_FIELDS.get(wrong.field, wrong.field)}"
+    shown = wrong.value if wrong.field.endswith("_ms") else shorten(repr(wrong.value), 64)
+    return problem(
+        Problem.FIELD_INVALID, f"{field} is {shown}{wrong.explanation}", field=field, value=shown, allowed=allowed
+    )
+
+
+def _cron_error(schedule: Schedule, wrong: schedules.Problem, at: str) -> ApiError:
     field = f"{at}.cron"
     shown = shorten(repr(schedule.cron), 96)
     part = wrong.field.removeprefix("cron").strip()
     where = f": {part} {shorten(repr(wrong.value), 64)}" if part else ""
     message = f"{field} is {shown}{where}{wrong.explanation}"
-    return problem(Problem.FIELD_INVALID, message, field=field, value=shown, part=part or "all", allowed=allowed)
+    return problem(Problem.FIELD_INVALID, message, field=field, value=shown, part=part or "all", allowed=wrong.allowed)
 
 
 # The fields for which a range is not enough.

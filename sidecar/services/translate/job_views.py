@@ -296,13 +296,14 @@ class Views:
         shown = list[switch_pb2.Switch]()
         size = 0
         for index, row in enumerate(rows):
-            shown.append(self.switch(row, counted=False) if index < SWITCHES_SENT_IN_FULL_MAX else _brief_switch(row))
-            size += shown[-1].ByteSize()
+            switch = self.switch(row, counted=False) if index < SWITCHES_SENT_IN_FULL_MAX else _brief_switch(row)
+            shown.append(switch)
+            size += switch.ByteSize()
             if size > SWITCH_BYTES_MAX:
-                shown[-1].scope = switch_pb2.SWITCH_SCOPE_TENANT
-                shown[-1].job = ""
-                shown[-1].actor = "the sidecar"
-                shown[-1].reason = f"{len(rows) - index} job switches do not fit in the list for agents; clear some"
+                switch.scope = switch_pb2.SWITCH_SCOPE_TENANT
+                switch.job = ""
+                switch.actor = "the sidecar"
+                switch.reason = f"{len(rows) - index} job switches do not fit in the list for agents; clear some"
                 break
         return session_pb2.SwitchesChanged(
             switches=shown, kill_epoch=self._machine.kill_epoch, feature_level=self._machine.level

@@ -67,8 +67,9 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
             continue
         # An effect with ``stands_for`` was held before it started.
         is_not_done = record.state in (RecordState.FAILED, RecordState.RETRYABLE) or effect.placement.stands_for
-        if not is_not_done and not effect.placement.job_scope:
-            found.append((record, effect))
+        if is_not_done or effect.placement.job_scope:
+            continue
+        found.append((record, effect))
     return sorted(found, key=lambda each: each[0].begun_ms)
 
 

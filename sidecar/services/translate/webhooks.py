@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from shlex import quote
 from urllib.parse import urlsplit
 
@@ -107,16 +107,20 @@ def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
 
 def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[Notification]:
     """Return the notifications whose delivery failed, oldest first, for one job and its budgets, or all of them."""
-    found = machine.job(tenant, job) if job else None
+    rows: Iterable[Notification]
+    rows = _notifications_about(machine, tenant, job) if job else machine.notifications.values()
+    return sorted((row for row in rows if row.trouble), key=lambda row: row.number)
+
+
+def _notifications_about(machine: Machine, tenant: str, job: str) -> Iterator[Notification]:
+    """Yield the notifications about a job and about the budgets that cover it."""
+    found = machine.job(tenant, job)
     budgets = () if found is None else machine.budgets.covering(tenant, found.spec.budget)
     # Notifications about a fleet budget are in the fleet's outbox ("").
-    outboxes = [machine.outboxes.get(each, {}) for each in {tenant, ""}] if job else [machine.notifications]
-    rows = []
-    for outbox in outboxes:
-        rows += [row for row in outbox.values() if row.trouble]
-    if job:
-        rows = [row for row in rows if (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets]
-    return sorted(rows, key=lambda row: row.number)
+    for owner in {tenant, ""}:
+        for row in machine.outboxes.get(owner, {}).values():
+            if (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets:
+                yield row
 
 
 def describe_failure(row: Notification) -> str:

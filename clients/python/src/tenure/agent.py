@@ -211,9 +211,9 @@ class _LazyClient:
         """True if the client can be closed without disturbing any work."""
         connection = self.connection
         worker = self.state.worker
-        busy = worker.busy or any(attempt.at_work for attempt in list(connection.attempts))
-        holds = connection.session.leases or connection.session.in_flight or self.state.leases.waits
-        return not (self.handed_out or self._borrowers or busy or holds)
+        is_busy = worker.busy or any(attempt.at_work for attempt in list(connection.attempts))
+        uses_session = connection.session.leases or connection.session.in_flight or self.state.leases.waits
+        return not (self.handed_out or self._borrowers or is_busy or uses_session)
 
 
 class _Lifespan:
@@ -280,14 +280,15 @@ class Agent(AgentCalls):
                 self._forget_unusable()
                 opened = _LazyClient(read_options(self._address, self._options), loop)
                 self._opened[loop] = opened
-                # The client of plain threads has no event loop for handlers.
-                can_serve = loop is not None
-                if can_serve:
-                    for register in self._jobs.values():
-                        register(opened.client)
-                    for leader in self._leaders.values():
-                        opened.state.worker.leaders.add(leader)
+                if loop is not None:  # The client of plain threads has no event loop for handlers.
+                    self._register_handlers(opened)
         return opened
+
+    def _register_handlers(self, opened: _LazyClient) -> None:
+        for register in self._jobs.values():
+            register(opened.client)
+        for leader in self._leaders.values():
+            opened.state.worker.leaders.add(leader)
 
     def _forget_unusable(self) -> None:
         unusable = {loop: opened for loop, opened in list(self._opened.items()) if not opened.usable}
@@ -386,18 +387,21 @@ class Agent(AgentCalls):
             self._handlers.add(own, function)
             if spec is not None:
                 remember_spec(function, own, spec)
-            # `_begin` calls this for each later client. The open ones get the job now, each on its own event loop.
-            self._jobs[own] = lambda client: decorator(client)(function)
-            for loop, opened in list(self._opened.items()):
-                if loop is None or not opened.usable:  # The client of plain threads serves no jobs.
-                    continue
-                if loop is asyncio._get_running_loop():
-                    self._jobs[own](opened.client)
-                else:
-                    with suppress(RuntimeError):  # the event loop has just been closed
-                        loop.call_soon_threadsafe(self._jobs[own], opened.client)
+            self._jobs[own] = lambda client: decorator(client)(function)  # `_begin` calls this for each later client.
+            self._register_with_open_clients(own)
 
         return JobDecorator(register)
+
+    def _register_with_open_clients(self, job: str) -> None:
+        """Register a job's handler with each open client, on that client's own event loop."""
+        for loop, opened in list(self._opened.items()):
+            if loop is None or not opened.usable:  # The client of plain threads serves no jobs.
+                continue
+            if loop is asyncio._get_running_loop():
+                self._jobs[job](opened.client)
+            else:
+                with suppress(RuntimeError):  # the event loop has just been closed
+                    loop.call_soon_threadsafe(self._jobs[job], opened.client)
 
     async def work(
         self,

@@ -33,7 +33,18 @@ ANSWERED = ("no_usage", "background")
 class Reservation:
     """A reservation of the maximum cost of one call. `Run.reserve` creates it, for ``async with`` or ``with``."""
 
-    __slots__ = ("_account", "_entry", "_model", "_open", "_price", "_requests", "_run", "_tokens", "_usd", "_wait")
+    __slots__ = (
+        "_account",
+        "_entry",
+        "_model",
+        "_open",
+        "_price",
+        "_requests",
+        "_run",
+        "_tokens",
+        "_usd_micros",
+        "_wait",
+    )
 
     def __init__(
         self,
@@ -52,7 +63,7 @@ class Reservation:
         self._price = price
         self._model = model
         self._wait = wait
-        self._usd, self._tokens = amounts(self._account, None, usd, tokens, price, model)
+        self._usd_micros, self._tokens = amounts(self._account, None, usd, tokens, price, model)
         self._open: bool | None = None  # None until the block is entered
 
     def settle(self, usage: object = None, *, usd: Dollars | None = None, tokens: int | None = None) -> None:
@@ -63,19 +74,19 @@ class Reservation:
         for example because ``usage`` cannot be read, the reserved amount counts as unconfirmed.
         """
         self._require_open()
-        usd, tokens = amounts(self._account, usage, usd, tokens, self._price, self._model)
-        lacks_usd = usd is None and self._usd
+        usd_micros, tokens = amounts(self._account, usage, usd, tokens, self._price, self._model)
+        lacks_usd = usd_micros is None and self._usd_micros
         lacks_tokens = tokens is None and self._tokens
         if lacks_usd or lacks_tokens:
             self._account.count_cause("no_usage")
         # For a unit whose real amount is unknown, the reserved amount becomes an unconfirmed cost.
-        if usd is None and self._usd is not None:
-            self._charge(self._usd, None, self._usd, 0, in_doubt=True)
-            self._usd = None
+        if usd_micros is None and self._usd_micros is not None:
+            self._charge(self._usd_micros, tokens=None, freed_usd_micros=self._usd_micros, in_doubt=True)
+            self._usd_micros = None
         if tokens is None and self._tokens is not None:
-            self._charge(None, self._tokens, 0, self._tokens, in_doubt=True)
+            self._charge(usd_micros=None, tokens=self._tokens, freed_tokens=self._tokens, in_doubt=True)
             self._tokens = None
-        self._end(usd, tokens)
+        self._end(usd_micros, tokens)
 
     def free(self) -> None:
         """Free the reservation, because the provider is known not to have processed the call."""
@@ -90,28 +101,37 @@ class Reservation:
         """End the reservation with its whole amount unconfirmed. ``answered`` means that the call has not failed."""
         self._require_open()
         self._account.count_cause(cause)
-        self._end(self._usd, self._tokens, in_doubt=True, failed=not (answered or cause in ANSWERED))
+        self._end(self._usd_micros, self._tokens, in_doubt=True, failed=not (answered or cause in ANSWERED))
 
     def _require_open(self) -> None:
         if not self._open:
             raise RuntimeError("settle a reservation once, inside its with block. run.spend(...) adds further cost")
 
-    def _end(self, usd: int | None = None, tokens: int | None = None, **marks: bool) -> None:
+    def _end(self, usd_micros: int | None = None, tokens: int | None = None, **marks: bool) -> None:
         """Charge a cost, by default none, and free the reserved amount. ``marks`` are the flags of `Account.charge`."""
         self._open = False
         self._requests.is_open = False
-        self._charge(usd, tokens, self._usd or 0, self._tokens or 0, **marks)
+        self._charge(
+            usd_micros, tokens, freed_usd_micros=self._usd_micros or 0, freed_tokens=self._tokens or 0, **marks
+        )
 
-    def _charge(self, usd: int | None, tokens: int | None, *freed: int, **marks: bool) -> None:
-        self._account.charge(usd, tokens, *freed, **marks)
-        self._entry.charge(usd, tokens)
+    def _charge(
+        self,
+        usd_micros: int | None,
+        tokens: int | None,
+        freed_usd_micros: int = 0,
+        freed_tokens: int = 0,
+        **marks: bool,
+    ) -> None:
+        self._account.charge(usd_micros, tokens, freed_usd_micros, freed_tokens, **marks)
+        self._entry.charge(usd_micros, tokens)
 
-    def _fits(self) -> bool:
+    def _try_open(self) -> bool:
         """Open the reservation if the run's allowance covers it. Return False if `_take_more` is needed."""
         if self._open is not None:
             raise RuntimeError("a reservation can only be entered once: call run.reserve(...) in each with statement")
         self._run.raise_if_cancelled()
-        self._open = self._account.take(self._usd, self._tokens)
+        self._open = self._account.take(self._usd_micros, self._tokens)
         self._requests = RequestLog()
         self._requests.is_open = self._open
         return self._open
@@ -121,7 +141,7 @@ class Reservation:
         # The wait must end before the run times out, because a timeout would use up an attempt.
         wait = min(seconds(self._wait, "wait"), self._run.remaining() / 2)
         with self._run.calls.waiting("budget", self._entry):
-            await self._account.take_more(self._usd, self._tokens, wait)
+            await self._account.take_more(self._usd_micros, self._tokens, wait)
         self._open = True
         self._requests.is_open = True
         try:
@@ -131,14 +151,14 @@ class Reservation:
             raise
 
     async def __aenter__(self) -> Reservation:
-        if not self._fits():
+        if not self._try_open():
             await self._account.connection.io_thread.run_async(self._take_more, self._end)
         return self
 
     def __enter__(self) -> Reservation:
         if asyncio._get_running_loop() is not None:
             raise TypeError("'with' could block this event loop: async with run.reserve(...)")
-        if not self._fits():
+        if not self._try_open():
             self._account.connection.io_thread.run(self._take_more, self._end)
         return self
 
@@ -160,7 +180,7 @@ class Reservation:
 async def open_for_request(reservation: Reservation, driver: Driver) -> None:
     """Open a reservation for a single request. Unlike a plain ``with``, this can also block in an event loop."""
     # A reservation records the later requests of its context, so this one gets a copy of the context.
-    if not copy_context().run(reservation._fits):
+    if not copy_context().run(reservation._try_open):
         await driver.io(reservation._account.connection.io_thread, reservation._take_more, reservation._end)
 
 
@@ -173,26 +193,26 @@ def amounts(
     account: Account, usage: object, usd: Dollars | None, tokens: int | None, price: Price | None, model: str | None
 ) -> tuple[int | None, int | None]:
     """Return millionths of a dollar and model tokens, each None if unknown. Explicit amounts override ``usage``."""
-    money = None
-    used = None
+    usd_micros = None
+    used_tokens = None
     if usage is not None:
         try:
             if usd is None:
-                money, used = read_usage(usage, price, model=model, unpriced=account.warn_unpriced)
+                usd_micros, used_tokens = read_usage(usage, price, model=model, unpriced=account.warn_unpriced)
             else:
-                used = read_tokens(usage)
+                used_tokens = read_tokens(usage)
         except Exception as error:  # noqa: BLE001 - the call is paid for, and failing the run would pay for it again
             warn_unreadable(type(usage).__name__, errors.format_error(error))
     if tokens is not None:
-        used = validate_tokens(tokens)
+        used_tokens = validate_tokens(tokens)
     # A bare count of tokens does not tell input from output, so it counts at the highest price.
     if usd is not None:
-        money = micros(usd)
-    elif money is None and used is not None and price is not None:
-        money = price.most(used)
-    elif money is None and used is not None and model is not None:
-        money = highest_cost(model, used)
-    return money, used
+        usd_micros = micros(usd)
+    elif usd_micros is None and used_tokens is not None and price is not None:
+        usd_micros = price.most(used_tokens)
+    elif usd_micros is None and used_tokens is not None and model is not None:
+        usd_micros = highest_cost(model, used_tokens)
+    return usd_micros, used_tokens
 
 
 @functools.lru_cache(maxsize=WARNINGS_MAX)

@@ -34,7 +34,7 @@ def seconds(time: Seconds | None, field: str, *, zero: bool = True) -> float:
     if isinstance(time, timedelta):
         time = time.total_seconds()
     if isinstance(time, str):
-        time = _of_text(time, field)
+        time = _parse_text(time, field)
     if isinstance(time, bool) or not isinstance(time, (int, float)):
         message = f"{field} must be a number, a timedelta or text such as '10m', not {format_value(time)}"
         raise errors.UnsupportedType(message, facts={"field": field})
@@ -45,7 +45,7 @@ def seconds(time: Seconds | None, field: str, *, zero: bool = True) -> float:
     return float(min(time, LONGEST))
 
 
-def _of_text(text: str, field: str) -> float:
+def _parse_text(text: str, field: str) -> float:
     if _TEXT.fullmatch(text) is None:
         message = f"{field} must be a duration such as '90s', '10m' or '1h30m', not {format_value(text)}"
         raise errors.InvalidArgument(message, facts={"field": field})

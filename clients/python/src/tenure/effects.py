@@ -80,10 +80,10 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         parent = current_call.get()
         source = "key" if definition.has_key else "arguments"
         inside = "" if parent is None else call_id(parent.key)
-        same = f"{definition.name}/{identity.digest}/{inside}"  # shared by the identical calls that are numbered
+        group = f"{definition.name}/{identity.digest}/{inside}"  # shared by the identical calls that are numbered
 
         # Calls that look identical but do different work could get each other's results in a replay.
-        first_caller = run.callers.setdefault(same, identity.caller)
+        first_caller = run.callers.setdefault(group, identity.caller)
         if difference := first_caller.difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
             raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
@@ -96,7 +96,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         first_key = key_of(0)
         turn = await Turn(run, first_key, is_decorated=True, site=str(site)).enter(driver)
         turn.entry.bare = identity.which == []  # a step without arguments
-        number = turn.take_number(numbers, same)
+        number = turn.take_number(numbers, group)
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
             made = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
@@ -104,7 +104,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
             return ids.resolve(await made.run(driver))
         except BaseException:
             if turn.has_number:  # The handler's next try is then the same step, and not a further one.
-                numbers.release(same, number)
+                numbers.release(group, number)
             raise
 
     return _wrap(function, declared.name, perform)
@@ -164,14 +164,8 @@ def effect(
 
     Calling the decorated function outside a run raises RuntimeError.
     """
-    if not isinstance(approval, bool) and not callable(approval):
-        message = f"approval must be True, False or a function that takes the effect's arguments, not {approval!r}"
-        raise errors.InvalidArgument(message, facts={"field": "approval"})
-    if scope not in ("occurrence", "job"):
-        raise errors.InvalidArgument(f"scope must be 'occurrence' or 'job', not {scope!r}", facts={"field": "scope"})
-    if scope == "job" and key is None:
-        message = "scope='job' needs key=, which names the work across occurrences, such as key='invoice'"
-        raise errors.InvalidArgument(message, facts={"field": "key"})
+    _check_effect_options(key, approval, scope)
+
     # With only options, the function comes later. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
         return _defer(
@@ -198,8 +192,8 @@ def effect(
         ids = MessageIds((args, kwargs))  # maps the generated message IDs in a result to those of this attempt
         identity = _identify(run, definition, args, kwargs)
         # A simple key appears as it is in the record's key, where people can read it.
-        readable = definition.has_key and type(identity.which) in (str, int)
-        which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
+        is_readable = definition.has_key and type(identity.which) in (str, int)
+        which = identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]
         call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, decorated=True)
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
         call.arguments = definition.digest_arguments(args, kwargs)
@@ -207,14 +201,8 @@ def effect(
         if (call.name, identity.digest) in run.mutated:
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
 
-        def digest_now() -> str:
-            """Return the digest of the arguments as they are now, or "" if they can no longer be identified."""
-            with suppress(Exception):
-                return definition.identify(args, kwargs).digest
-            return ""
-
         def check() -> None:
-            if digest_now() != identity.digest:
+            if _digest_now(definition, args, kwargs) != identity.digest:
                 raise _changed_arguments(run, call, "another task has changed them since the call")
 
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
@@ -231,7 +219,7 @@ def effect(
         finally:
             # If the function has changed its arguments, a repeat with the same objects would look like a new effect.
             if call.has_begun:
-                digest_after = digest_now()
+                digest_after = _digest_now(definition, args, kwargs)
                 if digest_after != identity.digest:
                     run.mutated.add((call.name, digest_after))
 
@@ -272,6 +260,17 @@ def once(
         return await once_effect(run, name, dict(given.arguments), bound, caller, which, in_doubt, policy).run(driver)
 
     return _wrap(function, name, perform)
+
+
+def _check_effect_options(key: Key, approval: Needed, scope: str) -> None:
+    if not isinstance(approval, bool) and not callable(approval):
+        message = f"approval must be True, False or a function that takes the effect's arguments, not {approval!r}"
+        raise errors.InvalidArgument(message, facts={"field": "approval"})
+    if scope not in ("occurrence", "job"):
+        raise errors.InvalidArgument(f"scope must be 'occurrence' or 'job', not {scope!r}", facts={"field": "scope"})
+    if scope == "job" and key is None:
+        message = "scope='job' needs key=, which names the work across occurrences, such as key='invoice'"
+        raise errors.InvalidArgument(message, facts={"field": "key"})
 
 
 def _defer(method: Any, decorate: Callable[[Any], Any]) -> Any:
@@ -315,6 +314,13 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
         return definition.identify(args, kwargs)
     except errors.InvalidArgument as error:
         raise run.reject(error) from None
+
+
+def _digest_now(definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    """Return the digest of the arguments as they are now, or "" if they can no longer be identified."""
+    with suppress(Exception):
+        return definition.identify(args, kwargs).digest
+    return ""
 
 
 def _changed_arguments(run: RunState, call: Call, how: str) -> errors.TenureError:

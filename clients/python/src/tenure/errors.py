@@ -434,10 +434,10 @@ def from_detail(
     detail = detail or error_pb2.ErrorDetail()
     # If the error detail has no outcome, the status did not come from the sidecar's own code. The call may then have
     # taken effect, unless it is read-only.
-    definite = detail.outcome == error_pb2.OUTCOME_DEFINITE
+    is_definite = detail.outcome == error_pb2.OUTCOME_DEFINITE
     if read_only and detail.outcome == error_pb2.OUTCOME_UNSPECIFIED:
-        definite = code != grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
-    base: type[TenureError] = Definite if definite else Indefinite
+        is_definite = code != grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
+    base: type[TenureError] = Definite if is_definite else Indefinite
     chosen = _BY_REASON.get(detail.reason) or _BY_CODE.get(code, base)
     if not issubclass(chosen, base):  # The class must never contradict the outcome.
         chosen = base

@@ -43,7 +43,7 @@ def fingerprint(payload: object, exclude: Iterable[str] = ()) -> bytes:
 
 
 def canonical_text(payload: object, exclude: Iterable[str] = ()) -> str:
-    return dump_canonical(_canonical(payload, frozenset(exclude), ""))
+    return dump_canonical(_canonical(payload, frozenset(exclude), path=""))
 
 
 def hash_text(text: str) -> bytes:
@@ -60,8 +60,8 @@ def incomparable(function: Callable[..., Any]) -> list[str]:
     for name, parameter in inspect.signature(function).parameters.items():
         kind = get_origin(hints.get(name)) or hints.get(name)
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        needed = parameter.default is parameter.empty and not is_variadic
-        if needed and isinstance(kind, type) and not _can_be_compared(kind):
+        is_required = parameter.default is parameter.empty and not is_variadic
+        if is_required and isinstance(kind, type) and not _can_be_compared(kind):
             found.append(f"{name} ({kind.__name__})")
     return found
 

@@ -232,12 +232,7 @@ def given_options(options: JobOptions) -> JobOptions:
 
 def job_spec(options: JobOptions) -> job_pb2.JobSpec:
     """Build the JobSpec for these options. Raises TypeError for an unknown option and ValueError for a bad value."""
-    unknown = sorted(options.keys() - HandlerOptions.__annotations__.keys())
-    if unknown:
-        known = list(JobOptions.__annotations__)
-        near = [match for name in unknown for match in _suggest_options(name, known)]
-        meant = f" (did you mean {' or '.join(near)}?)" if near else ""
-        raise TypeError(f"a job has no option {', '.join(unknown)}{meant}; tenure.JobOptions lists all options")
+    _reject_unknown_options(options)
     options = given_options(options)
     if "timeout" in options and "run_timeout" in options:
         raise TypeError("timeout and run_timeout are the same option: give one of them")
@@ -249,16 +244,7 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
             _set_plain(spec.retry if path.startswith("retry.") else spec, path, name, value)
 
     # The others are collections, or need a conversion.
-    limits = options.get("limits", ())
-    with _name_option_in_errors("limits", limits):
-        spec.limits.extend([limits] if isinstance(limits, str) else limits)
-    labels = options.get("labels", {})
-    with _name_option_in_errors("labels", labels):
-        spec.labels.update(labels)
-    selector = options.get("selector", {})
-    with _name_option_in_errors("selector", selector):
-        for key, values in selector.items():
-            spec.selector.append(job_pb2.SelectorTerm(key=key, values=[values] if isinstance(values, str) else values))
+    _set_collections(spec, options)
     if "expected_by" in options:
         by = options["expected_by"]
         _set(spec, "expected_by", "expected_by", by.isoformat("minutes") if isinstance(by, time) else by)
@@ -269,6 +255,28 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
         spec.approval.CopyFrom(_approval(options["approval"]))
     spec.payload = encode_value(options.get("payload"), "payload")
     return spec
+
+
+def _reject_unknown_options(options: JobOptions) -> None:
+    unknown = sorted(options.keys() - HandlerOptions.__annotations__.keys())
+    if unknown:
+        known = list(JobOptions.__annotations__)
+        near = [match for name in unknown for match in _suggest_options(name, known)]
+        meant = f" (did you mean {' or '.join(near)}?)" if near else ""
+        raise TypeError(f"a job has no option {', '.join(unknown)}{meant}; tenure.JobOptions lists all options")
+
+
+def _set_collections(spec: job_pb2.JobSpec, options: JobOptions) -> None:
+    limits = options.get("limits", ())
+    with _name_option_in_errors("limits", limits):
+        spec.limits.extend([limits] if isinstance(limits, str) else limits)
+    labels = options.get("labels", {})
+    with _name_option_in_errors("labels", labels):
+        spec.labels.update(labels)
+    selector = options.get("selector", {})
+    with _name_option_in_errors("selector", selector):
+        for key, values in selector.items():
+            spec.selector.append(job_pb2.SelectorTerm(key=key, values=[values] if isinstance(values, str) else values))
 
 
 def _approval(options: ApprovalOptions) -> job_pb2.ApprovalPolicy:
@@ -335,6 +343,18 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
     with _name_option_in_errors("exclude", exclude):
         schedule.exclude.extend([exclude] if isinstance(exclude, str) else map(str, exclude))
 
+    _set_schedule_kind(schedule, options)
+    if "dst_policy" in options:
+        _set_plain(schedule, "schedule.dst_policy", "dst_policy", options["dst_policy"])
+    if "start" in options:
+        schedule.start_wall_ms = _time_option("start", options["start"], schedule.zone)
+    if "end" in options:
+        schedule.end_wall_ms = _time_option("end", options["end"], schedule.zone)
+    return schedule
+
+
+def _set_schedule_kind(schedule: job_pb2.Schedule, options: JobOptions) -> None:
+    """Set when the job is due: once, only when triggered, at an interval, or by a cron expression."""
     kind = options.get("schedule")
     if "after" in options:
         if kind is not None:
@@ -352,14 +372,6 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         schedule.interval.every_ms = round(kind.total_seconds() * 1000)
     else:
         schedule.once_wall_ms = _time_option("schedule", kind, schedule.zone)
-
-    if "dst_policy" in options:
-        _set_plain(schedule, "schedule.dst_policy", "dst_policy", options["dst_policy"])
-    if "start" in options:
-        schedule.start_wall_ms = _time_option("start", options["start"], schedule.zone)
-    if "end" in options:
-        schedule.end_wall_ms = _time_option("end", options["end"], schedule.zone)
-    return schedule
 
 
 def _time_option(name: str, value: object, zone: str) -> int:

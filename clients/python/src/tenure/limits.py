@@ -68,9 +68,9 @@ class Limit(NeedsAsyncWith):
 
         Raises LimitReached if that would take more than ``wait`` seconds, or if the limit never allows that much.
         """
-        await self._taking(requests, tokens, wait)()
+        await self._prepare_take(requests, tokens, wait)()
 
-    def _taking(self, requests: int, tokens: int, wait: Seconds) -> Callable[[], Coroutine[Any, Any, None]]:
+    def _prepare_take(self, requests: int, tokens: int, wait: Seconds) -> Callable[[], Coroutine[Any, Any, None]]:
         """Return a function that waits until the limit allows the requests and tokens.
 
         The current run is looked up now, because the returned function may be called in another thread.
@@ -82,7 +82,7 @@ class Limit(NeedsAsyncWith):
     async def _take(self, requests: int, tokens: int, wait: Seconds, entry: Entry | None) -> None:
         """Wait in the limit's queue in the cluster. ``entry`` is the run's call that is shown as waiting, if any."""
         connection = await self._reach()
-        time = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
+        timeout_s = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
         # The cluster takes the default priority from the run's job.
         run_id = entry.log.run.run_id if entry and self._priority is None else ""
         request = limit_pb2.TakeFromLimitRequest(
@@ -97,7 +97,7 @@ class Limit(NeedsAsyncWith):
         )
         waiting = entry.log.waiting(f"limit {self.name}", entry) if entry else nullcontext()
         with waiting:
-            await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, time, read_only=False)
+            await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, timeout_s, read_only=False)
 
     async def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         """Block the limit on all replicas for ``after`` seconds, for example because the provider asked for a pause."""
@@ -146,7 +146,7 @@ class SyncLimit:
 
     def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
         """Wait until the limit allows this many requests and model tokens. See `Limit.take`."""
-        self._io_thread.run(self._limit._taking(requests, tokens, wait))
+        self._io_thread.run(self._limit._prepare_take(requests, tokens, wait))
 
     def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         """Block the limit on all replicas for ``after`` seconds. See `Limit.hold`."""
@@ -178,7 +178,7 @@ def settings_of(limit: Limit | SyncLimit) -> tuple[str, Seconds, int | None]:
 
 async def take_for_run(limit: Limit, entry: Entry) -> None:
     """Wait as the start of the limit's block does, for a call that is not the current one."""
-    await limit._take(1, limit._tokens, limit._wait, entry)
+    await limit._take(requests=1, tokens=limit._tokens, wait=limit._wait, entry=entry)
 
 
 async def try_hold(limit: Limit, after: float, reason: str) -> None:

@@ -131,12 +131,7 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
         raise _invalid("price", "a tenure.Price(input=..., output=...)", price)
     if not isinstance(options.get("record", False), bool):
         raise _invalid("record", "True or False", options["record"])
-    assumed = []
-    for name, default in ASSUMED.items():
-        value = options.get(name, default)
-        if type(value) is not int or not 1 <= value <= NUMBER_MAX:
-            raise _invalid(name, f"a whole number from 1 to {NUMBER_MAX:,}", value)
-        assumed.append(value)
+    assumptions = _read_assumptions(options)
     outside_run = options.get("outside_run", "raise")
     provider = options.get("provider")
     if outside_run not in ("raise", "allow"):
@@ -147,7 +142,17 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
     prices.library()  # a slow import, which would otherwise block the event loop during the first request
     watch_websockets(notice_websocket)
     models = _models(options.get("models", {}))
-    return Meter(_limit_use(limit), price, provider, models, Assumptions(*assumed), wait, strict=outside_run == "raise")
+    return Meter(_limit_use(limit), price, provider, models, assumptions, wait, strict=outside_run == "raise")
+
+
+def _read_assumptions(options: Options) -> Assumptions:
+    assumed = []
+    for name, default in ASSUMED.items():
+        value = options.get(name, default)
+        if type(value) is not int or not 1 <= value <= NUMBER_MAX:
+            raise _invalid(name, f"a whole number from 1 to {NUMBER_MAX:,}", value)
+        assumed.append(value)
+    return Assumptions(*assumed)
 
 
 def _is_name(value: object) -> bool:
@@ -186,7 +191,7 @@ def _library(options: Options, base: str) -> Any:
     if name is not None and name not in LIBRARIES:
         raise _invalid("library", "'httpx2' or 'httpx'", name)
     if (inner := options.get("transport")) is not None:
-        own = next((each for each in LIBRARIES if isinstance(inner, getattr(sys.modules.get(each), base, ()))), None)
+        own = _find_library_of(inner, base)
         if own is None or name not in (None, own):
             raise _invalid("transport", f"an instance of {base} of {name or 'httpx2 or httpx'}", inner)
         name = own
@@ -195,6 +200,11 @@ def _library(options: Options, base: str) -> Any:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(f"a metered client needs an HTTP library: pip install {name}", name=name) from error
+
+
+def _find_library_of(inner: object, base: str) -> str | None:
+    """Return the name of the loaded library whose class ``base`` the transport ``inner`` has, or None."""
+    return next((each for each in LIBRARIES if isinstance(inner, getattr(sys.modules.get(each), base, ()))), None)
 
 
 def _expected_library() -> str:

@@ -62,10 +62,11 @@ def _must_be_awaited(method: F) -> F:
 
     @functools.wraps(method)
     def call(run: Run, /, *args: Any, **kwargs: Any) -> Any:
-        description = CHECKPOINT_CALL
-        if method.__name__ == "command":
+        if method.__name__ == "checkpoint":
+            description = CHECKPOINT_CALL
+        elif method.__name__ == "command":
             description = "run.command(...)"  # Its arguments may be secret.
-        elif method.__name__ != "checkpoint":
+        else:
             description = f"run.{method.__name__}({repr(args[0]) if args else '...'})"
         return run._state.unawaited.track(method(run, *args, **kwargs), description)
 
@@ -345,9 +346,9 @@ class Run:
             message = f"the state has {len(data)} bytes; at most {CHECKPOINT_BYTES_MAX} are stored"
             raise errors.TooLarge(message, facts={"field": "state", "limit": str(CHECKPOINT_BYTES_MAX)})
         request = job_pb2.CheckpointRunRequest(run_id=self.run_id, token=self.token, state=data)
-        time = durations.resolve_timeout(timeout, connection.options.timeout)
+        timeout_s = durations.resolve_timeout(timeout, connection.options.timeout)
         save = functools.partial(
-            connection.call, CHECKPOINT, lambda: request, timeout=time, session=self._state.session
+            connection.call, CHECKPOINT, lambda: request, timeout=timeout_s, session=self._state.session
         )
         try:
             await driver.io(connection.io_thread, save)
@@ -502,12 +503,14 @@ class Run:
         function: Callable[..., Any],
         key: str | None,
         in_doubt: InDoubt,
-        *rules: Any,
+        classify: Classify | None,
+        other_errors: ErrorOutcome,
     ) -> Effect:
-        """Build the effect for `once`. ``rules`` are its ``classify`` and ``other_errors``."""
+        """Build the effect for `once`."""
         bound = bind_arguments(function, arguments)
         caller = Caller(function, captured_by(function))
-        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, once_policy(in_doubt, *rules))
+        policy = once_policy(in_doubt, classify, other_errors)
+        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, policy)
 
 
 class SyncRun(Run):

@@ -85,26 +85,27 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
 
 async def _may_replace(temporal: Any, run: Run, name: str, options: dict[str, Any]) -> bool:
     """Return whether the latest workflow with this id was started before the run's backfill or manual retry."""
-
-    async def describe(run_id: str | None) -> Any:
-        call = {option: options[option] for option in ("rpc_metadata", "rpc_timeout") if option in options}
-        try:
-            return await temporal.get_workflow_handle(name, run_id=run_id).describe(**call)
-        except RPCError as error:
-            if error.status != RPCStatusCode.NOT_FOUND:
-                raise
-            return None
-
-    if (latest := await describe(None)) is None:
+    if (latest := await _describe_workflow(temporal, name, options)) is None:
         return False
     started_by = await latest.memo_value(STARTED_BY, "")
     # Continue-as-new can replace the memo, but the first run of the chain still has it.
     if not started_by and latest.raw_info.first_run_id not in ("", latest.run_id):
-        first = await describe(latest.raw_info.first_run_id)
+        first = await _describe_workflow(temporal, name, options, run_id=latest.raw_info.first_run_id)
         started_by = await first.memo_value(STARTED_BY, "") if first else ""
     sequence, _, retries = started_by.partition(".")
     # After a restore from a backup, the workflow can have a higher count than the occurrence.
     return sequence != str(run.sequence) or int(retries) < run.manual_retries
+
+
+async def _describe_workflow(temporal: Any, name: str, options: dict[str, Any], run_id: str | None = None) -> Any:
+    """Return the description of a workflow's run, by default the latest, or None if there is no such run."""
+    call = {option: options[option] for option in ("rpc_metadata", "rpc_timeout") if option in options}
+    try:
+        return await temporal.get_workflow_handle(name, run_id=run_id).describe(**call)
+    except RPCError as error:
+        if error.status != RPCStatusCode.NOT_FOUND:
+            raise
+        return None
 
 
 async def execute(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: str = "", **options: Any) -> Any:
@@ -148,11 +149,12 @@ async def lease(client: Agent | Client, name: str, **options: Unpack[LeaseOption
     info = activity.info()
     options.setdefault("wait", None)
     options.setdefault("metadata", f"{info.activity_type:.60} of {info.workflow_id!s:.120}, attempt {info.attempt}")
-    every = min((info.heartbeat_timeout or timedelta.max).total_seconds() / 3, HEARTBEAT_MAX_S)
+    heartbeat_timeout = info.heartbeat_timeout or timedelta.max
+    interval_s = min(heartbeat_timeout.total_seconds() / 3, HEARTBEAT_MAX_S)
 
     async def beat() -> None:
         while True:
-            await asyncio.sleep(every)
+            await asyncio.sleep(interval_s)
             activity.heartbeat(*info.heartbeat_details)
 
     beating = asyncio.create_task(beat())

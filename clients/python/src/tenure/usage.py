@@ -142,7 +142,7 @@ def read_usage(
 
     calls = _read(usage, provider)
     tokens = sum(call.tokens for call in calls)
-    money = 0.0
+    usd_micros = 0.0
     for parts in _group_by_response(calls):
         costs = [_cost(call, price, model, provider) for call in parts]
         reported = parts[0].reported
@@ -151,8 +151,8 @@ def read_usage(
                 unpriced([name for call in parts for name in call.unpriced])
             if None in costs:
                 return None, tokens
-        money += max(sum(filter(None, costs)), reported or 0)
-    return _round_up(money), tokens
+        usd_micros += max(sum(filter(None, costs)), reported or 0)
+    return _round_up(usd_micros), tokens
 
 
 def _group_by_response(calls: list[Call]) -> list[list[Call]]:
@@ -206,17 +206,19 @@ def _cost(call: Call, price: Price | None, model: str | None, provider: str | No
 
     # Apply the caller's price. The input count includes the cached tokens, and the writes include the long ones.
     read, write, long_write = price._cache
-    money = (call.input - call.cache_read - call.cache_write) * float(price.input) + call.output * float(price.output)
-    money += call.cache_read * read + (call.cache_write - call.long_write) * write + call.long_write * long_write
-    money += call.unexplained * float(price._highest)
+    uncached_input = call.input - call.cache_read - call.cache_write
+    short_writes = call.cache_write - call.long_write
+    usd_micros = uncached_input * float(price.input) + call.output * float(price.output)
+    usd_micros += call.cache_read * read + short_writes * write + call.long_write * long_write
+    usd_micros += call.unexplained * float(price._highest)
     if call.units and not call.units.keys().isdisjoint(prices.SEARCHES):
-        money += prices.search_fees(call, prices.find(call.model, model, provider, call.provider))
-    return money
+        usd_micros += prices.search_fees(call, prices.find(call.model, model, provider, call.provider))
+    return usd_micros
 
 
-def _round_up(money: float) -> int:
+def _round_up(usd_micros: float) -> int:
     """Round up, but not for floating-point noise: 3.0000000000000004 becomes 3."""
-    return math.ceil(money * (1 - 1e-15))
+    return math.ceil(usd_micros * (1 - 1e-15))
 
 
 forward_old_names(__name__)

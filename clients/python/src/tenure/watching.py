@@ -34,7 +34,7 @@ class _Backoff:
         self._connection = connection
         self.failures = 0
 
-    async def after(self, error: errors.TenureError) -> None:
+    async def wait_after(self, error: errors.TenureError) -> None:
         """Switch to the next sidecar, and sleep before the stream is opened again."""
         log_if_exhausted(error)
         self.failures += 1
@@ -84,21 +84,21 @@ class Watch(AsyncIterator[Event]):
             if self._closed:
                 raise StopAsyncIteration
             try:
-                await self._more()
+                await self._read_response()
             except grpc.aio.AioRpcError as failure:
-                self._drop()
-                await self._backoff.after(_require_resumable(failure))
+                self._drop_stream()
+                await self._backoff.wait_after(_require_resumable(failure))
             except asyncio.CancelledError:
-                self._drop()
+                self._drop_stream()
                 if is_task_cancelled():
                     raise
                 # Only the gRPC call was cancelled, either by `aclose` or because the client closed. Do not raise here,
                 # because the next iteration detects both cases.
             except BaseException:
-                self._drop()
+                self._drop_stream()
                 raise
 
-    async def _more(self) -> None:
+    async def _read_response(self) -> None:
         """Open the stream if there is none, read one response, and buffer its new events."""
         self._connection.check_usable()
         if self._call is None:
@@ -111,8 +111,8 @@ class Watch(AsyncIterator[Event]):
             forks.keep_from_child(wire_object=self._call)
         response = await self._call.read()
         if not isinstance(response, watch_pb2.WatchResponse):  # gRPC's marker for the end of the stream
-            self._drop()
-            await self._backoff.after(errors.Unavailable("the sidecar ended the watch"))
+            self._drop_stream()
+            await self._backoff.wait_after(errors.Unavailable("the sidecar ended the watch"))
             return
         self._backoff.failures = 0
         self._events.extend(event(each) for each in response.events if each.revision >= self._next_revision)
@@ -128,7 +128,7 @@ class Watch(AsyncIterator[Event]):
         page = await lease_pb2_grpc.LeaseServiceStub(channel).ListLeases(request, timeout=timeout)
         return page.read.revision
 
-    def _drop(self) -> None:
+    def _drop_stream(self) -> None:
         call = self._call
         self._call = None
         self._channel = None
@@ -138,7 +138,7 @@ class Watch(AsyncIterator[Event]):
     async def aclose(self) -> None:
         self._closed = True
         if self._connection.owner.is_current:
-            self._connection.io_thread.post(self._drop)
+            self._connection.io_thread.post(self._drop_stream)
 
 
 async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterator[LeaseInfo]:
@@ -165,4 +165,4 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
         finally:
             if connection.owner.is_current:
                 call.cancel()
-        await backoff.after(error)
+        await backoff.wait_after(error)

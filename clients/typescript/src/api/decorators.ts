@@ -69,10 +69,10 @@ export function step<A extends unknown[], T, This = unknown>(
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "step", { key: "any" });
   return wrap("step", name, fn, options, (state, call, { key, values }) => {
-    if (key !== undefined) return performNumberedStep(state, call, ["key", key], false);
-    // A bare step has no argument that says which item it is for.
-    const isBare = values.every((each) => each === RUN);
-    return performNumberedStep(state, call, ["arguments", values], isBare);
+    // A bare step has no key or argument that says which item it is for.
+    const isBare = key === undefined && values.every((each) => each === RUN);
+    const identity = key === undefined ? ["arguments", values] : ["key", key];
+    return performNumberedStep(state, call, identity, isBare);
   });
 }
 
@@ -154,17 +154,7 @@ function wrap<A extends unknown[], T, This>(
 
   /** Identifies and performs one call. It is rejected if the arguments that identify it change before `fn` starts. */
   async function start(state: RunState, self: This, args: A): Promise<Awaited<T>> {
-    // A trailing `undefined` counts as an argument that was left out.
-    const lastGiven = args.slice(0, visible).findLastIndex((each) => each !== undefined);
-    const seen = args.slice(0, lastGiven + 1);
-    const values = seen.map(standIn);
-    // People see a single argument without brackets, and never a framework's context.
-    const list = (all: unknown[]): unknown => {
-      const listed = all.filter((_, index) => !toolContexts.has(seen[index] as object));
-      return listed.length === 1 ? listed[0] : listed;
-    };
-    const shown = list(values);
-    const masked = list(values.map((each, index) => (secrets.has(index) ? MASK : each)));
+    const { values, shown, masked } = readArguments(args.slice(0, visible), secrets);
 
     let key: unknown;
     try {
@@ -240,6 +230,20 @@ function wrap<A extends unknown[], T, This>(
   }
   wrappers.add(wrapped);
   return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
+}
+
+/** Returns the `values` and `shown` of an `Invocation`. `masked` is `shown` without the secret parameters. */
+function readArguments(args: unknown[], secretPositions: Set<number>) {
+  // A trailing `undefined` counts as an argument that was left out.
+  const lastGiven = args.findLastIndex((each) => each !== undefined);
+  const values = args.slice(0, lastGiven + 1).map(standIn);
+  const maskedValues = values.map((each, index) => (secretPositions.has(index) ? MASK : each));
+  // People see a single argument without brackets, and never a framework's context.
+  const forPeople = (all: unknown[]): unknown => {
+    const listed = all.filter((_, index) => !toolContexts.has(args[index] as object));
+    return listed.length === 1 ? listed[0] : listed;
+  };
+  return { values, shown: forPeople(values), masked: forPeople(maskedValues) };
 }
 
 /** Returns the value that stands for an argument in the identity of a call. */

@@ -15,6 +15,8 @@ import { checkFunction, ERROR_RULES } from "./checks.js";
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
 /** The longest wait that the cluster accepts in one request. */
 const WAIT_MAX_MS = 86_400_000;
+/** A shorter rest of a wait is not worth another request. */
+const WAIT_MIN_MS = 10;
 
 /** For each connection, the calls outside runs whose function has started. The worker waits for those in runs. */
 const running = new WeakMap<Connection, Set<Promise<unknown>>>();
@@ -82,9 +84,9 @@ export function idempotent<A extends unknown[], T>(
         if (closed) throw new AgentClosed("the agent is being closed", { reason: "CLIENT_CLOSED" });
         throw new SessionLost("the session ended before the function was called", { reason: "SESSION_LOST" });
       }
-      // Another caller is doing the work. Ask again, unless only a few milliseconds of the wait are left.
-      const waiting = begun.outcome === BeginOutcome.IN_PROGRESS && waitUntil - performance.now() > 10;
-      if (!waiting) return replay(key, begun) as T;
+      const isRunningElsewhere = begun.outcome === BeginOutcome.IN_PROGRESS;
+      const asksAgain = isRunningElsewhere && waitUntil - performance.now() > WAIT_MIN_MS;
+      if (!asksAgain) return replay(key, begun) as T;
     }
   };
 }

@@ -42,9 +42,9 @@ function hasType(value: unknown, type: OptionType | undefined): boolean {
   return typeof value === type && value !== null;
 }
 
-export function checkChoice(value: unknown, field: string, choices: string[], other = ""): void {
+export function checkChoice(value: unknown, field: string, choices: string[], otherChoiceText = ""): void {
   if (value === undefined || choices.includes(value as string)) return;
-  throw wrongValue(field, choices.map((each) => `"${each}"`).join(" or ") + other, value);
+  throw wrongValue(field, choices.map((each) => `"${each}"`).join(" or ") + otherChoiceText, value);
 }
 
 export function text(value: unknown, field: string): string {

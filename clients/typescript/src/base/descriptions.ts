@@ -7,6 +7,9 @@ import { isSecretName, MASK, maskPairs, maskText } from "./codec/secrets.js";
 export const ERROR_BYTES_MAX = 4_096;
 export const NOT_STORED_BYTES_MAX = 256;
 const ARGUMENTS_BYTES_MAX = 4_096;
+const NAME_BYTES_MAX = 128;
+const DETAIL_BYTES_MAX = 256;
+const DETAIL_DEPTH = 3;
 const TEXT_SHOWN_MAX = 80;
 const ITEMS_SHOWN_MAX = 12;
 /** The depth of a summary and the length of its texts, from the most detailed to the least. */
@@ -39,9 +42,10 @@ export function errorText(error: unknown): string {
 
 /** Returns a call's name, and its key or else its shortened input with secrets masked. */
 export function describeCall(name: string, input: unknown, key: unknown): { name: string; detail: string } {
-  const summary = typeof key === "string" ? maskText(key) : summarize(key ?? input ?? "", 3);
+  const summary = typeof key === "string" ? maskText(key) : summarize(key ?? input ?? "", DETAIL_DEPTH);
   const text = typeof summary === "string" ? summary : JSON.stringify(summary);
-  return { name: shorten(name, 128), detail: text === "{}" || text === "[]" ? "" : shorten(text, 256) };
+  const isEmpty = text === "{}" || text === "[]";
+  return { name: shorten(name, NAME_BYTES_MAX), detail: isEmpty ? "" : shorten(text, DETAIL_BYTES_MAX) };
 }
 
 /** Returns a call's input as JSON with secrets masked, with as much detail as fits into a call report. */
@@ -71,11 +75,13 @@ function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more 
     return Object.fromEntries(shown.map(([key, item]) => [key, isSecretName(key) ? MASK : inner(item)]));
   }
   if (value instanceof Date) return value.toJSON();
-  // Show only the type of any other object, because its text may contain credentials.
-  // Mask more text than is shown, so that a secret which crosses the cut is still recognized.
-  const text =
-    typeof value === "string" || typeof value === "bigint"
-      ? maskText(String(value).slice(0, length + ARGUMENTS_BYTES_MAX))
-      : `<${typeName(value)}>`;
+  const text = toSafeText(value, length);
   return text.length <= length ? text : `${text.slice(0, length)}...`;
+}
+
+/** Returns a text with secrets masked. An object is shown only by its type, because it may contain credentials. */
+function toSafeText(value: unknown, shownLength: number): string {
+  if (typeof value !== "string" && typeof value !== "bigint") return `<${typeName(value)}>`;
+  // Mask more text than is shown, so that a secret which crosses the cut is still recognized.
+  return maskText(String(value).slice(0, shownLength + ARGUMENTS_BYTES_MAX));
 }

@@ -103,8 +103,8 @@ export class Account implements Costs {
   #rejection?: { answer: ExtendShareResponse; total: Amount };
   #inFlight?: Promise<unknown>;
   #timer?: NodeJS.Timeout;
-  #reporting = false;
-  #warned = false;
+  #isReporting = false;
+  #hasWarned = false;
   #sendsDoubt: boolean;
   #final?: CostReport;
 
@@ -194,7 +194,7 @@ export class Account implements Costs {
       }
       const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
       // If the cluster grants the larger allowance, the next round finds that the amount fits.
-      const answer = await unlessAborted(this.#request(needed, true), signals);
+      const answer = await unlessAborted(this.#request(needed, { extend: true }), signals);
       if (!answer.refusedBy) continue;
 
       // A reservation usually ends below its amount, so waiting helps if reservations are what fills the budget.
@@ -246,23 +246,24 @@ export class Account implements Costs {
    * only the last try, and only if it failed.
    */
   async saving<T>(key: string, work: () => Promise<T>): Promise<T> {
-    const save = (cost?: Amount): void => {
-      // Concurrent steps see each other's costs, so the sum is limited to the total.
-      this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + (cost?.[unit] ?? 0), this.#answered[unit]));
-    };
     // This try supersedes an earlier one that failed, so the next attempt will not repeat that one.
-    save(this.#failedTries.get(key));
+    this.#addSaved(this.#failedTries.get(key));
     this.#failedTries.delete(key);
     const before = { ...this.#answered };
     const cost = (): Amount => perUnit((unit) => this.#answered[unit] - before[unit]);
     try {
       const result = await work();
-      save(cost());
+      this.#addSaved(cost());
       return result;
     } catch (error) {
       this.#failedTries.set(key, cost());
       throw error;
     }
+  }
+
+  #addSaved(cost: Amount | undefined): void {
+    // Concurrent steps see each other's costs, so the sum is limited to the total.
+    this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + (cost?.[unit] ?? 0), this.#answered[unit]));
   }
 
   /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
@@ -375,7 +376,7 @@ export class Account implements Costs {
   }
 
   /** Reports the total, and states the `needed` allowance. Callers first wait until `#inFlight` is unset. */
-  #request(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+  #request(needed: Amount, { extend }: { extend: boolean }): Promise<ExtendShareResponse> {
     const answer = this.#send(needed, extend).finally(() => {
       this.#inFlight = undefined;
     });
@@ -408,7 +409,8 @@ export class Account implements Costs {
       if (extend && !answer.refusedBy) this.#rejection = undefined;
       return answer;
     } catch (error) {
-      if (!(request.inDoubt && isUnknownField(error))) throw error;
+      const isDoubtUnsupported = request.inDoubt && isUnknownField(error);
+      if (!isDoubtUnsupported) throw error;
       this.#sendsDoubt = false; // the session has moved to an older sidecar
       return this.#send(needed, extend);
     }
@@ -426,7 +428,7 @@ export class Account implements Costs {
 
   /** Starts reporting after a second, or at once if the allowance is exceeded or has changed. */
   #schedule(): void {
-    if (this.#reporting || !this.#needsReport()) return;
+    if (this.#isReporting || !this.#needsReport()) return;
     if (this.#timer && !this.#isUrgent()) return;
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => void this.#report(), this.#isUrgent() ? 0 : REPORT_INTERVAL_MS).unref();
@@ -437,7 +439,7 @@ export class Account implements Costs {
     const { message, log } = this.#context;
     const run = `run ${message.runId} of ${message.job}`;
     this.#timer = undefined;
-    this.#reporting = true;
+    this.#isReporting = true;
     for (;;) {
       while (this.#inFlight) await this.#inFlight;
       if (!this.#needsReport()) break;
@@ -447,24 +449,24 @@ export class Account implements Costs {
       // An overdrawn run asks for 1 more, so that a rejection shows that the budget is exhausted.
       const needed = perUnit((unit) => total[unit] + (overdrawn && total[unit] ? 1 : 0));
       try {
-        const answer = await this.#request(needed, overdrawn);
+        const answer = await this.#request(needed, { extend: overdrawn });
         // A budget that only other runs' reservations fill is not exhausted, so `spend` must not throw for it.
         if (answer.refusedBy) this.#rejection = answer.heldByOthers ? undefined : { answer, total };
       } catch (error) {
-        // `#reporting` stays set, because the cluster would reject every further report.
+        // `#isReporting` stays set, because the cluster would reject every further report.
         if ([RunEnded, SessionLost, AgentClosed].some((kind) => error instanceof kind)) return;
         const isUnanswered = error instanceof Unavailable || error instanceof Indefinite;
         if (!isUnanswered) {
           log.info(`the cost report of ${run} was rejected: ${error}`);
           pauseMs = REJECTED_PAUSE_MS;
-        } else if (overdrawn && !this.#warned) {
-          this.#warned = true;
+        } else if (overdrawn && !this.#hasWarned) {
+          this.#hasWarned = true;
           log.warn(`${run} has exceeded its allowance and cannot report that, so it may exceed a budget: ${error}`);
         }
       }
       await sleep(pauseMs, undefined, { signal: this.#finished.signal, ref: false }).catch(() => {});
     }
-    this.#reporting = false;
+    this.#isReporting = false;
   }
 }
 

@@ -55,7 +55,7 @@ export class Recording implements ChangingCall {
   async catchUp(): Promise<void> {
     const { replay, restorer } = this.state;
     await replay.order.waitForReads();
-    restorer.restore((call) => call.loop.key === this.loop.key, true);
+    restorer.restore((call) => call.loop.key === this.loop.key, { isAheadOfWork: true });
     const isEarlierInTool = (call: ChangingCall) => call.loop === this.loop;
     await settleChanges(this.state, isEarlierInTool);
   }

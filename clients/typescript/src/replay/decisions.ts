@@ -74,6 +74,8 @@ const AFTER_LOSS = "a step has lost its result";
 const AFTER_REQUEST = "a recorded model request has changed or was not made";
 const AFTER_RETRY = "a call whose error the handler had caught was tried again";
 const AFTER_SWAP = "a task may have the result of another task's identical step";
+/** An equal name outweighs any number of equal arguments. */
+const SAME_NAME_SCORE = 1_000;
 
 export type Action =
   | "replay" // The call gets its recorded result or error, and its function does not run.
@@ -240,7 +242,9 @@ export function decideLostTurn(facts: Facts, turn: Named, loopId: string, lostMs
   const earlierHold = facts.effects.get(turn.key);
   if (earlierHold && earlierHold.state !== RecordState.UNKNOWN) return RUN; // An operator has settled it.
   for (const record of facts.listPossible()) {
-    const hasFollowed = enclosingIds(record).includes(loopId) || (lostMs > 0n && lostMs <= record.begunMs);
+    const isInsideLoop = enclosingIds(record).includes(loopId);
+    const wasTurnSaved = lostMs > 0n;
+    const hasFollowed = isInsideLoop || (wasTurnSaved && lostMs <= record.begunMs);
     if (!hasFollowed || isReached(facts, record)) continue;
     const problem = `${show(turn)} has no stored response, and this attempt has not reached the effect ${show(record)}`;
     const risk = "The model was not asked, because it may choose the same work in another form";
@@ -337,7 +341,8 @@ function isAfterTry(facts: Facts, record: Record, lastTry: Record): boolean {
   if (record.runToken <= passedToken) {
     // After a loss, the effects before this one have to show that the handler still has the same answers.
     const cameFirst = wasTried && record.endedMs > 0n && record.endedMs <= lastTry.begunMs;
-    if (!(cameFirst && followsLoss(facts, record))) return true;
+    const mustBeReachedFirst = cameFirst && followsLoss(facts, record);
+    if (!mustBeReachedFirst) return true;
   }
   // Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
   return wasTried && enclosingIds(record).some((id) => facts.isTriedAgain(id));
@@ -365,7 +370,7 @@ function likeness(call: EffectCall, record: Record): number {
   const own = call.digests.split(".");
   const recorded = record.placement?.arguments.split(".") ?? [];
   const equalArguments = recorded.filter((each, at) => each === own[at]).length;
-  return record.name === call.name ? 1_000 + equalArguments : equalArguments;
+  return record.name === call.name ? SAME_NAME_SCORE + equalArguments : equalArguments;
 }
 
 function holdMissing(record: Record, cause: string): Hold {

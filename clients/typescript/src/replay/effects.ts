@@ -120,7 +120,8 @@ class Effect<T> {
     if (inside.includes(callId(key))) {
       throw invalid("key", `effect ${name} calls itself, and would wait forever. Give the calls other keys`);
     }
-    state.claim(call, key, this.rules.keyDefinition !== "");
+    const hasKey = this.rules.keyDefinition !== "";
+    state.claim(call, key, hasKey);
   }
 
   /** Takes the call through the checks that can reject, delay or hold it, and then to its record. */
@@ -200,7 +201,8 @@ class Effect<T> {
   async #findInJob(): Promise<BeginRecordResponse | undefined> {
     const { context, path } = this.state;
     const mayNeedAPerson = this.rules.approval || context.message.hasEffects;
-    if (!this.#effect.hasJobScope || !mayNeedAPerson || !(await path.isNew(this.key))) return undefined;
+    const shouldPeek = this.#effect.hasJobScope && mayNeedAPerson && (await path.isNew(this.key));
+    if (!shouldPeek) return undefined;
     try {
       return await this.#begin({ peek: true });
     } catch (error) {
@@ -288,11 +290,7 @@ class Effect<T> {
       await attempt.fail("the caller gave up before it began", "notDone");
       throw error;
     };
-    const isNewInLaterAttempt = message.hasEffects && attempt.id.attempt === 1;
-    if (isNewInLaterAttempt && !facts.hasPath) {
-      const risk = `run.once(${quoted(call.name)}) is new in a later attempt, and repeats an effect if the code has changed`;
-      warnOnce(context.log, `new ${call.name}`, `${risk}. A function wrapped in effect() is held in that case`);
-    }
+    this.#warnIfNewWithoutPath(attempt);
     state.arguments.set(key, rules.arguments);
 
     // After a restore from a backup, even an effect with a new record may have happened.
@@ -319,6 +317,15 @@ class Effect<T> {
     }
     if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => this.#awaitApproval());
     return this.#perform(attempt);
+  }
+
+  #warnIfNewWithoutPath(attempt: Attempt): void {
+    const { context, facts } = this.state;
+    const { name } = this.call;
+    const isNewInLaterAttempt = context.message.hasEffects && attempt.id.attempt === 1;
+    if (!isNewInLaterAttempt || facts.hasPath) return;
+    const risk = `run.once(${quoted(name)}) is new in a later attempt, and repeats an effect if the code has changed`;
+    warnOnce(context.log, `new ${name}`, `${risk}. A function wrapped in effect() is held in that case`);
   }
 
   #explainUnclearLookup(found: unknown): string {

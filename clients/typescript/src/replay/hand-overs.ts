@@ -96,7 +96,9 @@ export class HandOver {
   /** Returns whether a hand-over is wanted, and a replay on another replica would come to the same point. */
   #isPossible(): boolean {
     const { context, replay, approvals, facts, hasStoppedEffects } = this.state;
-    if (!context.shouldHandOver || !(this.isExpected || context.message.hasPath)) return false;
+    if (!context.shouldHandOver) return false;
+    const expectsReplay = this.isExpected || context.message.hasPath;
+    if (!expectsReplay) return false;
     if (replay.whyUnreplayable || this.hasUnstoredChanges) return false;
     // Such an attempt must end with its own report: a hold, or a request for approval.
     if (facts.doubts.size || hasStoppedEffects || approvals.requests.size) return false;
@@ -139,13 +141,15 @@ export class HandOver {
   async #record(): Promise<boolean> {
     const { replay } = this.state;
     // Further calls can arrive during a commit.
-    for (let count = 0; count < this.#waiting.length; ) {
-      count = this.#waiting.length;
+    let notedCount = 0;
+    while (notedCount < this.#waiting.length) {
+      notedCount = this.#waiting.length;
       for (const { turn, description } of this.#waiting) {
         replay.journal.noteStop(turn.entry.group, show(description));
         turn.bindEarlierErrors();
       }
-      if (!(await replay.save().catch(() => false))) return false;
+      const isSaved = await replay.save().catch(() => false);
+      if (!isSaved) return false;
     }
     return true;
   }

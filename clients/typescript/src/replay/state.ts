@@ -128,7 +128,9 @@ export class RunState {
         "two functions",
         "Wrap a function once, outside of loops, and pass what differs as arguments",
       );
-    } else if (self !== call.maker[1] && !(hasKey && publicData(self) && isDeepStrictEqual(self, call.maker[1]))) {
+    } else if (self !== call.maker[1]) {
+      const isExcusedCopy = hasKey && publicData(self) && isDeepStrictEqual(self, call.maker[1]);
+      if (isExcusedCopy) return;
       this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
     }
   }
@@ -171,17 +173,22 @@ export class RunState {
     try {
       return await (shown ? this.context.callLog.record({ kind, key, ...description, ...shown }, start) : start());
     } catch (error) {
-      // A stored failure is the call's answer, and a handler may catch its own errors with the methods of a run.
-      const isAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
-      const answered = errors.has(error) || isAnswer || (!decorated && error instanceof InvalidArgument);
-      // If the run has ended, any error may be due to the abort, so the end itself is recorded as the rejection.
-      try {
-        this.context.throwIfEnded();
-        if (!answered) this.reject(key, error);
-      } catch (ended) {
-        this.reject(key, ended);
-      }
+      this.#noteIfRejected(key, error, errors, decorated);
       throw error;
+    }
+  }
+
+  /** Records a call's error as a rejection, unless the handler may catch that error and still succeed. */
+  #noteIfRejected(key: string, error: unknown, ownErrors: Set<unknown>, isDecorated: boolean): void {
+    const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
+    // With the methods of a run, a handler may also catch its own wrong arguments.
+    const mayBeCaught = ownErrors.has(error) || isStoredAnswer || (!isDecorated && error instanceof InvalidArgument);
+    // If the run has ended, any error may be due to the abort, so the end itself is recorded as the rejection.
+    try {
+      this.context.throwIfEnded();
+      if (!mayBeCaught) this.reject(key, error);
+    } catch (ended) {
+      this.reject(key, ended);
     }
   }
 

@@ -81,11 +81,11 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     }
     if (decision.isLoss) facts.noteStepLost(savedMs);
     await call.onMissing?.(savedMs);
-    return await perform(own, !decision.isLoss);
+    return await perform(own, { isNew: !decision.isLoss });
   }
 
   /** Calls the step's function once it may start. `isNew` is false if it only replaces a lost result. */
-  async function perform(own: Own, isNew: boolean): Promise<T> {
+  async function perform(own: Own, { isNew }: { isNew: boolean }): Promise<T> {
     // After an outdated error, the attempt only finds out which calls follow it (decisions.ts), so no step runs.
     if (replay.outdated.size) state.throwIfStopped(name);
     // The journal must say whose step this is before its result is stored.

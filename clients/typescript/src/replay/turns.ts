@@ -118,14 +118,8 @@ export class Turn implements OpenCall {
   /** Registers the call as open, and records whether it overlaps another call. */
   #open(): void {
     const { entry, trail } = this;
-    // How long the oldest open call has been running, apart from those that enclose this one.
-    let overlapMs = 0;
-    for (const [other, startedAt] of this.#replay.open) {
-      if (this.#ancestors.some((each) => each.entry === other)) continue;
-      overlapMs = Math.ceil(now() - startedAt);
-      this.#journal.isConcurrent = true;
-      break; // The oldest comes first.
-    }
+    const overlapMs = this.#measureOverlapMs();
+    if (overlapMs !== undefined) this.#journal.isConcurrent = true;
     this.#journal.needsSaving ||= this.#journal.isConcurrent;
     this.#replay.open.set(entry, now());
 
@@ -135,6 +129,15 @@ export class Turn implements OpenCall {
     else if (!entry.late_ms) entry.late_ms = overlapMs || 1;
     entry.inside = this.#scope.inside.join("/");
     for (const each of this.#ancestors) each.#lastInnerStart = this.#started;
+  }
+
+  /** Returns how long the oldest open call has been running, apart from the calls that enclose this one. */
+  #measureOverlapMs(): number | undefined {
+    for (const [other, startedAt] of this.#replay.open) {
+      const isEnclosing = this.#ancestors.some((each) => each.entry === other);
+      if (!isEnclosing) return Math.ceil(now() - startedAt);
+    }
+    return undefined;
   }
 
   /** Prepares a call that failed in an earlier attempt to throw that error again, to be tried again, or to be held. */
@@ -229,7 +232,8 @@ export class Turn implements OpenCall {
     await state.path.blocked([...this.#scope.inside, entry.call], order.turn(this.#position));
 
     // A recorded outcome stays if this attempt was cut short.
-    if (!this.#isRecorded || outcome !== "open") this.#record(ending, outcome, encoded);
+    const keepsRecordedOutcome = this.#isRecorded && outcome === "open";
+    if (!keepsRecordedOutcome) this.#record(ending, outcome, encoded);
     order.forget(entry);
     this.#replay.open.delete(entry);
     this.changes?.end();

@@ -58,7 +58,7 @@ export class Attempt implements RunContext {
   readonly cancellation: AbortSignal = this.#cancel.signal;
   #deadline: number;
   #timer: NodeJS.Timeout | undefined;
-  #over = false;
+  #isOver = false;
 
   constructor(
     readonly connection: Connection,
@@ -73,7 +73,7 @@ export class Attempt implements RunContext {
     const latest = this.receivedAt + Number(message.remainingMs);
     // Without cluster time, the run counts as expired until `confirm` has fetched its deadline.
     this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
-    this.#at(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));
+    this.#setTimer(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));
   }
 
   /** True once the deadline or the grace period has passed. */
@@ -91,14 +91,14 @@ export class Attempt implements RunContext {
   }
 
   remainingMs(): number {
-    if (this.#over || this.lost) return 0;
+    if (this.#isOver || this.lost) return 0;
     const leftMs = Math.min(this.#deadline - now(), this.session.remainingMs());
     return Math.max(leftMs, 0);
   }
 
   throwIfEnded(): void {
     this.signal.throwIfAborted();
-    if (this.#over) throw this.#endedError("its handler has returned. Await every step and effect in the handler");
+    if (this.#isOver) throw this.#endedError("its handler has returned. Await every step and effect in the handler");
     if (!this.valid) throw this.#endedError(this.expired ? "its deadline has passed" : "its session may have expired");
   }
 
@@ -121,10 +121,10 @@ export class Attempt implements RunContext {
     await turn(); // An interrupt may be queued right behind the run.
     const { remainingMs, deadlineMs } = this.message;
     // How long ago the sidecar may have computed `remainingMs`.
-    const age = now() + Number(remainingMs) - this.#deadline;
+    const ageMs = now() + Number(remainingMs) - this.#deadline;
     // The floor keeps a run with a short timeout from always needing a confirmation.
     const toleratedMs = Math.max(Number(remainingMs) * FRESH_FRACTION, FRESH_MS / 10);
-    if (age <= Math.min(toleratedMs, FRESH_MS)) return;
+    if (ageMs <= Math.min(toleratedMs, FRESH_MS)) return;
 
     for (let tries = 1; !this.signal.aborted; tries++) {
       const sentAt = now();
@@ -143,7 +143,7 @@ export class Attempt implements RunContext {
 
   /** Applies an interrupt of the sidecar. The grace period ends no later than it does in the cluster. */
   interrupt(cause: string, reason: string, graceMs: bigint, deadlineMs: bigint): void {
-    if (this.#over || this.interrupted) return;
+    if (this.#isOver || this.interrupted) return;
     this.interrupted = true;
     // The message may be old, so this is only an upper bound. Without cluster time, no grace is assumed until `#fetch`.
     const latest = now() + Number(graceMs);
@@ -152,13 +152,13 @@ export class Attempt implements RunContext {
     if (local === undefined) void this.#fetch(); // An older sidecar sends no cluster time.
     this.abort(cause, reason);
     this.cause = cause; // The sidecar's cause replaces that of an earlier, local abort.
-    this.#at(latest, () => this.warnIfStuck());
+    this.#setTimer(latest, () => this.warnIfStuck());
     this.onChange();
   }
 
   /** Aborts the handler. Only the first cause counts. */
   abort(cause: string, reason = ""): void {
-    if (!this.#over && this.cause === undefined) this.#invalidate(cause, reason);
+    if (!this.#isOver && this.cause === undefined) this.#invalidate(cause, reason);
     const waitsForEffects = cause === SESSION_ENDED && this.effects.mayOutliveSession;
     if (this.signal.aborted && !waitsForEffects) this.#cancel.abort(this.signal.reason);
   }
@@ -207,7 +207,7 @@ export class Attempt implements RunContext {
 
   /** Makes the run invalid for whatever its handler has left behind. */
   end(): void {
-    this.#over = true;
+    this.#isOver = true;
     this.working = false;
     clearTimeout(this.#timer);
   }
@@ -238,11 +238,11 @@ export class Attempt implements RunContext {
   /**
    * Schedules `action` in place of the pending one. The timer is set again if it fires early, as in a very long wait.
    */
-  #at(time: number, action: () => void): void {
+  #setTimer(time: number, action: () => void): void {
     clearTimeout(this.#timer);
     const check = (): void => {
       if (now() >= time) action();
-      else this.#at(time, action);
+      else this.#setTimer(time, action);
     };
     this.#timer = setTimeout(check, Math.min(Math.max(time - now(), 1), TIMER_MAX_MS)).unref();
   }

@@ -10,6 +10,7 @@ import { setImmediate as turn } from "node:timers/promises";
 import { decodeValue } from "../base/codec/values.js";
 import { warnOnce } from "../base/log.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import type { Action } from "../replay/approvals.js";
 import { activeRuns, currentRun } from "../replay/current.js";
 import { startTrail } from "../replay/journal/trails.js";
 import { RunState } from "../replay/state.js";
@@ -76,10 +77,7 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
   } else if (attempt.interrupted) {
     await reportOutcome(report, outcome);
   } else if (state.approvals.requests.size) {
-    // `requests` is empty if they are withheld until a replay has come to the same ones (rehearsals.ts).
-    if (requests.length) await report.waiting(requests);
-    else if (isUncounted) await report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
-    else await report.withheld(explainWithheld(state));
+    await reportRequests(report, state, requests, { isUncounted });
   } else if (state.handOver.before) {
     await report.handedOver(`before ${state.handOver.before}`);
   } else if (isUncounted) {
@@ -88,6 +86,13 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
     await reportOutcome(report, outcome);
   }
   attempt.callLog.close();
+}
+
+/** `requests` is empty if they are withheld until a replay has come to the same ones (rehearsals.ts). */
+function reportRequests(report: Report, state: RunState, requests: Action[], { isUncounted = false }): Promise<void> {
+  if (requests.length) return report.waiting(requests);
+  if (isUncounted) return report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
+  return report.withheld(explainWithheld(state));
 }
 
 function reportOutcome(report: Report, outcome: Outcome): Promise<void> {

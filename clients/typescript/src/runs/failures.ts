@@ -17,14 +17,18 @@ export function unwrap(error: unknown, providers: ProviderErrors, costs?: Costs,
   const rejection = providers.findOwnError(error, costs);
   if (rejection) return [rejection];
 
-  // Among the causes of any other error, only the end of the run or a deferral decides the outcome.
+  return [findDecidingCause(error) ?? error];
+}
+
+/** Returns the first cause that is the end of the run or a deferral. No other cause decides the outcome. */
+function findDecidingCause(error: unknown): unknown {
   let inner = error;
   for (let level = 0; level < WRAPPERS_MAX && inner instanceof Error; level++) {
     // The AI SDK keeps the error of its last try in `lastError`.
     inner = inner.cause ?? ("lastError" in inner ? inner.lastError : undefined);
-    if (inner instanceof RunEnded || isDeferral(inner)) return [inner];
+    if (inner instanceof RunEnded || isDeferral(inner)) return inner;
   }
-  return [error];
+  return undefined;
 }
 
 /** Returns whether a handler that throws `error` is deferred. At the job's own cap, the cluster fails the run. */

@@ -18,6 +18,8 @@ import { kills, switchedOff, watchSwitches } from "../session/switches.js";
 import { describe, withStack } from "./failures.js";
 
 const NAME_BYTES_MAX = 128;
+/** An outer space, a final "*", a "/", or an unprintable character. `(?! )` permits plain spaces inside the name. */
+const FORBIDDEN_IN_NAME = /^ |[ *]$|(?! )[/\p{C}\p{Z}]/u;
 const RETRY_MS = 200;
 const BACKOFF_MS = 1_000;
 const STUCK_MS = 5_000;
@@ -28,8 +30,7 @@ export const leadingIn = new AsyncLocalStorage<Connection>();
 /** Returns the normalized name. It must be valid for a job too, because a switch could not name it otherwise. */
 export function leaderName(given: unknown): string {
   const name = text(given, "name").normalize();
-  // The pattern finds what `allowed` below rules out. `(?! )` permits plain spaces inside the name.
-  if (name && Buffer.byteLength(name) <= NAME_BYTES_MAX && !/^ |[ *]$|(?! )[/\p{C}\p{Z}]/u.test(name)) return name;
+  if (name && Buffer.byteLength(name) <= NAME_BYTES_MAX && !FORBIDDEN_IN_NAME.test(name)) return name;
   const allowed = `1 to ${NAME_BYTES_MAX} bytes of printable text without "/", outer spaces, or "*" at the end`;
   throw wrongValue("name", allowed, given);
 }

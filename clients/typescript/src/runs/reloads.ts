@@ -26,9 +26,7 @@ export function startServing(agent: Serving, log: Logger): () => void {
   const serving = shared[KEY] ?? new Set();
   shared[KEY] = serving;
   for (const other of serving) {
-    const common =
-      [...agent.jobs.keys()].find((name) => other.jobs.has(name)) ??
-      [...(agent.leaders?.keys() ?? [])].find((name) => other.leaders?.has(name));
+    const common = findCommonName(agent, other);
     if (other.identity !== agent.identity || !common) continue;
     const found = `an earlier agent of this name serves ${JSON.stringify(common)} in this process`;
     if (process.env.NODE_ENV !== "development") {
@@ -42,4 +40,10 @@ export function startServing(agent: Serving, log: Logger): () => void {
   }
   serving.add(agent);
   return () => serving.delete(agent);
+}
+
+/** Returns the name of a job, or else of a leader, that both agents serve. */
+function findCommonName(agent: Serving, other: Serving): string | undefined {
+  const job = [...agent.jobs.keys()].find((name) => other.jobs.has(name));
+  return job ?? [...(agent.leaders?.keys() ?? [])].find((name) => other.leaders?.has(name));
 }

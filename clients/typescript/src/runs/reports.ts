@@ -64,6 +64,21 @@ function describeEnding(failure: Failure): string {
   return failure.workerStopped ? "is handed back" : "has failed";
 }
 
+/** Returns whether a shutdown has aborted the attempt, or the cluster did not answer while the attempt had time left. */
+function isHandedBack(attempt: Attempt, errors: unknown[]): boolean {
+  if (attempt.cause !== undefined) return attempt.cause === "stopped";
+  const isBlameless = errors.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
+  return isBlameless && !attempt.expired;
+}
+
+/** Returns the largest amounts that the `OverBudget` errors need, or undefined without such an error. */
+function findLargestNeed(errors: unknown[]): Failure["needed"] {
+  const budgets = errors.filter((each) => each instanceof OverBudget);
+  if (!budgets.length) return undefined;
+  const largest = (fact: string): bigint => BigInt(Math.max(...budgets.map((each) => Number(each.facts[fact]) || 0)));
+  return { usdMicros: largest("needed_usd_micros"), tokens: largest("needed_tokens") };
+}
+
 export class Report {
   constructor(
     private readonly attempt: Attempt,
@@ -93,9 +108,7 @@ export class Report {
     if (attempt.interrupted) return this.#acknowledge(describe(error));
 
     const found = unwrap(error, attempt.providers, this.costs);
-    const blameless = found.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
-    // Such an attempt does not count: a shutdown has aborted it, or the cluster did not answer while it had time left.
-    const workerStopped = attempt.cause === undefined ? blameless && !attempt.expired : attempt.cause === "stopped";
+    const workerStopped = isHandedBack(attempt, found);
     const permanent = found.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
     const delays = found.filter((each) => each instanceof Retry || each instanceof NotNow);
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
@@ -162,9 +175,7 @@ export class Report {
     // The longest delay is last, so its source is the one that is reported.
     for (const deferral of deferrals) delaySource = await this.#hold(deferral);
 
-    const budgets = found.filter((each) => each instanceof OverBudget);
-    const most = (fact: string): bigint => BigInt(Math.max(...budgets.map((each) => Number(each.facts[fact]) || 0)));
-    const needed = budgets.length ? { usdMicros: most("needed_usd_micros"), tokens: most("needed_tokens") } : undefined;
+    const needed = findLargestNeed(found);
     const nothingDone = found.every((each) => each instanceof NotNow && each.nothingDone);
     const text = (found[0] as Error).message || "not now";
     const isOutage = !needed && deferrals.some((each) => this.attempt.providers.isOutage(each));

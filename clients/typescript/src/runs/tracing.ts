@@ -19,12 +19,7 @@ export function inSpan<T>(attempt: Attempt, costs: Costs, work: () => Promise<T>
   const api = openTelemetry;
   if (!api) return work();
   const { message } = attempt;
-  const [, traceId, spanId, flags] = message.parentTraceparent.split("-");
-  let parent = api.trace.deleteSpan(api.context.active());
-  if (traceId && spanId && flags) {
-    const traceFlags = Number.parseInt(flags, 16);
-    parent = api.trace.setSpanContext(parent, { traceId, spanId, traceFlags, isRemote: true });
-  }
+  const parent = parentContext(api, message.parentTraceparent);
   const attributes = {
     "tenure.tenant": message.tenant,
     "tenure.job": message.job,
@@ -50,6 +45,15 @@ export function inSpan<T>(attempt: Attempt, costs: Costs, work: () => Promise<T>
       span.setAttribute("tenure.outcome", outcome).end();
     }
   });
+}
+
+/** Returns the active context with the span of a W3C `traceparent`, or without any span if that text is empty. */
+function parentContext(api: NonNullable<typeof openTelemetry>, traceparent: string) {
+  const [, traceId, spanId, flags] = traceparent.split("-");
+  const withoutSpan = api.trace.deleteSpan(api.context.active());
+  if (!traceId || !spanId || !flags) return withoutSpan;
+  const traceFlags = Number.parseInt(flags, 16);
+  return api.trace.setSpanContext(withoutSpan, { traceId, spanId, traceFlags, isRemote: true });
 }
 
 function outcomeOf(attempt: Attempt, error: unknown): string {

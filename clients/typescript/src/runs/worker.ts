@@ -54,7 +54,7 @@ export class Worker {
   readonly #waiters = new Set<() => void>();
   /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
   readonly #inCallersContext = AsyncLocalStorage.snapshot();
-  #aborted = false;
+  #isAborted = false;
   #handsOver = false;
   #isOverdue = false;
   /** True once the cluster knows recorded paths. An older one rejects the field. */
@@ -107,8 +107,8 @@ export class Worker {
 
   /** Stops, and aborts the handlers, which must end within `cleanUpMs`. */
   abortAll(cleanUpMs = CLEAN_UP_MS): void {
-    if (!this.#aborted) this.#cleanUpMs = cleanUpMs;
-    this.#aborted = true;
+    if (!this.#isAborted) this.#cleanUpMs = cleanUpMs;
+    this.#isAborted = true;
     for (const attempt of this.#runs) attempt.abort("stopped");
     this.stop();
   }
@@ -145,32 +145,32 @@ export class Worker {
     if (session !== this.#session) this.#follow(session);
     // Otherwise the next attempt could come here, and meet a doubt that this agent is about to settle.
     if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
-    const over = (): boolean => signal.aborted || session.signal.aborted;
+    const isOver = (): boolean => signal.aborted || session.signal.aborted;
     // The cluster counts its own runs against the slots, but not the lost ones whose handlers still run here.
-    const free = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
+    const countSlots = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
     // An agent that has only leaders announces nothing until it gets a job.
-    if (!this.jobs.size) await this.#until(() => over() || this.jobs.size > 0);
+    if (!this.jobs.size) await this.#until(() => isOver() || this.jobs.size > 0);
 
     let deployed = new Set<Job>();
-    while (!over()) {
+    while (!isOver()) {
       const jobs = [...this.jobs];
       const added = [];
       for (const [name, job] of jobs) {
         if (job.definition && !deployed.has(job)) added.push({ name, options: job.definition });
       }
       if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
-      if (over()) return;
+      if (isOver()) return;
 
       const names = jobs.map(([name]) => name);
-      const slots = free();
+      const slots = countSlots();
       const followsPaths = this.#followsPaths;
       await session.call("serveJobs", { jobs: names, slots, plainKeys: true, followsPaths }, { signal });
       this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
       for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
 
       deployed = new Set(jobs.map(([, job]) => job));
-      const changed = (): boolean => [...this.jobs.values()].some((job) => !deployed.has(job));
-      await this.#until(() => over() || changed() || free() !== slots || this.#followsPaths !== followsPaths);
+      const hasNewJob = (): boolean => [...this.jobs.values()].some((job) => !deployed.has(job));
+      await this.#until(() => isOver() || hasNewJob() || countSlots() !== slots || this.#followsPaths !== followsPaths);
     }
   }
 
@@ -231,9 +231,9 @@ export class Worker {
   #onRun(session: Session, message: RunMessage): void {
     const { runId, job } = message;
     // An entry without a job is a summary. The full run follows in a push.
-    if (job && !this.#started.has(runId) && !this.#byId.has(runId) && !session.signal.aborted) {
-      this.#started.add(runId);
-      if (this.#started.size > STARTED_REMEMBERED_MAX) this.#started.delete(this.#started.values().next().value ?? "");
+    const isNew = job && !this.#started.has(runId) && !this.#byId.has(runId);
+    if (isNew && !session.signal.aborted) {
+      this.#rememberStarted(runId);
       this.#start(new Attempt(this.connection, session, message, this.log, this.wiring.providers));
     }
     if (message.interrupted) {
@@ -242,13 +242,20 @@ export class Worker {
     }
   }
 
+  #rememberStarted(runId: string): void {
+    this.#started.add(runId);
+    if (this.#started.size <= STARTED_REMEMBERED_MAX) return;
+    const [oldest = ""] = this.#started;
+    this.#started.delete(oldest);
+  }
+
   #start(attempt: Attempt): void {
     const { runId, job } = attempt.message;
     this.#runs.add(attempt);
     this.#byId.set(runId, attempt);
     if (this.#handsOver) attempt.handOver();
     // `execute` returns an aborted run to the cluster without calling its handler.
-    if (this.#aborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
+    if (this.#isAborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
     for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());
     void execute(attempt, this.#find(job), this.wiring)
       .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
@@ -277,8 +284,8 @@ export class Worker {
   async #finish(explicitMs: number | undefined): Promise<void> {
     const finishMs = explicitMs ?? FINISH_MS;
     const deadline = performance.now() + finishMs;
-    const idle = (): boolean => !this.#runs.size && !this.working;
-    if (this.#runs.size && !this.#aborted) {
+    const isIdle = (): boolean => !this.#runs.size && !this.working;
+    if (this.#runs.size && !this.#isAborted) {
       this.log.info(
         `stopping: active runs (${this.#runs.size}) have ${finishMs / 1000} s to finish or to be handed over; a second signal aborts them`,
       );
@@ -290,10 +297,10 @@ export class Worker {
       withdrawn = true;
       this.wake();
     });
-    await this.#until(() => this.#aborted || (withdrawn && idle()), finishMs);
+    await this.#until(() => this.#isAborted || (withdrawn && isIdle()), finishMs);
 
     this.#isOverdue = true;
-    if (explicitMs === undefined && !this.#aborted) await this.#stopAfterEffects();
+    if (explicitMs === undefined && !this.#isAborted) await this.#stopAfterEffects();
     for (const attempt of this.#runs) attempt.abort("stopped");
     await this.#until(() => !this.working, this.#cleanUpMs);
     for (const attempt of this.#runs) attempt.warnIfStuck();
@@ -305,7 +312,7 @@ export class Worker {
     const late = this.connection.lateOutcomes?.ended();
     if (!late) return;
     await this.#untilSettled(late, () => false, FLUSH_MS);
-    await this.#untilSettled(late, () => this.#aborted, Math.max(deadline - performance.now(), 0));
+    await this.#untilSettled(late, () => this.#isAborted, Math.max(deadline - performance.now(), 0));
   }
 
   /** Gives up the slots, and returns after the first try. The cluster accepts hand-overs only once one has succeeded. */
@@ -324,7 +331,7 @@ export class Worker {
   async #stopAfterEffects(): Promise<void> {
     for (const attempt of this.#runs) attempt.stopAfterEffects();
     const isOver = (attempt: Attempt) => attempt.cancellation.aborted || !attempt.working;
-    await this.#until(() => this.#aborted || [...this.#runs].every(isOver));
+    await this.#until(() => this.#isAborted || [...this.#runs].every(isOver));
   }
 
   async #unlessStopped(work: Promise<unknown>): Promise<void> {

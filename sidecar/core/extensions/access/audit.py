@@ -130,7 +130,9 @@ def detail_of(result: object) -> str:
         return result.summary
     if isinstance(result, PauseOverridden):
         return f"overrode pause {', '.join(result.switches)}"
-    return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""
+    if isinstance(result, RunCorrected):
+        return f"{result.job}: {format_change(result.before, result.after)}"
+    return ""
 
 
 class Audit(Part):
@@ -159,18 +161,24 @@ class Audit(Part):
             return
         if isinstance(result, Rejected) and result.reason.name in UNAUDITED_REASONS:
             return
+        for tenant, names in self._objects_by_tenant(by, command, result).items():
+            self._add(by, command, result, tenant, tuple(names))
 
-        objects: dict[str, list[str]] = {}
+    def _objects_by_tenant(self, by: Author, command: Command, result: Result) -> dict[str, list[str]]:
+        """Return the names of the objects that a command has changed or tried to change."""
         if isinstance(result, JobsApplied):
+            changed: dict[str, list[str]] = {}
             for job in result.jobs:
                 if job.change is not JobChange.UNCHANGED:
-                    objects.setdefault(job.tenant, []).append(job.name)
-        else:
-            # A rejected apply names its jobs only in the command. Any other command has a single object.
-            defined = jobs_by_tenant(command) if self._context.has(Feature.TENANT_ISOLATION) else {}
-            objects = defined or {getattr(command, "tenant", ""): [by.object]}
-        for tenant, names in objects.items():
-            self._add(by, command, result, tenant, tuple(names))
+                    changed.setdefault(job.tenant, []).append(job.name)
+            return changed
+
+        # A rejected apply names its jobs only in the command. Any other command has a single object.
+        defined = jobs_by_tenant(command) if self._context.has(Feature.TENANT_ISOLATION) else {}
+        if defined:
+            return defined
+        tenant = getattr(command, "tenant", "")
+        return {tenant: [by.object]}
 
     def used(self, partition: Partition) -> int:
         return self._used.get(partition, 0)
@@ -181,7 +189,7 @@ class Audit(Part):
         return (self.table[self._numbers[at]] for at in reversed(range(end)))
 
     def _add(self, by: Author, command: Any, result: Result, tenant: str, objects: tuple[str, ...]) -> None:
-        """Append one row, and evict rows to keep the whole log and the row's partition within their limits."""
+        """Build and append the audit row for one tenant's objects."""
         refusal = result.reason.name if isinstance(result, Rejected) else ""
         objects = objects[:REJECTED_OBJECTS_MAX] if refusal else objects
         row = AuditEntry(
@@ -201,9 +209,12 @@ class Audit(Part):
             job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
             arguments=result.arguments if isinstance(result, ActionDecided) else "",
         )
+        self._append_within_limits(row)
 
+    def _append_within_limits(self, row: AuditEntry) -> None:
+        """Append a row, and evict rows to keep the whole log and the row's partition within their limits."""
         # Sizes count objects, so a row that names three jobs counts three times.
-        while self._total + len(objects) > ALL_PARTITIONS_MAX:
+        while self._total + len(row.objects) > ALL_PARTITIONS_MAX:
             _, largest, section = next(iter(self._by_size))
             self._evict((largest, section))
         self.table[row.number] = row

@@ -148,11 +148,11 @@ class Tokens(Part):
         """Remove an access token, and with ``cascade`` its descendants."""
         row = self.table.get((command.tenant, command.name))
         # Names are reused, so the command may also give an id, which must then match.
-        rows = [row] if row is not None and command.token_id in ("", row.id) else []
-        ids = [each.id for each in rows]
-        if not ids and command.cascade:
-            # The token itself may have expired or been revoked, while its descendants are still valid.
-            ids = self._find_ended(command)
+        if row is not None and command.token_id in ("", row.id):
+            return self._revoke_by_id(row.id, [row], cascade=command.cascade)
+
+        # The token itself may have expired or been revoked, while its descendants are still valid.
+        ids = self._find_ended(command) if command.cascade else []
         if not ids:
             which = f"{command.name} with the id {command.token_id}" if command.token_id else command.name
             message = f"there is no token {which}: it never was, has expired, or was revoked"
@@ -161,13 +161,16 @@ class Tokens(Part):
             listed = ", ".join(ids[:ENDED_MAX])
             message = f"{len(ids)} earlier access tokens had the name {command.name}; select one by its id: {listed}"
             return reject(Reason.TOKEN_AMBIGUOUS, message)
+        return self._revoke_by_id(ids[0], own_rows=[], cascade=True)
 
+    def _revoke_by_id(self, token_id: str, own_rows: list[Token], *, cascade: bool) -> Done | TokenRevoked:
+        """Remove a token's own row, if it still has one, and with ``cascade`` its descendants."""
         # Expired descendants go too, because a node whose clock is behind still accepts them.
-        descendants = self.descendants(ids[0], wall_ms=0) if command.cascade else []
-        self._remove(rows + descendants)
+        descendants = self.descendants(token_id, wall_ms=0) if cascade else []
+        self._remove(own_rows + descendants)
         if not self.tracks_creators:
             return Done(revision=self._context.revision)
-        return TokenRevoked(token_id=ids[0], descendants=tuple((each.tenant, each.name) for each in descendants))
+        return TokenRevoked(token_id=token_id, descendants=tuple((each.tenant, each.name) for each in descendants))
 
     def _find_ended(self, command: RevokeToken) -> list[str]:
         """Return the ids of the removed tokens that match the command and still have descendants."""
@@ -190,14 +193,17 @@ class Tokens(Part):
         for key, row in list(self.table.items()):
             removed_parent = removed.get(row.parent)
             if removed_parent is not None:
-                # The child remembers its removed ancestors, oldest first. The cuts never drop the one removed now.
-                ancestor = Ancestor(removed_parent.tenant, removed_parent.name, row.parent)
-                ended = (*removed_parent.ended[: ENDED_MAX - 1], ancestor, *row.ended)
-                adopted = replace(row, parent=removed_parent.parent, ended=ended[:ENDED_MAX])
-                self.table[key] = adopted
-                self._by_digest[row.digest] = adopted
+                self._pass_to_grandparent(row, removed_parent)
             if key in keys_to_remove:
                 removed[row.id] = self.table.pop(key)
                 del self._by_digest[row.digest]
                 if row.tenant:
                     self._usage.add(row.tenant, -1)
+
+    def _pass_to_grandparent(self, child: Token, removed_parent: Token) -> None:
+        # The child remembers its removed ancestors, oldest first. The cuts never drop the one removed now.
+        ancestor = Ancestor(removed_parent.tenant, removed_parent.name, child.parent)
+        ended = (*removed_parent.ended[: ENDED_MAX - 1], ancestor, *child.ended)
+        adopted = replace(child, parent=removed_parent.parent, ended=ended[:ENDED_MAX])
+        self.table[child.tenant, child.name] = adopted
+        self._by_digest[child.digest] = adopted

@@ -111,6 +111,11 @@ class Actions(JobListener):
         if self._occurrences.free_bytes_for(row.tenant, sum(each.size for each in requests)) is not None:
             return "the arguments do not fit into job_bytes_max; raise that limit or the tenant's quota, and retry"
 
+        self._store_requests(row, requests)
+        self._wait_for_decisions(row, job)
+        return ""
+
+    def _store_requests(self, row: Occurrence, requests: list[ActionRequest]) -> None:
         context = self._context
         for number, request in enumerate(requests, 1):
             approval_id = f"a{context.revision + 1}"
@@ -125,6 +130,9 @@ class Actions(JobListener):
             )
             self._put(Action(occurrence=row_key(row), question=question, **msgspec.structs.asdict(request)))
 
+    def _wait_for_decisions(self, row: Occurrence, job: Job) -> None:
+        """Set the occurrence aside until its open requests are decided, and notify the approvers."""
+        context = self._context
         # The row holds only the first open request. ``asked`` exempts the ended attempt from ``attempts_max``.
         questions = list(self.open_requests(row).values())
         row = self._occurrences.with_timeline_entry(
@@ -134,7 +142,6 @@ class Actions(JobListener):
         row = replace(row, ready_ms=context.now_ms)
         self._occurrences.set_aside(row, Wait(question=questions[0]), context.now_ms + within_ms_of(job.spec))
         self._notify(row, questions[:NOTIFIED_MAX])
-        return ""
 
     def _notify(self, row: Occurrence, questions: Iterable[ApprovalRequest]) -> None:
         job = self._jobs.table[(row.tenant, row.job)]
@@ -168,15 +175,18 @@ class Actions(JobListener):
         self.claims.on_decided(decided)
 
         if was_notified:
-            # Otherwise a program that decides hundreds of requests would fill the outbox with obsolete notifications.
-            self._notifier.withdraw_request(row.tenant, approval)
-            # Only the first NOTIFIED_MAX open requests are notified, and one more may now be among them.
-            moved_up = islice(self.open_requests(row).values(), NOTIFIED_MAX - 1, NOTIFIED_MAX)
-            self._notify(row, moved_up)
-
+            self._advance_notifications(row, approval)
         self._continue_if_decided(row)
         arguments = _shorten(action.arguments, AUDITED_BYTES_MAX)
         return ActionDecided(summary=f"{word} {approval}: {action.function}", arguments=arguments, revision=revision)
+
+    def _advance_notifications(self, row: Occurrence, decided_approval: str) -> None:
+        """Replace the notification about a decided request with one about the next open request."""
+        # A program that decides hundreds of requests must not fill the outbox with obsolete notifications.
+        self._notifier.withdraw_request(row.tenant, decided_approval)
+        # Only the first NOTIFIED_MAX open requests are notified, and one more may now be among them.
+        moved_up = islice(self.open_requests(row).values(), NOTIFIED_MAX - 1, NOTIFIED_MAX)
+        self._notify(row, moved_up)
 
     def expire(self, row: Occurrence, reason: str) -> None:
         """Reject all open requests of an occurrence whose deadline has passed, and continue it."""

@@ -96,15 +96,8 @@ class Approvals(Part):
             return False
 
         if job.unapproved is not None:
-            if not self._context.has(Feature.STRICT_APPROVALS):
-                text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
-            else:
-                text = describe_change(job)
-                policy = policy_for_change(policy, job.spec.approval)
-                policy = replace(policy, notify=job.trusted_notify or policy.notify)
-            self._ask(row, job, policy, Wait(), ApprovalCause.CHANGE, text)
+            self._ask_about_change(row, job, policy)
             return True
-
         if policy.required is ApprovalCondition.ALWAYS:
             self._ask(row, job, policy, Wait(), ApprovalCause.RUN, "each due time of this job needs an approval")
             return True
@@ -115,16 +108,25 @@ class Approvals(Part):
             return True
         return False
 
+    def _ask_about_change(self, row: Occurrence, job: Job, policy: ApprovalPolicy) -> None:
+        """Request the approval of the job's revision. ``policy`` is the one from before the change."""
+        if self._context.has(Feature.STRICT_APPROVALS):
+            text = describe_change(job)
+            policy = policy_for_change(policy, job.spec.approval)
+            policy = replace(policy, notify=job.trusted_notify or policy.notify)
+        else:
+            text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
+        self._ask(row, job, policy, Wait(), ApprovalCause.CHANGE, text)
+
     def _has_unapproved_payload(self, row: Occurrence, job: Job) -> bool:
         """Return whether a payload needs an approval because it would bypass the policy ``after_change``."""
-        policy = job.spec.approval
-        if (
-            not self._context.has(Feature.STRICT_APPROVALS)
-            or policy is None
-            or policy.required is not ApprovalCondition.AFTER_CHANGE
-        ):
+        if not self._context.has(Feature.STRICT_APPROVALS):
             return False
-        return row.payload not in (None, job.spec.payload) and not row.by_operator
+        policy = job.spec.approval
+        if policy is None or policy.required is not ApprovalCondition.AFTER_CHANGE:
+            return False
+        has_other_payload = row.payload not in (None, job.spec.payload)
+        return has_other_payload and not row.by_operator
 
     def ask_to_exceed(self, row: Occurrence, job: Job, wait: Wait, text: str) -> None:
         """Request an approval to exceed a budget. A timeout always rejects it, and an agent cannot shorten its time."""
@@ -226,14 +228,15 @@ class Approvals(Part):
             # The request was to exceed this budget, which the next attempt may do with the requested amount.
             row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)
         self._occurrences.resume(replace(row, approved_revision=job.revision))
-        if question.cause is not ApprovalCause.CHANGE:
-            return
+        if question.cause is ApprovalCause.CHANGE:
+            self._approve_change(job)
 
+    def _approve_change(self, job: Job) -> None:
+        """Mark the job's revision as approved, and resume the other occurrences that waited for that approval."""
         job = self._changes.mark_approved(job)
         # If every occurrence needs its own approval, the others keep waiting.
         if job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.ALWAYS:
             return
-        # The job's other occurrences were waiting for the same change.
         for other in self._occurrences.special((job.tenant, job.name)):
             if other.question is not None and not other.awaits_actions:
                 resumed = self._occurrences.resume(other)

@@ -84,19 +84,12 @@ class JobChanges(Part, ChangeReview):
         by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
 
         trusted = job.trusted_notify
-        decision_time_min_ms = job.within_floor_ms
         has_new_target = before is None or notify != notify_of(before.spec)
         if by_operator and has_new_target and not self._was_untrusted(job, notify):
             trusted = notify
 
-        # An agent must not shorten the time for decisions about budgets, so the earlier time stays as a minimum.
-        if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
-            if by_operator:
-                decision_time_min_ms = 0
-            elif not decision_time_min_ms:
-                decision_time_min_ms = within_ms_of(before.spec)
-
-        job = replace(job, trusted_notify=self._apply_patterns(job, trusted), within_floor_ms=decision_time_min_ms)
+        within_floor_ms = _decision_time_min_ms(job, before, by_operator=by_operator)
+        job = replace(job, trusted_notify=self._apply_patterns(job, trusted), within_floor_ms=within_floor_ms)
         self._jobs.put(job)
         return job
 
@@ -139,7 +132,7 @@ class JobChanges(Part, ChangeReview):
         self.patterns[command.tenant] = patterns
 
         # Also trust the target in the existing jobs that name it. One page of this size has them all.
-        for job in self._jobs.page(command.tenant, new.prefix, "", len(self._jobs.table)):
+        for job in self._jobs.page(command.tenant, new.prefix, after="", limit=len(self._jobs.table)):
             if notify_of(job.spec) == new.notify:
                 self.trust_notify(job)
         return Done(revision=self._context.revision)
@@ -155,16 +148,21 @@ class JobChanges(Part, ChangeReview):
             return reject(Reason.APPROVAL_TARGET_MISMATCH, message, job=f"{prefix}*")
 
         self.patterns[tenant] = tuple(each for each in patterns if each.prefix != prefix)
-        for job in self._jobs.page(tenant, prefix, "", len(self._jobs.table)):
-            # A rollback must not bring the trust back.
-            self._jobs.revisions[tenant, job.name] = tuple(
-                replace(each, notify_trusted=False) if notify_of(each.spec) in targets else each
-                for each in self._jobs.revisions[tenant, job.name]
-            )
-            if job.trusted_notify in targets and not self._is_covered(job, job.trusted_notify):
-                # The job loses its trusted target, but a remaining pattern may cover the target that it names now.
-                self._jobs.put(replace(job, trusted_notify=self._apply_patterns(job, "")))
+        for job in self._jobs.page(tenant, prefix, after="", limit=len(self._jobs.table)):
+            self._distrust(job, targets)
         return Done(revision=self._context.revision)
+
+    def _distrust(self, job: Job, targets: list[str]) -> None:
+        """End a job's trust in the targets of a withdrawn pattern."""
+        key = (job.tenant, job.name)
+        # A rollback must not bring the trust back.
+        self._jobs.revisions[key] = tuple(
+            replace(each, notify_trusted=False) if notify_of(each.spec) in targets else each
+            for each in self._jobs.revisions[key]
+        )
+        if job.trusted_notify in targets and not self._is_covered(job, job.trusted_notify):
+            # The job loses its trusted target, but a remaining pattern may cover the target that it names now.
+            self._jobs.put(replace(job, trusted_notify=self._apply_patterns(job, trusted="")))
 
     def _apply_patterns(self, job: Job, trusted: str) -> str:
         """Return the target that the job trusts, given the one that it would trust without patterns."""
@@ -176,3 +174,13 @@ class JobChanges(Part, ChangeReview):
     def _is_covered(self, job: Job, notify: str) -> bool:
         patterns = self.patterns.get(job.tenant, ())
         return any(each.notify == notify and job.name.startswith(each.prefix) for each in patterns)
+
+
+def _decision_time_min_ms(job: Job, before: Job | None, *, by_operator: bool) -> int:
+    """Return the least time for decisions about budgets after a change of the job, or 0 if there is no minimum."""
+    if before is None or within_ms_of(job.spec) == within_ms_of(before.spec):
+        return job.within_floor_ms
+    if by_operator:
+        return 0
+    # An agent must not shorten the time, so the time from before the first change by an agent stays as a minimum.
+    return job.within_floor_ms or within_ms_of(before.spec)

@@ -71,25 +71,12 @@ class ApprovalFacts(NamedTuple):
 def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> ApprovalFacts:
     """Gather the facts for an occurrence's approver, with warnings about changes that are easy to overlook."""
     payload = job.spec.payload if row.payload is None else row.payload
-    warnings = []
     changes = []
     unapproved = []
     approved = next((each for each in revisions if each.revision == job.approved_revision), None)
     if job.unapproved is not None:
-        warnings = weakenings(job.unapproved, job.spec.approval)
         unapproved = [each for each in revisions if each.revision > job.approved_revision]
         changes = list(_compare(approved.spec if approved else None, job.spec))
-        if approved is None:
-            warnings.append("The last approved revision is not known, so the whole definition is shown as changed.")
-
-    notify = notify_of(job.spec)
-    # Warn that the trusted target is gone, unless the list of changes already shows that.
-    is_in_diff = job.unapproved is not None and job.unapproved.notify == job.trusted_notify
-    if job.trusted_notify not in ("", notify) and not is_in_diff:
-        what = "replaced" if notify else "removed"
-        warnings.append(f"An agent or code has {what} the approval.notify that an operator had set.")
-    if job.spec.payload not in (b"", payload):
-        warnings.append("This occurrence has its own payload, which differs from the job's.")
 
     triggered_by = None
     if row.origin in (Origin.TRIGGER, Origin.BACKFILL):
@@ -103,9 +90,26 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
         changed_by=tuple(Requester(r.identity, r.actor, r.reason, r.wall_ms, r.revision) for r in unapproved),
         revisions_omitted=job.revision - approved.revision - len(unapproved) if approved else 0,
         changes=tuple(changes),
-        warnings=tuple(warnings),
+        warnings=tuple(_warnings(job, approved, payload)),
         estimate=estimate,
     )
+
+
+def _warnings(job: Job, approved: JobRevision | None, payload: bytes) -> Iterator[str]:
+    """Yield the warnings for an occurrence with ``payload``. ``approved`` is the job's last approved revision."""
+    if job.unapproved is not None:
+        yield from weakenings(job.unapproved, job.spec.approval)
+        if approved is None:
+            yield "The last approved revision is not known, so the whole definition is shown as changed."
+
+    notify = notify_of(job.spec)
+    has_lost_trusted_target = job.trusted_notify not in ("", notify)
+    is_listed_as_change = job.unapproved is not None and job.unapproved.notify == job.trusted_notify
+    if has_lost_trusted_target and not is_listed_as_change:
+        verb = "replaced" if notify else "removed"
+        yield f"An agent or code has {verb} the approval.notify that an operator had set."
+    if job.spec.payload and payload != job.spec.payload:
+        yield "This occurrence has its own payload, which differs from the job's."
 
 
 def collect_for_action(facts: ApprovalFacts, action: Action) -> ApprovalFacts:

@@ -92,7 +92,9 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     def describe_unconfirmed(self, unit: Unit) -> str:
         """Return a clause to append to a text about the spending, or "" if no cause of an unconfirmed cost is known."""
         amount = self.unconfirmed_in(unit)
-        return f"; {unconfirmed.describe(format_amount(unit, amount), self.causes)}" if amount and self.causes else ""
+        if amount and self.causes:
+            return f"; {unconfirmed.describe(format_amount(unit, amount), self.causes)}"
+        return ""
 
     def with_overrun(self, tenant: str, amount: Cost) -> Account:
         return replace(self, overruns=overruns.with_amount(self.overruns, tenant, amount))
@@ -207,8 +209,10 @@ class Shortage(NamedTuple):
         """The explanation for users. It advises settling the unconfirmed cost only if that would let the run start."""
         account = self.budget.account(self.cap)
         note = account.describe_unconfirmed(self.cap.unit)
-        advice = f". {unconfirmed.advise(self.budget.tenant, account.causes)}" if note and self.is_unconfirmed else ""
-        return self._describe_amounts() + note + advice
+        explanation = self._describe_amounts() + note
+        if note and self.is_unconfirmed:
+            return f"{explanation}. {unconfirmed.advise(self.budget.tenant, account.causes)}"
+        return explanation
 
     def _describe_amounts(self) -> str:
         row = self.budget
@@ -226,10 +230,15 @@ class Shortage(NamedTuple):
             return f"{text}, other runs have reserved {held}"
         if not self.can_ever_fit:
             return f"{text}, which is more than a whole window has"
-        since_midnight_ms = windows.local_ms(row.offsets, self.ends_wall_ms) % windows.DAY_MS
+        return f"{text}, {self._describe_next_window()}"
+
+    def _describe_next_window(self) -> str:
+        since_midnight_ms = windows.local_ms(self.budget.offsets, self.ends_wall_ms) % windows.DAY_MS
         hour, minute = divmod(since_midnight_ms // 60_000, 60)
-        day = " on the 1st" if cap.window is Window.MONTH else ""
-        return f"{text}, new window{day} at {hour:02}:{minute:02} {row.spec.zone}"
+        local_time = f"{hour:02}:{minute:02} {self.budget.spec.zone}"
+        if self.cap.window is Window.MONTH:
+            return f"new window on the 1st at {local_time}"
+        return f"new window at {local_time}"
 
 
 BUDGETS = Table(23, list[Budget], since=Feature.BUDGETS)
@@ -329,7 +338,7 @@ class Budgets(JobListener):
                 if refusal := self._check_spec(key, command.spec):
                     return refusal
                 # Add a placeholder, so that later commands count this budget and can name it as their parent.
-                revision = BudgetRevision(0, command.spec, "", "", 0)
+                revision = BudgetRevision(revision=0, spec=command.spec, actor="", reason="", wall_ms=0)
                 self.table[key] = Budget(tenant=command.tenant, name=command.name, revisions=(revision,))
             return None
         finally:
@@ -412,8 +421,10 @@ class Budgets(JobListener):
         """Return the keys of all budgets that cover a job, starting with the budget ``name``, if the job names one."""
         if not self.table:
             return ()
-        wide = self._of_all_jobs
-        return self.with_parents([*self.keys_for_name(tenant, name), *wide.get(tenant, ()), *wide.get("", ())])
+        named = self.keys_for_name(tenant, name)
+        tenant_wide = self._of_all_jobs.get(tenant, ())
+        fleet_wide = self._of_all_jobs.get("", ())
+        return self.with_parents([*named, *tenant_wide, *fleet_wide])
 
     def with_parents(self, keys: list[Key]) -> tuple[Key, ...]:
         found: dict[Key, None] = {}
@@ -495,9 +506,7 @@ class Budgets(JobListener):
                 if is_fleet_budget:
                     refunded = old.spent - new.spent
                     overrun = overruns.of_tenant(account.overruns, tenant) - refunded + added_overrun
-                    # An overrun in a unit that the tenant does not cap ends with the overrun that it came from.
-                    is_over = not own_caps_left or any(overrun.of(unit) for unit in own_caps_left)
-                    accounts[at] = accounts[at].with_overrun(tenant, overrun if is_over else NOTHING)
+                    accounts[at] = accounts[at].with_overrun(tenant, _lasting_overrun(overrun, own_caps_left))
                 if account.window is row.spec.caps[0].window:
                     # The spending of each job is tracked only in the window of the first cap.
                     new_job_spending = new.spent
@@ -576,6 +585,14 @@ def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost 
             amount = row.remaining_under(cap) if is_same_window else max(0, row.most(cap) - of_run.of(cap.unit))
             left[cap.unit] = min(amount, left.get(cap.unit, amount))  # The tightest cap decides.
     return left
+
+
+def _lasting_overrun(overrun: Cost, own_caps_left: Mapping[Unit, int]) -> Cost:
+    """Return a tenant's corrected overrun, or nothing if only units that the tenant does not cap are left in it."""
+    if not own_caps_left:
+        return overrun
+    exceeds_own_cap = any(overrun.of(unit) for unit in own_caps_left)
+    return overrun if exceeds_own_cap else NOTHING
 
 
 def _not_found(name: str) -> Rejected:

@@ -40,21 +40,13 @@ class SetBudget(Command, frozen=True, tag=93):
 
     def problem(self) -> str | None:
         spec = self.spec
-        offsets = self.offsets
         if spec is None:
             return None
-        if not spec.caps or len({(cap.unit, cap.window): None for cap in spec.caps}) < len(spec.caps):
+        distinct_caps = dict.fromkeys((cap.unit, cap.window) for cap in spec.caps)
+        if not spec.caps or len(distinct_caps) < len(spec.caps):
             return "caps must be at least one, and at most one for each unit and window"
-
-        # Each offset is a pair: the UTC time from which it applies, and how far the budget's zone is ahead of UTC.
-        is_ascending = all(from_ms < next_ms for (from_ms, _), (next_ms, _) in pairwise(offsets))
-        if not 1 <= len(offsets) <= windows.OFFSETS_MAX or not is_ascending:
-            return f"offsets must be 1 to {windows.OFFSETS_MAX}, in order"
-        if not all(
-            0 <= from_ms <= specification.WALL_MAX_MS and abs(ahead_ms) < windows.DAY_MS
-            for from_ms, ahead_ms in offsets
-        ):
-            return "each offset must be less than a day"
+        if problem := _offsets_problem(self.offsets):
+            return problem
 
         texts = tuple(
             (name, 0, specification.URL_BYTES_MAX) for name in ("zone", "parent", "owner", "runbook_url", "notify")
@@ -126,3 +118,16 @@ class SettleRun(Command, frozen=True, tag=96):
         if problem := costs_problem(self.spent, self.in_doubt, exact, causes=self.causes):
             return problem
         return bounds.operator_problem(self.session, self.actor, self.reason)
+
+
+def _offsets_problem(offsets: Offsets) -> str | None:
+    # Each offset is a pair: the UTC time from which it applies, and how far the budget's zone is ahead of UTC.
+    has_valid_count = 1 <= len(offsets) <= windows.OFFSETS_MAX
+    is_ascending = all(from_ms < next_ms for (from_ms, _), (next_ms, _) in pairwise(offsets))
+    if not has_valid_count or not is_ascending:
+        return f"offsets must be 1 to {windows.OFFSETS_MAX}, in order"
+    for from_ms, ahead_ms in offsets:
+        has_valid_start = 0 <= from_ms <= specification.WALL_MAX_MS
+        if not has_valid_start or abs(ahead_ms) >= windows.DAY_MS:
+            return "each offset must be less than a day"
+    return None

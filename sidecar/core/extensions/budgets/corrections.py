@@ -137,21 +137,23 @@ class Corrections(Part):
         run = command.run
         facts = (("run", command.run),)
         for key, row in self._occurrences.table.items():
-            if key[0] != command.tenant:
+            if row.tenant != command.tenant:
                 continue
             if row.run == run and row.state is OccurrenceState.RUNNING:
                 message = f"run {run} is still running: settle it after it has ended, or interrupt it first"
                 return Rejected(reason=Reason.RUN_ACTIVE, message=message, facts=facts)
             entries = [step for step in row.steps if step.run == run]
-            # ``feature.wall_ms`` is when the feature level was last raised.
-            if entries and entries[-1].wall_ms < self._context.feature.wall_ms:
+            if not entries:
+                continue
+            ended_wall_ms = entries[-1].wall_ms
+            upgraded_wall_ms = self._context.feature.wall_ms
+            if ended_wall_ms < upgraded_wall_ms:
                 message = (
                     f"run {run} ended before the cluster's upgrade was finished, so it is not known which budget "
                     "windows hold its cost: raise the budget instead"
                 )
                 return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
-            if entries:
-                return RunCost(run, "", key, Charge(), self._context.revision, entries[-1].wall_ms, NOTHING)
+            return RunCost(run, "", key, Charge(), self._context.revision, ended_wall_ms, doubt=NOTHING)
         message = f"tenant {command.tenant} has no run {run} in its history: check the run id and the tenant"
         return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
 
@@ -215,15 +217,14 @@ class Corrections(Part):
         )
         self._estimates.correct_success(job, row.run, row.booked.certain, amounts, succeeded=succeeded)
 
-    def _release_waiting(self, row: RunCost, less: Cost) -> None:
+    def _release_waiting(self, row: RunCost, refunded: Cost) -> None:
         """Check the job's waiting occurrences again, because what they need was derived from the wrong cost."""
-        if not less:
+        if not refunded:
             return
         for each in self._occurrences.special(row.job_key):
-            # ``less`` is the amount by which the run's cost fell. ``needed`` is the need that a run has reported for
-            # the next attempt, when a budget stopped it.
+            # ``needed`` is the need that a run has reported for the next attempt, when a budget stopped it.
             if each.needed and _last_run(each) == row.run:
-                needed = each.needed - less
+                needed = each.needed - refunded
                 if self._context.has(Feature.EXACT_NEEDS):
                     # A need that is no larger than the removed cost did not include it.
                     needed = needed.filled_from(each.needed)

@@ -122,29 +122,33 @@ class Coverage(JobListener):
         return terms
 
     def _adjust(self, runs: list[Run], before: dict[Key, Terms]) -> None:
-        """Move runs to their current budgets, withdraw the allowances that no longer hold, and notify the holders.
-
-        ``before`` has the earlier terms. The sets of units here are ``Cost`` values that serve as flags (``_flags``).
-        """
+        """Move runs from the earlier terms ``before`` to their current budgets, and revise their allowances."""
         # Move all reservations first, so that the decision about one run does not depend on the order of the runs.
         moved = [(run, *self._move(run, before)) for run in runs]
         for old, new, is_moved in moved:
-            was_capped = _units(before, old.share.budgets)
-            capped = _units(self._terms, new.share.budgets)
-            newly_capped = capped - was_capped
+            self._revise_allowance(old, new, before, is_moved=is_moved)
 
-            withdrawn_units = newly_capped
-            for row in self._budgets.seen_by(new.tenant, new.share.budgets):
-                earlier_terms = before.get(row.key) if row.key in old.share.budgets else None
-                withdrawn_units += _flags(self._overcommitted_units(row, earlier_terms))
-            # In a withdrawn unit, the run may spend nothing beyond what it has spent.
-            allowed = _choose(withdrawn_units, new.share.spent, old.allowance)
+    def _revise_allowance(self, old: Run, new: Run, before: dict[Key, Terms], *, is_moved: bool) -> None:
+        """Withdraw a run's allowance in the units in which it no longer holds, and notify the holder of any change.
 
-            is_reduced = allowed != old.allowance or bool(newly_capped)
-            if is_moved or is_reduced or capped != was_capped:
-                change = AllowanceChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
-                changed = self._set_allowance(new, new.share, change)
-                self._runs.emit(Kind.RUN_SHARE_CHANGED, changed)
+        ``old`` and ``new`` are the run before and after ``_move``. A set of units is a ``Cost`` of flags (``_flags``).
+        """
+        old_units = _units(before, old.share.budgets)
+        new_units = _units(self._terms, new.share.budgets)
+        newly_capped_units = new_units - old_units
+
+        withdrawn_units = newly_capped_units
+        for row in self._budgets.seen_by(new.tenant, new.share.budgets):
+            earlier_terms = before.get(row.key) if row.key in old.share.budgets else None
+            withdrawn_units += _flags(self._overcommitted_units(row, earlier_terms))
+        # In a withdrawn unit, the run may spend nothing beyond what it has spent.
+        allowed = _choose(withdrawn_units, new.share.spent, old.allowance)
+
+        is_reduced = allowed != old.allowance or bool(newly_capped_units)
+        if is_moved or is_reduced or new_units != old_units:
+            change = AllowanceChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
+            changed = self._set_allowance(new, new.share, change)
+            self._runs.emit(Kind.RUN_SHARE_CHANGED, changed)
 
     def _move(self, run: Run, before: dict[Key, Terms]) -> tuple[Run, bool]:
         """Add the run to its new budgets. Return the new row, and whether a budget has come, gone or is leaving."""
@@ -190,14 +194,17 @@ class Coverage(JobListener):
     # ---- requests of the holder ----------------------------------------------------------------------------------
 
     def extend(self, command: ExtendAllowance) -> AllowanceExtended | Rejected:
-        """Handle a holder's report and request. After a change, judge the request by the withdrawn allowance."""
+        """Handle a holder's report and its request for a larger allowance."""
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
         is_unchanged = run.change.allowed is None
         if is_unchanged:
             return self._extend(command)
+        return self._extend_after_change(run, command)
 
+    def _extend_after_change(self, run: Run, command: ExtendAllowance) -> AllowanceExtended:
+        """Handle the report and request of a run whose budgets have changed while it was running."""
         version = run.change.version
         allowance = run.allowance
         # A holder that has not received the change may still spend all that it was granted.
@@ -213,14 +220,15 @@ class Coverage(JobListener):
         share = replace(run.share, budgets=covering, granted=allowance.at_least(run.share.spent))
         self._set_allowance(run, share, run.change)
         result = self._extend(command, withdrawn=run.share.granted - share.granted)
-        run = self._runs.table[run.run]
+        self._reserve_at_risk(self._runs.table[run.run], at_risk, version)
+        return result
 
-        # Then reserve the amount at risk again, without allowing the holder to spend it.
+    def _reserve_at_risk(self, run: Run, at_risk: Cost, version: int) -> None:
+        """Reserve at least ``at_risk`` for the run, without allowing its holder to spend any more."""
         allowance = run.share.granted
         granted = run.share.granted.at_least(at_risk)
         change = AllowanceChange(version, None if allowance == granted else allowance)
         self._set_allowance(run, replace(run.share, granted=granted), change)
-        return result
 
     def _extend(self, command: ExtendAllowance, withdrawn: Cost = NOTHING) -> AllowanceExtended:
         """Charge the reported spending, and extend the allowance unless the job's own cap or a budget denies that."""

@@ -77,24 +77,16 @@ class Estimates(JobListener):
 
     def next_run(self, job: Key, spec: JobSpec) -> Cost:
         """Return the estimated cost of the job's next run, which that run reserves when it starts."""
-        budgets = self._budgets.rows(self._budgets.covering(job[0], spec.budget))
+        if spec.free:
+            return NOTHING
+        tenant, _ = job
+        budgets = self._budgets.rows(self._budgets.covering(tenant, spec.budget))
         known = self.history(job)
         stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
-        may_guess = spec.budget or known.total or not self._context.has(Feature.COST_LEDGER)
-
-        def of(unit: Unit) -> int:
-            caps = _caps(budgets, unit)
-            if known.recent:
-                mean = sum(each.of(unit) for each in known.recent) // len(known.recent)
-                amount = min([mean, *caps])  # One expensive run must not block the job forever.
-            else:
-                amount = stated.of(unit) or _default_estimate(budgets, unit)
-                if not amount:
-                    return _guess(budgets, unit) if may_guess else 0
-            # An estimate of 0 would fit even into an exhausted budget, so estimate at least 1 if there is a cap.
-            return max(amount, 1) if caps else amount
-
-        return NOTHING if spec.free else Cost(of(Unit.USD_MICROS), of(Unit.TOKENS)).at_most(cap_of(spec))
+        may_guess = bool(spec.budget or known.total) or not self._context.has(Feature.COST_LEDGER)
+        usd_micros = _estimate_in(Unit.USD_MICROS, budgets, known.recent, stated, may_guess=may_guess)
+        tokens = _estimate_in(Unit.TOKENS, budgets, known.recent, stated, may_guess=may_guess)
+        return Cost(usd_micros, tokens).at_most(cap_of(spec))
 
     def least_to_start(self, job: Key, spec: JobSpec) -> Cost:
         """Return the amount that the job's budgets must have left even for a run that reserves nothing."""
@@ -115,13 +107,7 @@ class Estimates(JobListener):
         if not self._context.has(Feature.COST_LEDGER):
             return NOTHING
         budgets = self._budgets.rows(keys)
-
-        def of(unit: Unit) -> int:
-            if granted.of(unit) or not _caps(budgets, unit):
-                return 0
-            return _default_estimate(budgets, unit) or _guess(budgets, unit)
-
-        return Cost(of(Unit.USD_MICROS), of(Unit.TOKENS))
+        return Cost(_fallback_in(Unit.USD_MICROS, budgets, granted), _fallback_in(Unit.TOKENS, budgets, granted))
 
     def add_cost(self, job: Key, more: Cost, of_run: Cost) -> None:
         """Add ``more`` to the job's total, if the job still exists. ``of_run`` is the whole cost of the run."""
@@ -216,3 +202,27 @@ def _guess(budgets: Sequence[Budget], unit: Unit) -> int:
     """Return the estimate of last resort: a small part of the smallest cap, or 0 if the unit has no cap."""
     caps = _caps(budgets, unit)
     return max(1, min(caps) // DEFAULT_PART) if caps else 0
+
+
+def _estimate_in(
+    unit: Unit, budgets: Sequence[Budget], recent: Sequence[Cost], stated: Cost, *, may_guess: bool
+) -> int:
+    """Estimate a run's cost from recent runs, or else from the job's or a budget's estimate, or else by a guess."""
+    caps = _caps(budgets, unit)
+    if recent:
+        mean = sum(each.of(unit) for each in recent) // len(recent)
+        amount = min([mean, *caps])  # One expensive run must not block the job forever.
+        # An estimate of 0 would fit even into an exhausted budget, so estimate at least 1 if there is a cap.
+        return max(amount, 1) if caps else amount
+
+    configured = stated.of(unit) or _default_estimate(budgets, unit)
+    if configured:
+        return configured
+    return _guess(budgets, unit) if may_guess else 0
+
+
+def _fallback_in(unit: Unit, budgets: Sequence[Budget], granted: Cost) -> int:
+    """Return the amount to assume in a capped unit in which nothing is granted, or 0 for any other unit."""
+    if granted.of(unit) or not _caps(budgets, unit):
+        return 0
+    return _default_estimate(budgets, unit) or _guess(budgets, unit)

@@ -28,14 +28,17 @@ def overrun_in(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
         admitted = max(most, reserved.of(unit))
         over[unit] = max(0, amount.of(unit) - admitted)
 
-    def of(unit: Unit) -> int:
-        if unit in over:
-            return over[unit]
-        # The tenant does not cap this unit, so the same fraction is an overrun as in the capped one.
-        scaled = [amount.of(unit) * part // amount.of(capped) for capped, part in over.items() if part]
-        return max(scaled, default=0)
+    usd_micros = _overrun_in_unit(Unit.USD_MICROS, amount, over)
+    tokens = _overrun_in_unit(Unit.TOKENS, amount, over)
+    return Cost(usd_micros, tokens).at_most(amount - reserved)
 
-    return Cost(*map(of, Unit)).at_most(amount - reserved)
+
+def _overrun_in_unit(unit: Unit, amount: Cost, capped_overruns: Mapping[Unit, int]) -> int:
+    if unit in capped_overruns:
+        return capped_overruns[unit]
+    # The tenant does not cap this unit, so the same fraction is an overrun as in the capped one.
+    scaled = [amount.of(unit) * overrun // amount.of(capped) for capped, overrun in capped_overruns.items() if overrun]
+    return max(scaled, default=0)
 
 
 def total(overruns: Overruns) -> Cost:

@@ -234,15 +234,17 @@ class RunCosts(JobListener):
         largest = max(by_tenant, key=lambda tenant: (len(by_tenant[tenant]), tenant))
         runs = by_tenant[largest]
         # Evict a tenth at once, so that this scan is rare.
-        self._evict(runs, len(runs) * 9 // 10)
+        self._evict(runs, keep=len(runs) * 9 // 10)
 
     def _expire(self) -> None:
         """Remove the retired rows that are older than ``RETIRED_MS``, in the order in which they retired.
 
         Otherwise a deleted job's rows would stay, because it retires no further rows that would evict them.
         """
+        if not self._context.has(Feature.EXPIRING_COSTS):
+            return
         since_ms = self._context.stamp.wall_ms - RETIRED_MS
-        while self._context.has(Feature.EXPIRING_COSTS) and self._retired_order:
+        while self._retired_order:
             run = next(iter(self._retired_order))
             if self.table[run].wall_ms >= since_ms:
                 return

@@ -105,10 +105,12 @@ class BlockedJobs(JobListener):
             return  # the approval request is the notification
 
         is_short = shortage.can_ever_fit and shortage.ends_wall_ms - self._context.stamp.wall_ms <= SHORT_WAIT_MS
-        if spec.when_spent is WhenSpent.SKIP or not is_short:
-            asks = spec.when_spent is WhenSpent.ASK and self._context.has(Feature.NAMED_REQUESTS)
-            request = f"it waits for a decision; see 'tenure approval ls --tenant={job.tenant}'. " if asks else ""
-            self._report_blocked(job, BUDGET, request + shortage.text, row)
+        if is_short and spec.when_spent is not WhenSpent.SKIP:
+            return
+        text = shortage.text
+        if spec.when_spent is WhenSpent.ASK and self._context.has(Feature.NAMED_REQUESTS):
+            text = f"it waits for a decision; see 'tenure approval ls --tenant={job.tenant}'. {text}"
+        self._report_blocked(job, BUDGET, text, row)
 
     # ---- long waits ----------------------------------------------------------------------------------------------
 
@@ -183,8 +185,10 @@ class BlockedJobs(JobListener):
         row = self._occurrences.table[(*key, *index.unfinished[0])]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
+        self._report_long_wait(self._jobs.table[key], row, has_dropped_others=watch.dropped)
 
-        job = self._jobs.table[key]
+    def _report_long_wait(self, job: Job, row: Occurrence, *, has_dropped_others: bool) -> None:
+        """Report a wait for a budget, a limit or a newer client, and any wait that has dropped other occurrences."""
         waiting = self._starts.waits_for(row)
         if waiting and waiting.cause is WaitCause.BUDGET:
             self._report_blocked(job, BUDGET, waiting.detail, row)
@@ -195,7 +199,7 @@ class BlockedJobs(JobListener):
             # This is the last release that lacks the feature.
             too_old = RELEASES[feature - 1]
             self._report_blocked(job, waiting.cause.value, f"the next attempt needs a client newer than {too_old}", row)
-        elif watch.dropped:
+        elif has_dropped_others:
             otherwise = "it is deferred" if row.is_deferred else "it has not got a worker"
             why = waiting or otherwise
             self._report_blocked(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)

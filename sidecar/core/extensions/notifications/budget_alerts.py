@@ -26,7 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.extensions.budgets import unconfirmed
-from sidecar.core.extensions.budgets.budgets import Budget, Budgets, Shortage
+from sidecar.core.extensions.budgets.budgets import Account, Budget, Budgets, Shortage
 from sidecar.core.extensions.budgets.specification import Cap, Window
 from sidecar.core.extensions.notifications.notifications import (
     BUDGET_EXHAUSTED,
@@ -92,16 +92,20 @@ class BudgetAlerts(Part):
 
         # ``renewed`` means that a definition or a window has changed, so any cap may be new or gone.
         if budgets.renewed:
-            for key, alert in list(self.table.items()):
-                budget = budgets.table.get(alert.budget)
-                if budget is None or all(_key(budget.key, cap) != key for cap in budget.spec.caps):
-                    self._end(alert, 0, "the cap was removed")
+            self._end_alerts_of_removed_caps()
 
         keys = budgets.table if budgets.renewed else budgets.changed
         # The view of tenant "" leaves out all tenants' overruns, which limit nobody else.
         for budget in budgets.seen_by("", keys):
             for cap in budget.spec.caps:
                 self._judge(budget, cap)
+
+    def _end_alerts_of_removed_caps(self) -> None:
+        for key, alert in list(self.table.items()):
+            budget = self._budgets.table.get(alert.budget)
+            has_cap = budget is not None and any(_key(budget.key, cap) == key for cap in budget.spec.caps)
+            if not has_cap:
+                self._end(alert, spent=0, reason="the cap was removed")
 
     def on_blocked(self, shortage: Shortage) -> None:
         """Judge a cap that has just stopped a run. It can count as exhausted although a little is left."""
@@ -118,26 +122,32 @@ class BudgetAlerts(Part):
         key = _key(budget.key, cap)
         spent = account.spent.of(cap.unit)
         alert = self.table.get(key)
-        warns = spent > 0 and spent * 100 >= most * WARNING_PERCENT
-        if alert is None and not warns:
+        needs_alert = spent > 0 and spent * 100 >= most * WARNING_PERCENT
+        if alert is None and not needs_alert:
             return
 
-        exhausted = blocks or spent >= most
-        cap = replace(cap, amount=most)
+        effective_cap = replace(cap, amount=most)
         if alert is not None:
-            # Update the open alert, and end it if its cause is gone. A new one may still open below.
-            was = alert
-            alert = replace(alert, cap=cap, start_ms=account.start_ms, end_ms=account.end_ms)
-            self.table[key] = alert
-            if why := _why_ended(was, most, account.opened, spent):
-                self._end(alert, spent, f"{_describe(alert, spent)}: {why}{account.describe_unconfirmed(cap.unit)}")
-                alert = None
+            self._update_or_end(alert, effective_cap, account)
+        if needs_alert:
+            self._open_or_escalate(budget, effective_cap, account, blocks=blocks)
 
-        if not warns:
-            return
-        if alert is not None:
-            # An open alert is sent again only when its warning becomes an exhaustion.
-            has_escalated = exhausted and not alert.exhausted
+    def _update_or_end(self, before: Alert, cap: Cap, account: Account) -> None:
+        """Give an open alert the current cap and window, and end the alert if its cause is gone."""
+        spent = account.spent.of(cap.unit)
+        alert = replace(before, cap=cap, start_ms=account.start_ms, end_ms=account.end_ms)
+        self.table[_key(alert.budget, cap)] = alert
+        if why := _why_ended(before, cap.amount, account.opened, spent):
+            self._end(alert, spent, f"{_describe(alert, spent)}: {why}{account.describe_unconfirmed(cap.unit)}")
+
+    def _open_or_escalate(self, budget: Budget, cap: Cap, account: Account, *, blocks: bool) -> None:
+        """Store and send a cap's alert. An open alert is sent again only when its warning becomes an exhaustion."""
+        key = _key(budget.key, cap)
+        spent = account.spent.of(cap.unit)
+        is_exhausted = blocks or spent >= cap.amount
+        earlier = self.table.get(key)
+        if earlier is not None:
+            has_escalated = is_exhausted and not earlier.exhausted
             if not has_escalated:
                 return
 
@@ -145,23 +155,24 @@ class BudgetAlerts(Part):
         if not targets:
             return
         # Keep the targets of the warning, so that they also receive the recovery.
-        earlier_targets = () if alert is None else alert.targets
-        self.table[key] = alert = Alert(
+        earlier_targets = () if earlier is None else earlier.targets
+        alert = Alert(
             budget=budget.key,
             cap=cap,
             opened=account.opened,
             start_ms=account.start_ms,
             end_ms=account.end_ms,
-            exhausted=exhausted,
+            exhausted=is_exhausted,
             targets=tuple(dict.fromkeys(earlier_targets + targets)),
         )
+        self.table[key] = alert
 
         reason = _describe(alert, spent)
-        if blocks and spent < most:
+        if blocks and spent < cap.amount:
             reason += ", and the rest is too little for a run"
         if note := account.describe_unconfirmed(cap.unit):
             reason += f"{note}. {unconfirmed.advise(budget.tenant, account.causes)}"
-        self._notify(alert, BUDGET_EXHAUSTED if exhausted else BUDGET_WARNING, spent, reason)
+        self._notify(alert, BUDGET_EXHAUSTED if is_exhausted else BUDGET_WARNING, spent, reason)
 
     def _end(self, alert: Alert, spent: int, reason: str) -> None:
         del self.table[_key(alert.budget, alert.cap)]

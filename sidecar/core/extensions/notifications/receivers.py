@@ -39,12 +39,7 @@ def receiver_of(target: str) -> Receiver:
     if name := option_of(target, "format"):
         return _NAMED.get(name, Receiver.GENERIC)
 
-    without_fragment, _, _ = target.partition("#")
-    without_query, _, _ = without_fragment.partition("?")
-    _, _, address = without_query.partition("://")
-    host, *path = address.lower().rstrip("/").split("/")
-    host = host.removesuffix(":443")
-
+    host, path = _host_and_path(target)
     if host in _SLACK_HOSTS and path[:1] == ["services"]:
         return Receiver.SLACK
     # A further segment after the id and the token, such as /github, selects another format.
@@ -56,6 +51,15 @@ def receiver_of(target: str) -> Receiver:
     if host in _PAGERDUTY_HOSTS and path == ["v2", "enqueue"]:
         return Receiver.PAGERDUTY
     return Receiver.ALERTMANAGER if path[-3:] == ["api", "v2", "alerts"] else Receiver.GENERIC
+
+
+def _host_and_path(url: str) -> tuple[str, list[str]]:
+    """Return a URL's host without the HTTPS port, and the segments of its path, all in lower case."""
+    without_fragment, _, _ = url.partition("#")
+    without_query, _, _ = without_fragment.partition("?")
+    _, _, address = without_query.partition("://")
+    host, *path = address.lower().rstrip("/").split("/")
+    return host.removesuffix(":443"), path
 
 
 def _parse_options(url: str) -> dict[str, str]:

@@ -25,7 +25,6 @@ Terms
     ``trouble`` is the error of its last delivery.
   * A notification's ``what`` is its kind. ``tries`` counts its failed deliveries, and ``times`` the events that it
     stands for. With ``takes_repeats``, later events of the same kind are counted in it.
-  * A ``next_ms`` of -1 marks a notification whose delivery is abandoned.
   * ``scopes`` has the default targets of each tenant. Tenant "" is the fleet.
 """
 
@@ -71,6 +70,8 @@ RETRY_FOR_MS = 86_400_000
 KEPT_MS = 7 * 86_400_000
 BACKOFF_MIN_MS = 5_000
 BACKOFF_MAX_MS = 3_600_000
+_DOUBLINGS_MAX = 20  # of the backoff; this only keeps the shifted number small
+_ABANDONED = -1  # the ``next_ms`` of a notification that gets no further delivery
 TEXT_MAX = 1_024
 SPARED_MAX = 100  # the most notifications that one eviction skips
 OVERTAKEN = "a later notification was delivered first"
@@ -221,27 +222,28 @@ class Notifications(JobListener):
                 self._remove(row)
             else:  # The event was repeated while the message was on its way.
                 self._put(replace(row, times_sent=max(times, row.times_sent), trouble=""))
-        if command.trouble:
-            return self._done_result()
-
-        for number in command.overtaken:
-            row = self.notifications.get(number)
-            if row is not None and row.next_ms >= 0:
-                self._put(replace(row, next_ms=-1, takes_repeats=False, trouble=row.trouble or OVERTAKEN))
+        is_delivered = not command.trouble
+        if is_delivered:
+            for number in command.overtaken:
+                self._abandon_overtaken(number)
         return self._done_result()
 
+    def _abandon_overtaken(self, number: int) -> None:
+        row = self.notifications.get(number)
+        if row is not None and row.next_ms != _ABANDONED:
+            self._put(replace(row, next_ms=_ABANDONED, takes_repeats=False, trouble=row.trouble or OVERTAKEN))
+
     def _record_failure(self, row: Notification, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
-        """Schedule the next delivery with backoff, or abandon the notification by setting ``next_ms`` to -1."""
+        """Schedule the next delivery with backoff, or abandon the notification."""
         now_ms = self._context.now_ms
-        # The backoff doubles with each try. The inner bound only keeps the shifted number small.
-        backoff_ms = min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20))
+        backoff_ms = min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, _DOUBLINGS_MAX))
         next_ms = now_ms + max(retry_after_ms, backoff_ms)
         is_too_old = next_ms > row.created_ms + RETRY_FOR_MS
-        was_abandoned = row.next_ms < 0 and self._context.has(Feature.ALERTS)
+        was_abandoned = row.next_ms == _ABANDONED and self._context.has(Feature.ALERTS)
         # ``gone`` means that the receiver wants no further attempts.
         if gone or is_too_old or was_abandoned:
             row = replace(row, takes_repeats=False)
-            next_ms = -1
+            next_ms = _ABANDONED
         # The receiver has asked for no message before this time.
         quiet_ms = now_ms + retry_after_ms if retry_after_ms else 0
         self._put(replace(row, tries=row.tries + 1, trouble=trouble, next_ms=next_ms, quiet_ms=quiet_ms))
@@ -273,11 +275,12 @@ class Notifications(JobListener):
 
     def _on_success(self, key: Key, row: Occurrence) -> None:
         """End the job's alerts about failures. Report its recovery too, unless an occurrence is still held."""
-        if key not in self.troubles or self._longest_held(key) is None:
-            self._recover(key, row)
-        else:
+        is_recovery_delayed = key in self.troubles and self._longest_held(key) is not None
+        if is_recovery_delayed:
             self.troubles[key] = replace(self.troubles[key], needs_success=False, late_ms=0)
             self._end_failures(key)
+        else:
+            self._recover(key, row)
 
     def _recover_if_settled(self, key: Key, row: Occurrence) -> None:
         """Report the job's recovery if only held occurrences were delaying it, and none is left."""
@@ -335,29 +338,34 @@ class Notifications(JobListener):
 
     def _notify(self, job: Job, what: str, due_ms: int, row: Occurrence | None = None, reason: str = "") -> None:
         """Open, continue or close the job's incident, and queue a notification to the target for the kind ``what``."""
-        key = (job.tenant, job.name)
         hooks = self.of(job)
         if not any(hooks):
             return
-
-        # ``since_ms`` is when the problem started. The leader treats a repeat with the same value as a mere reminder
-        # (duties/outbox.py), so held occurrences and failures each need their own start time.
-        new_incident = Incident(tenant=job.tenant, job=job.name, since_ms=self._context.stamp.wall_ms)
-        longest_held = self._longest_held(key) if what == NEEDS_REVIEW else None
-        if what == RECOVERED:
-            since_ms = self.troubles.pop(key).since_ms
-        elif longest_held is not None:
-            # An incident that consists only of holds ends with them, without a success.
-            self.troubles.setdefault(key, replace(new_incident, needs_success=False))
-            since_ms = longest_held.ended_wall_ms
-        else:
-            known = self.troubles.get(key)
-            if known is None or not known.needs_success:
-                self.troubles[key] = new_incident
-            since_ms = self.troubles[key].since_ms
-
+        since_ms = self._update_incident(job, what)
         targets = {FAILED: hooks.on_failure, NEEDS_REVIEW: hooks.on_failure, RECOVERED: hooks.on_recovery}
         self._queue(job, targets.get(what, hooks.on_missed), what, due_ms, since_ms, row, reason=reason)
+
+    def _update_incident(self, job: Job, what: str) -> int:
+        """Apply an event of the kind ``what`` to the job's incident, and return when the problem started.
+
+        The leader treats a repeat with the same start as a mere reminder (duties/outbox.py), so held occurrences and
+        failures each need their own start time.
+        """
+        key = (job.tenant, job.name)
+        if what == RECOVERED:
+            return self.troubles.pop(key).since_ms
+
+        new_incident = Incident(tenant=job.tenant, job=job.name, since_ms=self._context.stamp.wall_ms)
+        longest_held = self._longest_held(key) if what == NEEDS_REVIEW else None
+        if longest_held is not None:
+            # An incident that consists only of holds ends with them, without a success.
+            self.troubles.setdefault(key, replace(new_incident, needs_success=False))
+            return longest_held.ended_wall_ms
+
+        known = self.troubles.get(key)
+        if known is None or not known.needs_success:
+            self.troubles[key] = new_incident
+        return self.troubles[key].since_ms
 
     def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
         row = replace(row, reason=question.text)
@@ -409,7 +417,7 @@ class Notifications(JobListener):
 
         if self._is_barred(job, target):
             trouble = f"job {target} is protected, so only protected jobs and default webhooks can notify it"
-            notification = replace(notification, next_ms=-1, trouble=trouble)
+            notification = replace(notification, next_ms=_ABANDONED, trouble=trouble)
         self.add(notification)
 
     def _is_barred(self, job: Job, target: str) -> bool:
@@ -447,12 +455,17 @@ class Notifications(JobListener):
         # Chats and pagers get one notification with a count. Other receivers get each event separately.
         is_problem_of_job = bool(row.job) and not row.is_ending and not row.approval
         if is_problem_of_job and receiver is not Receiver.GENERIC:
-            row = replace(row, takes_repeats=True)
-            number = self._repeated.get((row.tenant, row.job), {}).get((row.target, row.what))
-            if number is not None:
-                self._merge_repeat(self.notifications[number], row)
-                return
-        self._append(row)
+            self._append_or_count(replace(row, takes_repeats=True))
+        else:
+            self._append(row)
+
+    def _append_or_count(self, row: Notification) -> None:
+        """Count a notification in the job's pending one with the same target and kind, or queue it as the first."""
+        pending_number = self._repeated.get((row.tenant, row.job), {}).get((row.target, row.what))
+        if pending_number is None:
+            self._append(row)
+        else:
+            self._merge_repeat(self.notifications[pending_number], row)
 
     def _merge_repeat(self, pending: Notification, repeat: Notification) -> None:
         """Count a repeated problem in its undelivered notification, so that an outage does not fill the outbox."""
@@ -503,7 +516,8 @@ class Notifications(JobListener):
         self._evict_if_full(row.tenant)
         self._last += 1
         now_ms = self._context.now_ms
-        self._put(replace(row, number=self._last, created_ms=now_ms, next_ms=-1 if row.next_ms < 0 else now_ms))
+        next_ms = _ABANDONED if row.next_ms == _ABANDONED else now_ms
+        self._put(replace(row, number=self._last, created_ms=now_ms, next_ms=next_ms))
 
     def _put(self, row: Notification) -> None:
         self.notifications[row.number] = row
@@ -555,7 +569,7 @@ def is_job(target: str) -> bool:
 
 def _is_pending_resolve(row: Notification) -> bool:
     """Return whether the notification has yet to resolve a PagerDuty alert, which nothing else would resolve."""
-    return bool(row.ends) and row.next_ms >= 0 and receiver_of(row.target) is Receiver.PAGERDUTY
+    return bool(row.ends) and row.next_ms != _ABANDONED and receiver_of(row.target) is Receiver.PAGERDUTY
 
 
 def _is_by_notification(row: Occurrence) -> bool:

@@ -178,9 +178,12 @@ class SharedLimits(Part):
         """
         # Only an operator's command names an actor.
         is_agents_hold = command.for_ms > 0 and not command.actor
-        hold = self.hold_for if is_agents_hold else self._hold
         key = (command.tenant, command.name)
-        if refusal := hold(key, command.for_ms, command.held_by, command.reason, command.identity):
+        if is_agents_hold:
+            refusal = self.hold_for(key, command.for_ms, command.held_by, command.reason, command.identity)
+        else:
+            refusal = self._hold(key, command.for_ms, command.held_by, command.reason, command.identity)
+        if refusal is not None:
             return refusal
         if command.for_ms:
             self._note_operator_hold(key, command)

@@ -80,5 +80,5 @@ class StartRate(Part):
     def _reserve(self) -> int:
         """Return the starts per second that are kept for tenants that have not started a run recently."""
         limit = self._context.limits.starts_per_second_max
-        shared = self._tenants.fairness_enabled and len(self._tenants.usage["jobs"].used) > 1
-        return max(1, limit // 10) if shared and limit > 1 else 0
+        is_shared_by_tenants = self._tenants.fairness_enabled and len(self._tenants.usage["jobs"].used) > 1
+        return max(1, limit // 10) if is_shared_by_tenants and limit > 1 else 0

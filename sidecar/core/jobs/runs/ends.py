@@ -37,7 +37,6 @@ Rules
 Terms
   * In a holder's report, ``not_now`` requests a deferral. ``needed`` is set if a budget has stopped the run, and
     ``nothing_done`` states that the attempt had no effect.
-  * ``RunEnd(cause, True, ...)`` is an end that the holder itself has reported (``acknowledged``).
   * ``run.share`` is the run's budget allowance. A cost's ``in_doubt`` is its unconfirmed part, which is unrelated to
     effects in doubt.
 """
@@ -143,7 +142,10 @@ class RunEnds(JobListener):
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
-        self._runs.end(run, RunEnd(EndCause.SUCCEEDED, True, command.spent, command.in_doubt, command.causes))
+        end = RunEnd(
+            EndCause.SUCCEEDED, acknowledged=True, spent=command.spent, in_doubt=command.in_doubt, causes=command.causes
+        )
+        self._runs.end(run, end)
         if self._stop_for_doubts(run):
             return Done(revision=self._context.revision)
 
@@ -238,7 +240,7 @@ class RunEnds(JobListener):
 
     def _retry_or_fail(self, run: Run, job: Job, command: FailRun, *, over_cap: bool) -> None:
         """End a failed or stopped run. Then retry its occurrence, fail it, or hold it for an effect in doubt."""
-        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt, command.causes))
+        self._runs.end(run, _reported_end(EndCause.FAILED, command, spent=command.spent))
         row = self._runs.occurrence_of(run)
         if command.worker_stopped:
             row = _count_disturbed(row)
@@ -285,7 +287,7 @@ class RunEnds(JobListener):
     def _hand_over(self, run: Run, command: FailRun) -> None:
         """End the run of a stopping worker. The attempt does not count, and the occurrence keeps its queue position."""
         cause = EndCause.HANDED_OVER
-        self._runs.end(run, RunEnd(cause, True, command.spent or NOTHING, command.in_doubt, command.causes))
+        self._runs.end(run, _reported_end(cause, command, spent=command.spent or NOTHING))
         row = self._without_time_running(run)
         row = self._with_run_end(replace(row, handed_over=row.handed_over + 1), run, cause, command.error)
         self._occurrences.retry(row, 0, keep_place=True)
@@ -312,7 +314,7 @@ class RunEnds(JobListener):
 
     def _restart(self, run: Run, cause: EndCause, command: FailRun) -> None:
         """End a run and queue the next attempt at once, without counting this one against ``attempts_max``."""
-        self._runs.end(run, RunEnd(cause, True, command.spent or NOTHING, command.in_doubt, command.causes))
+        self._runs.end(run, _reported_end(cause, command, spent=command.spent or NOTHING))
         if self._stop_for_doubts(run, command.error):
             return
         row = self._without_time_running(run)
@@ -353,7 +355,7 @@ class RunEnds(JobListener):
 
     def _ask(self, run: Run, job: Job, command: FailRun, requests: list[ActionRequest]) -> None:
         """End a run and make its occurrence wait for the approval of ``requests``. Fail it if they cannot be made."""
-        self._runs.end(run, RunEnd(EndCause.ASKED, True, command.spent, command.in_doubt, command.causes))
+        self._runs.end(run, _reported_end(EndCause.ASKED, command, spent=command.spent))
         if self._stop_for_doubts(run, command.error):
             return
         row = self._runs.occurrence_of(run)
@@ -366,7 +368,7 @@ class RunEnds(JobListener):
 
     def _end_at_most_once(self, run: Run, job: Job, command: FailRun) -> None:
         """End an at-most-once run that was deferred or stopped after it may have done part of its work."""
-        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt, command.causes))
+        self._runs.end(run, _reported_end(EndCause.FAILED, command, spent=command.spent))
         row = self._runs.occurrence_of(run)
         held = _holds_unknown_outcome(job)
         reason = reasons.DEFERRED_AT_MOST_ONCE if command.not_now else reasons.STOPPED_AT_MOST_ONCE
@@ -377,7 +379,7 @@ class RunEnds(JobListener):
     def _postpone(self, run: Run, job: Job, command: FailRun) -> None:
         """End a deferred run, and schedule the next attempt without counting this one against ``attempts_max``."""
         # A deferred run that reports no cost is free. With None, its whole allowance could be charged.
-        self._runs.end(run, RunEnd(EndCause.DEFERRED, True, command.spent or NOTHING, command.in_doubt, command.causes))
+        self._runs.end(run, _reported_end(EndCause.DEFERRED, command, spent=command.spent or NOTHING))
         session = self._sessions.table[run.session]
         row = self._occurrences.with_timeline_entry(
             _count_deferral(self._runs.occurrence_of(run)),
@@ -586,27 +588,32 @@ class RunEnds(JobListener):
         Without an acknowledgement, the work may still be running.
         """
         cause = run.interrupt_cause
-        timeout = cause == Why.TIMEOUT
+        end_cause = EndCause.TIMEOUT if cause == Why.TIMEOUT else EndCause.INTERRUPTED
         reason = cause if acknowledged else reasons.write(cause, reasons.NO_ACKNOWLEDGEMENT)
-        end = RunEnd(EndCause.TIMEOUT if timeout else EndCause.INTERRUPTED, acknowledged, spent, in_doubt, causes)
+        end = RunEnd(end_cause, acknowledged, spent, in_doubt, causes)
         self._runs.end(run, end, reason)
         if acknowledged and self._stop_for_doubts(run, error):
             return
+        self._retry_or_end_interrupted(run, reason, error, acknowledged=acknowledged)
 
+    def _retry_or_end_interrupted(self, run: Run, reason: str, error: str, *, acknowledged: bool) -> None:
+        """Retry the occurrence of a run that has timed out, if its job allows that. Otherwise end the occurrence."""
+        is_timeout = run.interrupt_cause == Why.TIMEOUT
         row = self._runs.occurrence_of(run)
         job = self._jobs.table.get((run.tenant, run.job))
-        if timeout and job is not None:
+        if is_timeout and job is not None:
             may_retry = job.spec.retry.on_timeout and not self._why_no_attempt(row, job)
             # A run that hangs must not also make the job skip its next occurrence.
             if may_retry and not self._occurrences.is_overtaken(row):
                 self._retry(row, run, reason, backoff_ms(job.spec.retry, row), error=error)
                 return
             if may_retry and acknowledged:
-                reason = reasons.write(cause, "the next due time has come")
+                reason = reasons.write(Why.TIMEOUT, "the next due time has come")
 
-        state = OccurrenceState.FAILED if timeout else OccurrenceState.CANCELLED
-        held = False
-        if not acknowledged:
+        if acknowledged:
+            state = OccurrenceState.FAILED if is_timeout else OccurrenceState.CANCELLED
+            held = False
+        else:
             state = OccurrenceState.UNKNOWN
             held = job is not None and _holds_unknown_outcome(job) and self._context.has(Feature.LOST_WORKERS)
         self._end_occurrence(run, row, state, reason, error=error, held=held)
@@ -658,3 +665,8 @@ def _wait_after_disturbance(row: Occurrence, job: Job) -> int:
     if row.disturbed_in_a_row <= 1:
         return 0
     return max(backoff_ms(job.spec.retry, row, step=row.disturbed_in_a_row - 1), DISTURBED_WAIT_MS)
+
+
+def _reported_end(cause: EndCause, command: FailRun, *, spent: Cost | None) -> RunEnd:
+    """Return an end that the holder itself has reported. ``spent`` is None if the run's cost is unknown."""
+    return RunEnd(cause, acknowledged=True, spent=spent, in_doubt=command.in_doubt, causes=command.causes)

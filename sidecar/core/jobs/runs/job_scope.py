@@ -20,6 +20,8 @@ Terms
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import asdict, replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss
@@ -82,7 +84,10 @@ class JobScope(Part):
             return claim
         if command.peek:  # The caller wants only a known outcome, and no new attempt.
             return reject(Reason.RECORD_NOT_FOUND, "no occurrence of the job has an outcome for this effect")
+        return self._begin_attempt(command, others)
 
+    def _begin_attempt(self, command: BeginRecord, others: Iterable[Record]) -> RecordBegun | Rejected:
+        """Begin an attempt that continues the numbering of ``others``, the other occurrences' tries of the effect."""
         # An attempt number above 1 makes the client look up whether the effect has already happened.
         tries = [each.attempt for each in others if each.needs_lookup]
         if command.owner_loss is OwnerLoss.RETRY and self._was_restored_recently():

@@ -29,17 +29,23 @@ def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome]
         return done
 
     def log_outcome(outcome: Outcome) -> None:
-        reason = outcome.reason if isinstance(outcome, Rejected) else None
-        result = reason.name if reason else "done"
-        if isinstance(outcome, Failed):
-            result = outcome.failure.name if outcome.definite else "not known"
-        tenant, actor, why = (getattr(command, name, "") for name in ("tenant", "actor", "reason"))
+        actor = getattr(command, "actor", "")
+        reason = getattr(command, "reason", "")
+        tenant = getattr(command, "tenant", "")
         # A command that applies jobs can span several tenants.
-        tenant = ",".join(jobs_by_tenant(command)) or tenant
-        write_audit_line(by, tenant, result, actor, why, detail_of(outcome))
+        tenants = ",".join(jobs_by_tenant(command)) or tenant
+        write_audit_line(by, tenants, _describe_outcome(outcome), actor, reason, detail_of(outcome))
         done(outcome)
 
     return log_outcome
+
+
+def _describe_outcome(outcome: Outcome) -> str:
+    if isinstance(outcome, Failed):
+        return outcome.failure.name if outcome.definite else "not known"
+    if isinstance(outcome, Rejected):
+        return outcome.reason.name
+    return "done"
 
 
 def write_audit_line(by: Author, tenant: str, outcome: str, note: str = "", reason: str = "", detail: str = "") -> None:

@@ -73,11 +73,10 @@ class CertificateAuthenticator(Authenticator):
 
     def peer(self, context: Context) -> Peer:
         verified = context.auth_context()
-        uris, names = (
-            [value.decode(errors="replace") for value in verified.get(key, ())]
-            for key in ("peer_uri", "x509_common_name")
-        )
-        access = self.access_of(uris, next(iter([*names, *uris]), ""))
+        uris = [value.decode(errors="replace") for value in verified.get("peer_uri", ())]
+        common_names = [value.decode(errors="replace") for value in verified.get("x509_common_name", ())]
+        identities = common_names or uris
+        access = self.access_of(uris, name=identities[0] if identities else "")
         return Peer(context.peer(), access, hash_bearer_token(context))
 
     def access_of(self, uris: Sequence[str], name: str) -> Access:

@@ -56,12 +56,9 @@ def _rewrite(message: Message, rewrite: Rewrite) -> None:
     """Rewrite every text in a message and in its nested messages, in place."""
     for field, value in message.ListFields():
         if field.message_type is None:  # a scalar, or a list of them
-            if field.type not in (field.TYPE_STRING, field.TYPE_BYTES) or visibility_of(field) is Visibility.PUBLIC:
-                continue
-            if field.is_repeated:
-                value[:] = [rewrite(message, field, each) for each in value]
-            else:
-                setattr(message, field.name, rewrite(message, field, value))
+            is_text = field.type in (field.TYPE_STRING, field.TYPE_BYTES)
+            if is_text and visibility_of(field) is not Visibility.PUBLIC:
+                _rewrite_text_field(message, field, value, rewrite)
         elif field.message_type.GetOptions().map_entry:
             # A map is hidden as a whole or not at all.
             if rewrite is _hide and visibility_of(field) is not Visibility.PUBLIC:
@@ -70,6 +67,13 @@ def _rewrite(message: Message, rewrite: Rewrite) -> None:
             # A nested message. Unless the caller is a viewer, only its sentences change.
             for each in value if field.is_repeated else (value,):
                 _rewrite(each, rewrite)
+
+
+def _rewrite_text_field(message: Message, field: FieldDescriptor, value: Any, rewrite: Rewrite) -> None:
+    if field.is_repeated:
+        value[:] = [rewrite(message, field, each) for each in value]
+    else:
+        setattr(message, field.name, rewrite(message, field, value))
 
 
 def _show(_: Message, field: FieldDescriptor, value: Any) -> Any:

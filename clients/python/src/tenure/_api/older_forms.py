@@ -45,25 +45,26 @@ async def run_step(
     identity = step_identity(name, [args, kwargs], key)
     call = Call(run.key(f"step-{identity}"), name, summarize(_choose_shown(args, kwargs), key))
 
-    def check() -> None:
-        """Reject a repeated step whose function has captured other values than the first one."""
-        # An example is ``run.step("draft", lambda: ask(customer))`` in a loop. All would get the first result.
-        first = run.callers.get(call.key)
-        if first is not None and first.difference(Caller(None, captured_by(function))):
-            message = (
-                f"step {name!r} was called again with a function that uses other values, and it would return "
-                "the first result. Pass those values as arguments, run.step(name, function, value), or pass key=..."
-            )
-            raise errors.InvalidArgument(message, facts={"field": "key"})
-        if call.key in run.saved_steps:
-            warn_once("run.step returns the first result of %r again. With @tenure.step, every call counts", name)
-
-    value = await Step(run, call, bound).run(driver, check)
-    # Only the captured values can tell such calls apart, so remember them for `check`.
+    value = await Step(run, call, bound).run(driver, functools.partial(_check_repeat, run, call, name, function))
+    # Only the captured values can tell such calls apart, so remember them for `_check_repeat`.
     has_only_a_name = key is None and not args and not kwargs
     if has_only_a_name and call.key in run.saved_steps:
         run.callers.setdefault(call.key, Caller(None, captured_by(function)))
     return value
+
+
+def _check_repeat(run: RunState, call: Call, name: str, function: Callable[..., Any]) -> None:
+    """Reject a repeated step whose function has captured other values than the first one."""
+    # An example is ``run.step("draft", lambda: ask(customer))`` in a loop. All would get the first result.
+    first = run.callers.get(call.key)
+    if first is not None and first.difference(Caller(None, captured_by(function))):
+        message = (
+            f"step {name!r} was called again with a function that uses other values, and it would return "
+            "the first result. Pass those values as arguments, run.step(name, function, value), or pass key=..."
+        )
+        raise errors.InvalidArgument(message, facts={"field": "key"})
+    if call.key in run.saved_steps:
+        warn_once("run.step returns the first result of %r again. With @tenure.step, every call counts", name)
 
 
 def _choose_shown(args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:

@@ -29,7 +29,9 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 async def choose_step(run: RunState, driver: Driver, present: Definition, arguments: Arguments) -> Definition:
     """Return the definition under which a call of a step is recorded."""
-    identity = _identify(present, arguments) if run.message.may_have_steps else None
+    if not run.message.may_have_steps:
+        return present
+    identity = _identify_as_released(present, arguments)
     if identity is None or identity.digest == present.identify(*arguments).digest:
         return present
 
@@ -47,7 +49,9 @@ async def choose_step(run: RunState, driver: Driver, present: Definition, argume
 
 async def choose_effect(run: RunState, driver: Driver, present: Definition, arguments: Arguments) -> Definition:
     """Return the definition under which a call of an effect has a record or a decision."""
-    identity = _identify(present, arguments) if run.message.has_effects or run.decisions else None
+    if not run.message.has_effects and not run.decisions:
+        return present
+    identity = _identify_as_released(present, arguments)
     if identity is None:
         return present
 
@@ -69,8 +73,8 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
     return present if has_no_record else released
 
 
-def _identify(present: Definition, arguments: Arguments) -> Identity | None:
-    """Return a call's identity in that release, or None if it has no generated IDs or was rejected."""
+def _identify_as_released(present: Definition, arguments: Arguments) -> Identity | None:
+    """Return a call's identity in release 0.4.0, or None if the call has no generated IDs or was rejected."""
     if stabilize(arguments) is arguments:
         return None
     try:

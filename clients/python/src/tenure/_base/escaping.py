@@ -19,7 +19,7 @@ MARK = "| "
 
 def one_line(text: str) -> str:
     """Escape unprintable characters, including line breaks, as Python's ``repr`` does. For logs and table cells."""
-    return text if text.isprintable() else "".join(map(_harmless, text))
+    return text if text.isprintable() else "".join(map(_escape_character, text))
 
 
 def escape_lines(text: str, indent: int = 2) -> str:
@@ -30,7 +30,7 @@ def escape_lines(text: str, indent: int = 2) -> str:
     return ("\n" + " " * indent + MARK).join(map(one_line, lines))
 
 
-def _harmless(character: str) -> str:
+def _escape_character(character: str) -> str:
     # Escape control characters, direction overrides and Unicode line separators. Keep all kinds of spaces.
     if character.isprintable() or character in HARMLESS or unicodedata.category(character) == "Zs":
         return character

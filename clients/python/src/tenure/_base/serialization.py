@@ -116,23 +116,23 @@ def return_hint(function: Callable[..., Any]) -> Any:
 def _restore_shape(value: Any, hint: Any) -> Any:
     """Restore the tuples and numeric keys that ``hint`` calls for, which JSON has turned into lists and strings."""
     origin = get_origin(hint) or hint
-    inside = get_args(hint)
+    arguments = get_args(hint)
     if origin in (Union, types.UnionType):
         # If the value fits several members of the union, its original type is unknown, and it stays as it is.
-        fitting = [each for each in inside if _fits(value, get_origin(each) or each)]
+        fitting = [each for each in arguments if _fits(value, get_origin(each) or each)]
         return _restore_shape(value, fitting[0]) if len(fitting) == 1 else value
     if origin in (list, tuple) and isinstance(value, list):
-        has_type_for_each = origin is tuple and Ellipsis not in inside and len(inside) == len(value)
+        has_type_for_each = origin is tuple and Ellipsis not in arguments and len(arguments) == len(value)
         if has_type_for_each:
-            return tuple(map(_restore_shape, value, inside))
-        item_hint = inside[0] if inside else Any
+            return tuple(map(_restore_shape, value, arguments))
+        item_hint = arguments[0] if arguments else Any
         return origin(map(_restore_shape, value, [item_hint] * len(value)))
-    if origin is dict and isinstance(value, dict) and inside:
-        return {_key(name, inside[0]): _restore_shape(each, inside[1]) for name, each in value.items()}
+    if origin is dict and isinstance(value, dict) and arguments:
+        return {_restore_key(name, arguments[0]): _restore_shape(each, arguments[1]) for name, each in value.items()}
     return value
 
 
-def _key(name: str, kind: Any) -> object:
+def _restore_key(name: str, kind: Any) -> object:
     try:
         return kind(name) if kind in (int, float) else name
     except ValueError:  # The key is not a number, despite the annotation, so keep it as text.

@@ -69,7 +69,7 @@ class Approval:
     async def check(self, driver: Driver) -> None:
         """Return if the call may start with its present arguments. Raises ApprovalRejected or AwaitingApproval."""
         run = self._state
-        is_required = await self._apply_option(driver)
+        is_required = await self._is_required_by_option(driver)
         if not decisions.needs_approval(self._call.key, run.decisions.values(), is_required=is_required):
             self.check_not_rejected()
             return
@@ -102,7 +102,7 @@ class Approval:
             assert verdict is not None
             raise _rejection(self._call, verdict)
 
-    async def _apply_option(self, driver: Driver) -> bool:
+    async def _is_required_by_option(self, driver: Driver) -> bool:
         """Return whether the effect's ``approval`` option, a bool or a function, requires one for this call."""
         if not callable(self._is_needed):
             return self._is_needed
@@ -151,20 +151,18 @@ class Approval:
         """Add a request for approval to the run's report, if it fits, and raise AwaitingApproval."""
         run = self._state
         call = self._call
-        acted = next((each for each in call.with_parents() if each.has_written), None)
-        if acted:
-            message = f"{call.name} needs an approval, but {acted.name} has already acted, and would repeat that"
-            raise run.reject(
-                errors.InvalidArgument(f"{message}. Put its request or command into an effect or a step of its own")
-            )
+        self._check_nothing_written()
 
         request = job_pb2.ActionRequest(key=key, function=call.name, arguments=arguments)
         if Feature.JOB_SCOPE.is_in(run.message):
             request.effect = call.key
             request.job_scope = call.has_job_scope
         if request.ByteSize() > REQUEST_BYTES_MAX:
-            message = f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown"
-            raise run.reject(errors.TooLarge(f"{message} {REQUEST_BYTES_MAX:,}. Pass a reference to the data"))
+            message = (
+                f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown "
+                f"{REQUEST_BYTES_MAX:,}. Pass a reference to the data"
+            )
+            raise run.reject(errors.TooLarge(message))
 
         # If the report is full, the call waits all the same, and a later attempt files its request.
         if len(run.requests) < REQUESTS_MAX:
@@ -172,6 +170,16 @@ class Approval:
             if size + request.ByteSize() <= REQUEST_BYTES_MAX:
                 run.requests[key] = request
         raise run.reject(errors.AwaitingApproval(f"{call.name} waits for an approval"))
+
+    def _check_nothing_written(self) -> None:
+        """Raise if this call or an enclosing one has acted, because they all run again after the verdict."""
+        for each in self._call.with_parents():
+            if each.has_written:
+                message = (
+                    f"{self._call.name} needs an approval, but {each.name} has already acted, and would repeat that. "
+                    "Put its request or command into an effect or a step of its own"
+                )
+                raise self._state.reject(errors.InvalidArgument(message))
 
 
 def _rejection(call: Call, verdict: job_pb2.ActionDecision) -> errors.ApprovalRejected:

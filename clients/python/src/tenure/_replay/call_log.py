@@ -109,11 +109,11 @@ class Entry:
         finally:
             current_entry.set(outer)  # A stream's block may end in another context, where a reset would raise.
 
-    def charge(self, usd: int | None, tokens: int | None) -> None:
-        if usd or tokens:
+    def charge(self, usd_micros: int | None, tokens: int | None) -> None:
+        if usd_micros or tokens:
             with self.log.lock:
                 cost = self.message.cost
-                cost.usd_micros = min(cost.usd_micros + (usd or 0), AMOUNT_MAX)
+                cost.usd_micros = min(cost.usd_micros + (usd_micros or 0), AMOUNT_MAX)
                 cost.tokens = min(cost.tokens + (tokens or 0), AMOUNT_MAX)
             self.log.publish(self)
 
@@ -171,7 +171,7 @@ class CallLog:
         self.running: dict[Entry, None] = {}
         self._unsent: OrderedDict[Entry, int] = OrderedDict()  # with their sizes
         self._unsent_bytes = 0
-        self._unanswered = 0  # the number of reports in flight
+        self._reports_in_flight = 0
         self._raised: OrderedDict[object, Entry] = OrderedDict()  # the innermost call of each recent exception
         self._handler: Entry | None = None
         self._fatal: Entry | None = None
@@ -252,14 +252,17 @@ class CallLog:
         is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
         if is_among_first:
             log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
-        if not Feature.NOTICES.is_in(self.run):
-            return
+        if Feature.NOTICES.is_in(self.run):
+            self._show_notice(notice, name, detail, key, is_spared=is_among_first)
 
-        # A notice with a kind of its own gets a separate entry. Any other is put on the current call.
+    def _show_notice(
+        self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, *, is_spared: bool
+    ) -> None:
+        """Put a notice on the current call, or on a separate entry if the notice has a kind of its own."""
         own_kind = NOTICE_KINDS.get(notice)
         entry = self.start(own_kind, name, detail, key) if own_kind else self.current()
         entry.message.notice = notice
-        if is_among_first:
+        if is_spared:
             self._spared.add(entry)
         if own_kind:
             entry.mark_reused()
@@ -268,14 +271,14 @@ class CallLog:
     def publish(self, entry: Entry) -> None:
         """Queue the present state of a call."""
         message = entry.message
-        age = self.session.clock() - entry.started_at
+        age_s = self.session.clock() - entry.started_at
         with self.lock:
             if not self.is_on:
                 return
             if entry in self.running or entry is self._handler:
-                message.duration_ms = round(age * 1000)
+                message.duration_ms = round(age_s * 1000)
             # A brief wait and the handler's own entry are left out, unless they are fatal or have been shown before.
-            is_brief = message.kind == job_pb2.CALL_KIND_WAIT and age < WAIT_MIN_S
+            is_brief = message.kind == job_pb2.CALL_KIND_WAIT and age_s < WAIT_MIN_S
             is_left_out = is_brief or entry is self._handler
             was_queued_before = bool(message.number)
             if was_queued_before or entry is self._fatal or not is_left_out:
@@ -389,7 +392,7 @@ class CallLog:
         # A call without a number is a wait that was too brief to report. It may be long enough by now.
         for entry in [each for each in list(self.running) if not each.message.number]:
             self.publish(entry)
-        if not self._unanswered:
+        if not self._reports_in_flight:
             self.send()
         with self.lock:
             self._is_armed = bool(self._unsent) or any(not each.message.number for each in list(self.running))
@@ -408,7 +411,7 @@ class CallLog:
             report.entries = entries[at : at + CALLS_MAX]
             calls = [each.message for each in report.entries]
             request = job_pb2.ReportCallsRequest(run_id=self.run.run_id, token=self.run.token, calls=calls)
-            self._unanswered += 1
+            self._reports_in_flight += 1
             try:
                 self.session.submit(report, request)
             except errors.TenureError as error:
@@ -416,7 +419,7 @@ class CallLog:
 
     def on_response(self, entries: list[Entry], error: Exception | None) -> None:
         """Queue the calls of a report again if it may not have arrived."""
-        self._unanswered -= 1
+        self._reports_in_flight -= 1
         if isinstance(error, errors.Unavailable | errors.Overloaded | errors.Indefinite):
             for entry in entries:
                 self.publish(entry)

@@ -190,7 +190,8 @@ def may_repeat_doubt(facts: Facts, call: EffectCall) -> bool:
 
 def decide_after_stop(facts: Facts, *, is_in_effect: bool) -> Decision:
     """Decide whether a stop covers a new call. An effect that has begun may finish, or it would be left in doubt."""
-    if facts.why_no_effects and not is_in_effect:
+    is_stopped = bool(facts.why_no_effects)
+    if is_stopped and not is_in_effect:
         return Decision(Action.STOP, facts.why_no_effects)
     return _RUN
 
@@ -262,9 +263,11 @@ def decide_lost_turn(facts: Facts, turn: Named, loop_id: str, lost_ms: int) -> D
     earlier_hold = facts.effects.get(turn.key)
     if earlier_hold is not None and earlier_hold.state != RECORD_STATE_UNKNOWN:
         return _RUN  # An operator has settled it.
+    was_saved = lost_ms > 0
     for record in facts.list_possible():
-        # An effect may rest on the lost response if it is inside the loop, or has begun after that was saved.
-        has_followed = loop_id in enclosing_ids(record) or 0 < lost_ms <= record.begun_ms
+        # An effect may rest on the lost response if it is inside the loop, or has begun after the response was saved.
+        has_begun_later = was_saved and record.begun_ms >= lost_ms
+        has_followed = loop_id in enclosing_ids(record) or has_begun_later
         if has_followed and not _is_reached(facts, record):
             why = (
                 f"{show(turn)} has no stored response, and this attempt has not reached the effect {show(record)}. The "
@@ -369,8 +372,10 @@ def _is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
     passed_token = 0 if last_try.rejected else last_try.run_token
     if record.run_token <= passed_token:
         # After a loss, the effects before this one have to show that the handler still has the same answers.
-        came_first = was_tried and 0 < record.ended_ms <= last_try.begun_ms
-        if not (came_first and _follows_loss(facts, record)):
+        has_ended = record.ended_ms > 0
+        came_first = was_tried and has_ended and record.ended_ms <= last_try.begun_ms
+        must_be_reached_first = came_first and _follows_loss(facts, record)
+        if not must_be_reached_first:
             return True
     # Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
     return was_tried and not facts.tried_again.isdisjoint(enclosing_ids(record))

@@ -195,36 +195,41 @@ class Definition:
             fields = self._stabilize(comparable_fields(instance))
             which: object = self._list_identifying(instance, fields, values)
             detail = summarize(fields | named)
-            # Models and enums are hashed without their classes, so two classes with equal data would share a record.
-            arguments = [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
-            if not values and not fields:  # Only the object's attributes can distinguish such calls.
-                arguments = _digest_each(list(getattr(instance, "__dict__", {}).values()))
+            arguments = _list_distinguishing(instance, fields, values)
             if self._kind == "effect":  # Two threads must not share an effect, even if their IDs do not count.
                 arguments += list_threads([*args, *kwargs.values()])
         else:
-            if callable(self._key):
-                which = self._stabilize(self._key(*args, **kwargs))
-            else:
-                chosen = [bound.arguments[name] for name in self._key]
-                which = chosen[0] if len(chosen) == 1 else chosen
-            if which is None:
-                message = f"the key of {self._kind} {self.name!r} is None in this call. Pass a key= that has a value"
-                raise errors.InvalidArgument(message, facts={"field": "key"})
-            detail = summarize(None, which) if isinstance(which, str) else summarize(which)
+            which = self._evaluate_key(bound, args, kwargs)
+            detail = summarize(None, key=which) if isinstance(which, str) else summarize(which)
             arguments = _digest_each(values)
         try:
             text = serialize(which)
             hashed = hash_text(text).hex()
         except (TypeError, ValueError, RecursionError) as error:
-            source = "key" if self.has_key else "arguments"
-            remedy = "Return plain data" if self.has_key else "Pass key="
-            message = f"the {source} of {self._kind} {self.name!r} cannot identify it ({error}). {remedy} that does"
-            raise errors.UnsupportedType(message, facts={"field": "key"}) from None
+            raise errors.UnsupportedType(self._explain_unidentified(error), facts={"field": "key"}) from None
 
         # Calls of a step with the same key may share its result, so only their functions are compared.
         if self.has_key and self._kind == "step":
             return Identity(which, text, hashed, detail, Caller(self._inner))
         return Identity(which, text, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+
+    def _evaluate_key(self, bound: inspect.BoundArguments, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+        """Return the value of ``key=`` for one call. Raises InvalidArgument if that value is None."""
+        assert self._key is not None
+        if callable(self._key):
+            value = self._stabilize(self._key(*args, **kwargs))
+        else:
+            chosen = [bound.arguments[name] for name in self._key]
+            value = chosen[0] if len(chosen) == 1 else chosen
+        if value is None:
+            message = f"the key of {self._kind} {self.name!r} is None in this call. Pass a key= that has a value"
+            raise errors.InvalidArgument(message, facts={"field": "key"})
+        return value
+
+    def _explain_unidentified(self, error: Exception) -> str:
+        if self.has_key:
+            return f"the key of {self._kind} {self.name!r} cannot identify it ({error}). Return plain data that does"
+        return f"the arguments of {self._kind} {self.name!r} cannot identify it ({error}). Pass key= that does"
 
     def _list_identifying(self, instance: object, fields: Mapping[str, object], values: list[object]) -> list[object]:
         """Return the parts that identify a call without a key: its object's subclass and fields, and its arguments."""
@@ -262,6 +267,15 @@ def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list
         if is_given:
             length = len(values)
     return values[:length]
+
+
+def _list_distinguishing(instance: object, fields: Mapping[str, object], values: list[object]) -> list[str]:
+    """Return what can still tell apart two calls without a key that have the same identity."""
+    if not values and not fields:
+        attributes = getattr(instance, "__dict__", {})
+        return _digest_each(list(attributes.values()))
+    # Models and enums are hashed without their classes, so two classes with equal data would share a record.
+    return [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
 
 
 def _naming_attributes(instance: object) -> dict[str, object]:

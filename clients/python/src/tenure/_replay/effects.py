@@ -193,12 +193,7 @@ class Effect:
 
         found = await self._look_up(driver, attempt)
         if found is not None:
-            # The earlier try has stored nothing, so its changes to a loop's state are unknown unless the lookup made
-            # some.
-            if not changes.has_changes:
-                changes.note_unknown()
-            state.facts.note_replay(call.key)
-            state.replay.has_new_effect = True
+            self._note_found_by_lookup()
             return await keep(driver, options, attempt, found)
         try:
             # Time has passed since the earlier checks, in which the arguments or the run's state may have changed.
@@ -211,12 +206,8 @@ class Effect:
             state.connection.io_thread.post(attempt.give_up)
             raise
 
-        is_new_in_later_attempt = state.message.attempt > 1 and attempt.number == 1
-        if is_new_in_later_attempt and not state.facts.has_path:
-            warn_once(
-                "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
-                "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
-            )
+        if state.message.attempt > 1:
+            self._warn_if_unchecked(attempt)
         call.has_begun = True
         # Take a snapshot of the arguments, because a replay would lack any change that the function makes to them.
         given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
@@ -224,6 +215,23 @@ class Effect:
         if given is not None:
             given.warn_if_changed()
         return value
+
+    def _note_found_by_lookup(self) -> None:
+        changes = self._turn.changes
+        # The earlier try has not stored its changes to a loop's state. Only the lookup can have made them again.
+        if not changes.has_changes:
+            changes.note_unknown()
+        self._state.facts.note_replay(self._call.key)
+        self._state.replay.has_new_effect = True
+
+    def _warn_if_unchecked(self, attempt: AttemptState) -> None:
+        """Warn if a later attempt starts a new effect that no recorded path protects."""
+        is_first_try = attempt.number == 1
+        if is_first_try and not self._state.facts.has_path:
+            warn_once(
+                "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
+                "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
+            )
 
     def _check_tools_are_running(self) -> None:
         """Reject an effect inside a tool whose failure the model has been given, because it may try that work again."""
@@ -233,7 +241,7 @@ class Effect:
                 raise errors.InvalidArgument(f"{call.name} has not started, because the tool {tool} has already failed")
 
     async def _load_changes(self, driver: Driver, begun: Known) -> Known:
-        """Prepare to restore what the effect has changed in its loop's state. Return the outcome without that."""
+        """Prepare to restore the effect's changes to its loop's state. Return the outcome without those changes."""
         if not isinstance(begun, Completed):
             return begun
         result, stored = detach(begun.result)
@@ -373,24 +381,28 @@ class Effect:
         answer = _classify_lookup(found, self._call)
         action = decisions.decide_lookup(self._state.facts, self._call, answer, attempt.number).action
         if action is Action.HOLD:
-            why = (
-                f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
-                "happened. Return its result, or None if it has not happened"
-            )
-            await driver.finish(self._state.connection.io_thread, lambda: attempt.hold(why))
-            self._state.stop_effects(why)
-            raise errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
+            raise await self._hold_unclear_lookup(driver, attempt, found)
         # The earlier tries are now accounted for, so a rejection of this one proves that nothing has happened.
         attempt.may_repeat = False
         return found if action is Action.REPLAY else None
+
+    async def _hold_unclear_lookup(self, driver: Driver, attempt: AttemptState, found: object) -> errors.RecordUnknown:
+        """Hold the occurrence, and return the error for the handler."""
+        why = (
+            f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
+            "happened. Return its result, or None if it has not happened"
+        )
+        await driver.finish(self._state.connection.io_thread, lambda: attempt.hold(why))
+        self._state.stop_effects(why)
+        return errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
 
     def _replay(self, begun: Known, admission: Admission) -> Any:
         """Return the recorded result, or raise the recorded failure or doubt."""
         state = self._state
         call = self._call
         state.facts.note_replay(call.key)
-        finished = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
-        if finished:
+        has_happened = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
+        if has_happened:
             self._compare_with_first_call()
             if self._was_settled and call.parent is not None:
                 call.parent.has_settled_effect = True

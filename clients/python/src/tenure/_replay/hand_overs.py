@@ -70,15 +70,8 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
     stopping = run.stopping
     replay = run.replay
     # A task that may have got the exception takes branches that the next attempt does not.
-    is_on_path = not stopping.stopped_before or not turn.may_follow(stopping.stopped_tasks)
-
-    def stop() -> HandedOver:
-        """Record that the run stops before this call, and return the exception to raise."""
-        stopping.stopped_before = stopping.stopped_before or call.name
-        stopping.stopped_tasks.update(turn.lineage)
-        if is_on_path:
-            turn.bind_earlier_errors()
-        return run.reject(HandedOver(f"{call.name} has not started, because another replica continues the run"))
+    may_have_caught_stop = bool(stopping.stopped_before) and turn.may_follow(stopping.stopped_tasks)
+    is_on_path = not may_have_caught_stop
 
     # Note the stop before the journal is saved. Then let the other calls finish.
     if is_on_path:
@@ -90,16 +83,27 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
         if not stopping.stopped_before:
             await replay.save(driver)  # A full store shows only now.
     except BaseException:
-        stop()  # The handler's own timeout must not lead to a fallback that only this wait has caused.
+        # The handler's own timeout must not lead to a fallback that only this wait has caused.
+        _stop_before(run, call, turn, is_on_path=is_on_path)
         raise
 
     # Those calls may have left a doubt or an unstored result, so decide again.
     is_at_rest = not stopping.effects and not stopping.streams
     if stopping.stopped_before or (is_at_rest and _can_continue_elsewhere(run, call)):
-        raise stop()
+        raise _stop_before(run, call, turn, is_on_path=is_on_path)
     # The run continues here after all, so take back the `note_stop`.
     with replay.lock:
         replay.journal.note_reached(turn.entry.group)
+
+
+def _stop_before(run: RunState, call: Call, turn: Turn, *, is_on_path: bool) -> HandedOver:
+    """Make the hand-over final, and return its exception. ``is_on_path`` means that a replay comes to this call."""
+    stopping = run.stopping
+    stopping.stopped_before = stopping.stopped_before or call.name
+    stopping.stopped_tasks.update(turn.lineage)
+    if is_on_path:
+        turn.bind_earlier_errors()
+    return run.reject(HandedOver(f"{call.name} has not started, because another replica continues the run"))
 
 
 def _can_continue_elsewhere(run: RunState, call: Call) -> bool:

@@ -129,27 +129,42 @@ async def perform(
     value, error, cancelled = await driver.call(function)
     leave()
 
-    # ``failed`` decides the recorded outcome, also for a returned failure. ``error`` is what the caller gets raised.
-    failed = options.policy.error_in(value, call) if error is None else error
+    # The caller gets ``error``. The record goes by ``judged_error``, which may also stand for a returned failure.
+    judged_error = options.policy.error_in(value, call) if error is None else error
     if call is not None and call.requests.may_have_written_twice:
         log.warning(
             "%s has repeated an HTTP request whose outcome was unknown, so it may have happened twice. Turn off the "
             "retries inside the effect, or send an Idempotency-Key header",
             call,
         )
-    if failed is None:
+    if judged_error is None:
         return await keep(driver, options, attempt, value, cancelled)
 
     if options.policy.raises_returned_errors:
-        error = failed
+        error = judged_error
     if call is not None:
         call.own_error = error
         entry = current_entry.get()
         if error is None and entry is not None:  # The caller gets the failed response as a value.
-            entry.fail(failed)
-    failure = options.failure(failed, handled, call)
+            entry.fail(judged_error)
+    failure = options.failure(judged_error, handled, call)
     if call is not None:
-        _note_failure(call, failure, failed)
+        _note_failure(call, failure, judged_error)
+
+    await _end_failed_attempt(driver, attempt, failure, tracker, error=error, cancelled=cancelled)
+    return value
+
+
+async def _end_failed_attempt(
+    driver: Driver,
+    attempt: AttemptState,
+    failure: Failure,
+    tracker: SpawnTracker,
+    *,
+    error: BaseException | None,
+    cancelled: BaseException | None,
+) -> None:
+    """Record a failure once the function's threads have ended. Raise the cancellation or the error, if any."""
 
     async def end(attempt: AttemptState) -> None:
         await tracker.wait_for_calls(attempt.connection.too_late)
@@ -163,7 +178,7 @@ async def perform(
     # A cancellation comes first, because swallowing it would keep the caller's task running.
     raised = first_error(cancelled_later, cancelled, error)
     if raised is None:
-        return value
+        return
     if report_error is not None:
         raised.add_note(f"and {attempt!r} could not be ended: {report_error}")
     raise raised

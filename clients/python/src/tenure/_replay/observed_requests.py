@@ -89,7 +89,8 @@ class _Request:
     def has_succeeded(self) -> bool:
         if self._method == "DELETE" and self._status in GONE:
             return True
-        return 0 < self._status < 400 and not self.is_rejected
+        has_response = self._status > 0
+        return has_response and self._status < 400 and not self.is_rejected
 
     @property
     def has_failed(self) -> bool:

@@ -72,11 +72,11 @@ class Order:
         self._queue: list[_Waiter] = []
         self._expected: OrderedDict[int, None] = OrderedDict()  # positions in the journal
         self._timed: set[int] = set()
-        self._loading = 0
+        self._open_loads = 0
         self._moves = 0
         self._polls = 0
         self._last_threads: tuple[int, ...] = ()  # those that the last outcome may have set in motion
-        self._handovers_s = HANDOVERS_S
+        self._handover_allowance_s = HANDOVERS_S
         self.threads: set[int] = set()  # those that have made calls outside an event loop
         self.turns = 0
         self.in_use = ""  # the label of the last outcome, until its task makes its next call
@@ -97,19 +97,19 @@ class Order:
     def loading(self) -> Iterator[None]:
         """Enclose a read whose result may belong ahead of the outcomes that already wait."""
         with self._lock:
-            self._loading += 1
+            self._open_loads += 1
         try:
             yield
         finally:
             with self._lock:
-                self._loading -= 1
+                self._open_loads -= 1
                 self._moves += 1
-                if not self._loading:
+                if not self._open_loads:
                     self._wake()
 
     @property
     def is_idle(self) -> bool:
-        return not (self._queue or self._expected or self._loading)
+        return not (self._queue or self._expected or self._open_loads)
 
     async def take_turn(
         self,
@@ -158,8 +158,8 @@ class Order:
     async def _wait(self, driver: Driver, waiter: _Waiter, remaining: Callable[[], float]) -> None:
         """Wait until the earlier outcomes have come or are given up. Only the first in the queue polls for them."""
         # Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
-        quiet = 0.0  # seconds in which nothing has moved
-        idle = 0.0  # seconds in which no other task could run either
+        quiet_s = 0.0  # seconds in which nothing has moved
+        idle_s = 0.0  # seconds in which no other task could run either
         while True:
             with self._lock:
                 is_first = self._queue[0] is waiter
@@ -168,43 +168,43 @@ class Order:
                 waiter.woken = Future()
                 if is_first:
                     self._polls += 1
-                moves = self._moves
-                polls = self._polls
+                moves_before = self._moves
+                polls_before = self._polls
 
             # Wait behind the first in the queue. Go ahead if it has stopped polling, as in a blocked event loop.
             if not is_first:
                 await driver.wait(waiter.woken, STALL_S)
-                has_first_stalled = moves == self._moves and polls == self._polls
+                has_first_stalled = moves_before == self._moves and polls_before == self._polls
                 if has_first_stalled:
                     return
                 continue
 
             # After a quiet period, give up all missing calls. The period must not use up the run's remaining time.
-            if quiet >= min(self._quiet_s, remaining() / 4):
-                self._give_up((Rank.NEW,))
+            if quiet_s >= min(self._quiet_s, remaining() / 4):
+                self._give_up_before((Rank.NEW,))
                 return
 
             # If nothing else can run, the calls before this one will never come. Later ones still may.
-            is_stuck = await self._is_stuck(driver) and moves == self._moves
+            is_stuck = await self._is_stuck(driver) and moves_before == self._moves
             has_threads = count_running_calls() or len(self.threads) > 1
-            are_threads_idle = idle >= THREADS_IDLE_S or not has_threads
+            are_threads_idle = idle_s >= THREADS_IDLE_S or not has_threads
             if is_stuck and are_threads_idle and self._queue[0] is waiter:
-                self._give_up(waiter.position)
+                self._give_up_before(waiter.position)
                 return
 
             # Poll less often the longer nothing moves.
-            pause = min(max(quiet, POLL_MIN_S), POLL_MAX_S)
-            await driver.wait(waiter.woken, pause)
-            has_moved = moves != self._moves
-            quiet = 0.0 if has_moved else quiet + pause
-            idle = idle + pause if is_stuck and not has_moved else 0.0
+            pause_s = min(max(quiet_s, POLL_MIN_S), POLL_MAX_S)
+            await driver.wait(waiter.woken, pause_s)
+            has_moved = moves_before != self._moves
+            quiet_s = 0.0 if has_moved else quiet_s + pause_s
+            idle_s = idle_s + pause_s if is_stuck and not has_moved else 0.0
 
     def _has_earlier(self, waiter: _Waiter) -> bool:
         """Return whether an outcome that belongs before the waiter's is expected, or may just be loading."""
         rank = waiter.position[0]
         # For a new or an expected outcome, the journal alone says what comes first.
         has_known_place = rank == Rank.NEW or (rank == Rank.JOURNAL and waiter.position[1] in self._expected)
-        if self._loading and not has_known_place:
+        if self._open_loads and not has_known_place:
             return True
         return self._expects_before(waiter.position)
 
@@ -212,7 +212,7 @@ class Order:
         first_expected = next(iter(self._expected), None)
         return first_expected is not None and (Rank.JOURNAL, first_expected) < position
 
-    def _give_up(self, position: Position) -> None:
+    def _give_up_before(self, position: Position) -> None:
         """Stop expecting the recorded outcomes before ``position``."""
         with self._lock:
             while self._expects_before(position):
@@ -230,7 +230,7 @@ class Order:
 
     def _can_others_run(self, driver: Driver) -> bool:
         """Return whether a load, a call, a task or another thread may still lead to an expected outcome."""
-        if self._loading or self._path.has_working_calls or has_runnable_task():
+        if self._open_loads or self._path.has_working_calls or has_runnable_task():
             return True
         states = thread_states(self.threads.copy())
         if driver is IN_THREAD:
@@ -245,14 +245,14 @@ class Order:
     async def _let_threads_rest(self, driver: Driver, threads: set[int]) -> None:
         """Wait briefly until the other threads have used their outcomes, and charge that to the run's allowance."""
         others = (threads & self.threads) - {threading.get_ident()}
-        waited = 0.0
-        while self._handovers_s > 0 and ThreadState.RUNNING in thread_states(others).values():
-            if waited >= HANDOVER_S:
-                self._handovers_s -= waited
+        waited_s = 0.0
+        while self._handover_allowance_s > 0 and ThreadState.RUNNING in thread_states(others).values():
+            if waited_s >= HANDOVER_S:
+                self._handover_allowance_s -= waited_s
                 return
             await driver.wait(Future(), POLL_MIN_S)
-            waited += POLL_MIN_S
-        self._handovers_s -= max(waited - HANDOVER_USUAL_S, 0.0)
+            waited_s += POLL_MIN_S
+        self._handover_allowance_s -= max(waited_s - HANDOVER_USUAL_S, 0.0)
 
     def _wake(self) -> None:
         """Count a sign of progress, and let the first waiter check again."""

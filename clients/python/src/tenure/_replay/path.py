@@ -33,6 +33,7 @@ __all__ = ["Path"]
 
 
 POLL_S = 0.05
+LOAD_POLL_S = 1.0
 # The seconds that a run keeps for reporting that it waits for an approval.
 REPORT_S = 5.0
 
@@ -57,9 +58,9 @@ class Path:
         self._loading: Future[None] | None = None
         self._working: set[Call] = set()  # the open calls that do not wait here
         self._ended_calls = 0
-        self._step_not_stored = False
-        self._winding_down = False
-        self._wound_down = False
+        self._has_unstored_step = False
+        self._is_winding_down = False
+        self._has_wound_down = False
         self.with_other_arguments: set[str] = set()  # the ids of the effects whose keys have excused other arguments
         self.has_swapped_steps = False  # as when the first item of a list has left it
         self.has_queued_outcomes = False  # The order of replays must never cause a hold, so they count as work.
@@ -94,7 +95,7 @@ class Path:
 
     def note_step_not_stored(self) -> None:
         """Record that later attempts will lack a step's result, so they must reach the effects that follow."""
-        self._step_not_stored = True
+        self._has_unstored_step = True
 
     def claim_hold(self, why: str) -> bool:
         with self._lock:
@@ -125,7 +126,7 @@ class Path:
                     self._loading = mine
                 loading = self._loading
             if loading is not mine:
-                await driver.wait(loading, 1.0)
+                await driver.wait(loading, LOAD_POLL_S)
                 continue
             try:
                 self.facts.load_effects(await self._list_effects(driver))
@@ -188,14 +189,14 @@ class Path:
 
     def place(self, call: Call) -> dedup_pb2.Placement:
         """Return the effect's place on the path, for later attempts."""
-        # They repeat a step that was not stored, so they must then reach this effect, whatever its form or key.
+        # Later attempts repeat a step that was not stored, and must then reach this effect, whatever its form or key.
         placement = dedup_pb2.Placement(decorated=True, inside=call.inside)
-        if not self._step_not_stored:
+        if not self._has_unstored_step:
             placement.decorated = call.decorated
             placement.key_definition = call.key_definition
         if Feature.JOURNAL.is_in(self._message):
             placement.arguments = call.arguments
-            placement.after_loss = self._step_not_stored
+            placement.after_loss = self._has_unstored_step
             placement.job_scope = call.has_job_scope
         return placement
 
@@ -233,10 +234,10 @@ class Path:
         """
         if driver is IN_THREAD and asyncio._get_running_loop() is not None:
             return  # Waiting would block the tasks that it waits for.
-        has_nothing_to_wait_for = not self._winding_down and self._is_alone()
+        has_nothing_to_wait_for = not self._is_winding_down and self._is_alone()
         if has_nothing_to_wait_for:
             return
-        self._winding_down = True
+        self._is_winding_down = True
         quiet_s = 0.0
         ended_before = self._ended_calls
         # Keep enough of the run's time for its report.
@@ -249,12 +250,12 @@ class Path:
                     quiet_s = 0.0
                     ended_before = self._ended_calls
                 # Once one call has waited out the quiet period, the others need not repeat that.
-                has_waited_enough = self._is_quiet(quiet_s, is_busy) or self._wound_down
+                has_waited_enough = self._is_quiet(quiet_s, is_busy) or self._has_wound_down
                 if has_waited_enough and not is_acting:
                     break
                 await driver.wait(Future(), self._poll_s)
                 quiet_s += self._poll_s
-        self._wound_down = True
+        self._has_wound_down = True
 
     def _has_moved(self, ended_before: int) -> bool:
         """Return whether an outcome waits for its turn, or a call has ended since the count was ``ended_before``."""

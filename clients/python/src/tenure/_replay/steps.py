@@ -197,7 +197,7 @@ class Step:
         """Call the function, store its result and return it."""
         await self._prepare(driver)
         self._state.observer.note_performed()
-        started = time.monotonic()
+        started_at = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
         function = self._function if self.turn is None else self.turn.changes.watch(self._function)
         value, self._call.own_error, cancelled = await driver.call(function)
@@ -209,7 +209,7 @@ class Step:
         # The step's creator can exclude a result from storage, so that the next attempt calls the function again.
         if cancelled is None and not self._keeps(value):
             return value
-        request = self._request(value, started)
+        request = self._make_save_request(value, started_at)
         if self.turn is not None and self.turn.changes.is_lost:
             request.key = self._key  # A repeat that is no better than the first result takes no space.
         if not self.is_dropped:
@@ -224,7 +224,7 @@ class Step:
             await self._state.replay.save(driver)
         return value
 
-    def _request(self, value: object, started: float) -> job_pb2.SaveStepRequest:
+    def _make_save_request(self, value: object, started_at: float) -> job_pb2.SaveStepRequest:
         """Return the request that saves the step, without its result if that cannot be stored."""
         request = job_pb2.SaveStepRequest(
             run_id=self._message.run_id,
@@ -232,7 +232,7 @@ class Step:
             key=self._stored_as,
             name=shorten(self._call.name, NAME_BYTES_MAX),
             detail=self._call.detail,
-            duration_ms=round((time.monotonic() - started) * 1000),
+            duration_ms=round((time.monotonic() - started_at) * 1000),
         )
         try:
             result = codec.encode(value)
@@ -271,7 +271,8 @@ class Step:
         else:
             self._state.saved_steps.add(self._key)
             # Repeating a lost step, or saving one without its result, is no progress (_runs/endings.py).
-            self._state.replay.has_new_step |= not (self.lost_ms or self.is_dropped)
+            was_lost = bool(self.lost_ms)
+            self._state.replay.has_new_step |= not was_lost and not self.is_dropped
 
     async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
         """Send a request until it is answered. ``fallback`` replaces it in a cluster that has no steps."""

@@ -66,7 +66,7 @@ class Turn:
         self._replays_error = False
         self._stored_error = ""
         self._rebuilt_error: Exception | None = None
-        self._misfit = ""  # why the call's changes to its loop's state could not be restored
+        self._why_not_restored = ""  # why the call's changes to its loop's state could not be restored
         self.has_number = False
         # A loop sets these for its own calls. A handler's timeout covers the whole loop, whose start replays quickly.
         self.records_errors = is_decorated
@@ -86,10 +86,11 @@ class Turn:
         # Concurrent tasks can make identical decorated calls, so a guess waits until the others have claimed their
         # exact entries. Any other call has a unique key.
         has_rivals = self._is_decorated and self._journal.is_concurrent and not self._is_in_loop
-        if not self._claim(may_guess=not has_rivals):
+        is_claimed = self._claim(may_guess=not has_rivals)
+        if not is_claimed:
             with self._run.path.blocked(current_call.get()):
                 guess = functools.partial(self._claim, may_guess=True)
-                await self._replay.order.take_turn(driver, (Rank.GUESS,), guess, self._patience)
+                await self._replay.order.take_turn(driver, (Rank.GUESS,), guess, self._patience_s)
         return self
 
     def _claim(self, *, may_guess: bool) -> bool:
@@ -196,7 +197,7 @@ class Turn:
             except Exception as error:
                 await self._deliver(driver, call, error)
                 raise
-            await self._deliver(driver, call, None)
+            await self._deliver(driver, call, error=None)
         except asyncio.CancelledError as error:
             self._record(call, error)
             raise
@@ -257,14 +258,19 @@ class Turn:
     async def wait_for_state(self, driver: Driver, call: Call) -> None:
         """Let the calls that ended before this one restore their changes, which would overwrite its own."""
         order = self._replay.order
-        if not self.changes.has_state or call.is_wrapper or order.is_idle or not self._run.message.may_have_steps:
+        can_change_state = self.changes.has_state and not call.is_wrapper
+        if not can_change_state:
             return
-        inner = self._journal.find_first_start_inside(self.entry.call)  # Later outcomes wait for that call.
-        latest: Position = (Rank.GUESS,) if inner is None else (Rank.JOURNAL, inner)
+        has_nothing_to_restore = order.is_idle or not self._run.message.may_have_steps
+        if has_nothing_to_restore:
+            return
+
+        inner_start = self._journal.find_first_start_inside(self.entry.call)  # Later outcomes wait for this start.
+        latest: Position = (Rank.GUESS,) if inner_start is None else (Rank.JOURNAL, inner_start)
         # Wait for all stored outcomes at most, and never for new ones, which restore nothing.
         position = min(self._position, latest)
         with self._run.path.blocked(call):
-            await order.take_turn(driver, position, lambda: None, self._patience)
+            await order.take_turn(driver, position, act=lambda: None, remaining=self._patience_s)
 
     def note_stored(self, saved_ms: int, sequence: int) -> None:
         """Record that the call has a stored result from that time, so that its function does not run."""
@@ -324,7 +330,7 @@ class Turn:
         self._pass_children()
         wait_s = 2 * self.entry.duration_ms / 1000 + CANCEL_MARGIN_S
         try:
-            await driver.wait(Future(), min(wait_s, self._patience()))
+            await driver.wait(Future(), min(wait_s, self._patience_s()))
         except asyncio.CancelledError:
             self._note_replayed(call)
             raise
@@ -360,13 +366,13 @@ class Turn:
         else:
             with self._run.path.blocked(call):
                 await order.take_turn(
-                    driver, self._position, record, self._patience, self._trail.submitters, self._turns_before
+                    driver, self._position, record, self._patience_s, self._trail.submitters, self._turns_before
                 )
         # `_record` could not restore the call's changes, and cannot await the hold itself.
-        if self._misfit:
-            await self.changes.hold(driver, self._misfit)
+        if self._why_not_restored:
+            await self.changes.hold(driver, self._why_not_restored)
 
-    def _patience(self) -> float:
+    def _patience_s(self) -> float:
         """Return the seconds for which the call may still wait."""
         return self._run.remaining() if self._run.valid else 0.0
 
@@ -384,7 +390,7 @@ class Turn:
         if self._is_recorded and was_cut_short:
             return  # The recorded outcome stays for the next attempt.
 
-        self._misfit = self.changes.restore()
+        self._why_not_restored = self.changes.restore()
         with self._replay.lock:
             if not self._replays_error:
                 self._write_outcome(call, outcome, error)

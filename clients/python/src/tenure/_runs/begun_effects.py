@@ -37,10 +37,11 @@ class DefaultTimeout(float):
 def is_spared(run: RunState) -> bool:
     """Return whether the cancellation of the run's handler must wait for its begun effects."""
     stopping = run.stopping
-    if not (stopping.spares_effects and stopping.effects and run.facts.has_path):
+    has_effects_to_spare = stopping.spares_effects and bool(stopping.effects) and run.facts.has_path
+    if not has_effects_to_spare:
         return False
-    # Another replica may already be trying all of these effects again.
-    if run.cancelled and stopping.effects.issubset(stopping.repeatable.copy()):
+    may_be_retried_elsewhere = run.cancelled and stopping.effects.issubset(stopping.repeatable.copy())
+    if may_be_retried_elsewhere:
         return False
     # A lost run gets no interrupt, but the next session knows the switches.
     is_killed = isinstance(run.connection.switches.forbids_continuing(run.job), errors.SwitchedOff)

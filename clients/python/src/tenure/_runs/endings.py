@@ -100,12 +100,12 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
 
 
 def _release_inside_doubts(run: ActiveRun) -> None:
-    """Release the errors with which an effect's function has failed again. A person decides whether it runs again."""
+    """Release the errors replayed inside effects that are in doubt, because a person may retry those effects."""
     doubts = set(map(call_id, run.facts.doubts))
     failed = [each for each in run.replay.replayed if each.has_failed]
-    inside = {each for each in failed if doubts & _enclosing_calls(each)}
-    if inside and not _has_progressed(run):
-        run.replay.journal.release(inside - run.replay.overcome, Owed.CALL)
+    failed_inside_doubts = {each for each in failed if doubts & _enclosing_calls(each)}
+    if failed_inside_doubts and not _has_progressed(run):
+        run.replay.journal.release(failed_inside_doubts - run.replay.overcome, Owed.CALL)
 
 
 def _enclosing_calls(entry: Entry) -> set[str]:
@@ -116,8 +116,9 @@ def _release_errors(run: ActiveRun, error: BaseException) -> bool:
     """Mark the failed calls that the next attempt tries again. Return True if this attempt does not count."""
     replay = run.replay
     journal = replay.journal
-    if not run.valid or run.requests or run.stopping.stopped_before:
-        return False  # Tenure has stopped the attempt.
+    was_stopped_by_tenure = not run.valid or bool(run.requests) or run.stopping.stopped_before
+    if was_stopped_by_tenure:
+        return False
     if replay.outdated:  # An operator has settled or retried these calls.
         journal.release(replay.outdated, Owed.ARGUMENTS, run.path.with_other_arguments)
         return True
@@ -143,8 +144,15 @@ def _choose_released(run: ActiveRun, failures: _Failures) -> set[Entry]:
     if raised_later:  # The handler has shown which functions its failure is about.
         functions = {replay.replayed[each] for each in raised_later}
         return {each for each in caught if replay.replayed[each] in functions}
+    return _guess_causes(run, failures)
+
+
+def _guess_causes(run: ActiveRun, failures: _Failures) -> set[Entry]:
+    """Return the caught errors that may explain a handler's own failure, which refers to none of them."""
+    journal = run.replay.journal
+    caught = failures.caught
     # An error that has a fallback comes last, because any other is more likely to be why the handler fails.
-    fallbacks = replay.journal.find_fallbacks(replay.journal.list_own())
+    fallbacks = journal.find_fallbacks(journal.list_own())
     without_fallback = (caught | failures.new) - set(fallbacks.values())
     suspects = {each for each in without_fallback if each.has_failed}
     # The suspects may fail forever without being the cause, so an operator's retry releases all caught errors.
@@ -158,14 +166,20 @@ def _is_uncounted(run: ActiveRun, error: BaseException, failures: _Failures, rel
     follows_uncounted = run.replay.journal.last_page.uncounted
     if follows_uncounted and failures.new:
         return False  # Calls that keep failing must use up the attempts.
-    # The next attempt really tries calls whose errors this one has only replayed.
-    if released or failures.replayed & failures.ending:
+    will_retry_replayed_errors = bool(released or failures.replayed & failures.ending)
+    if will_retry_replayed_errors:
         return True
-    if follows_uncounted or not failures.is_own_failure:
+    if follows_uncounted:
         return False
-    # A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
-    has_tried_a_part = bool(failures.caught) and run.replay.has_retried
-    return has_tried_a_part and not run.is_deferred(error)
+    return _is_partly_retried_batch(run, failures) and not run.is_deferred(error)
+
+
+def _is_partly_retried_batch(run: ActiveRun, failures: _Failures) -> bool:
+    """Return whether the handler itself has failed, after retrying some failed calls and only replaying others.
+
+    A batch first retries its last failures, because no effect has followed them.
+    """
+    return failures.is_own_failure and bool(failures.caught) and run.replay.has_retried
 
 
 def _classify_failures(run: ActiveRun, error: BaseException) -> _Failures:
@@ -214,17 +228,22 @@ def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
         seen.add(id(each))
         entries = replay.raised.get(identify_error(each), [])
         found.update(entries)
-        if isinstance(each, BaseExceptionGroup):
-            pending += each.exceptions
-        elif each.__cause__ is not None:
-            pending.append(each.__cause__)
-        elif each.__context__ is not None and not entries:
-            # A fallback runs in an `except` block, so its own errors have the caught one as their context.
-            handled = replay.raised.get(identify_error(each.__context__), [])
-            # A bound error was followed by an effect, so the handler had dealt with it.
-            if not any(entry.bound for entry in handled):
-                pending.append(each.__context__)
+        pending += _list_sources(replay, each, is_from_a_call=bool(entries))
     return found
+
+
+def _list_sources(replay: Replay, error: BaseException, *, is_from_a_call: bool) -> list[BaseException]:
+    """Return the errors that have led to ``error``: a group's members, its cause, or else an unhandled context."""
+    if isinstance(error, BaseExceptionGroup):
+        return list(error.exceptions)
+    if error.__cause__ is not None:
+        return [error.__cause__]
+    # A fallback call runs in an `except` block, so its context is an error that the handler has caught.
+    if error.__context__ is None or is_from_a_call:
+        return []
+    context_calls = replay.raised.get(identify_error(error.__context__), [])
+    was_handled = any(entry.bound for entry in context_calls)  # An effect has followed a bound error.
+    return [] if was_handled else [error.__context__]
 
 
 def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
@@ -253,8 +272,10 @@ def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
     own = replay.journal.list_own()
     for entry in reversed(own):
         if entry in ending:
-            return entry is not own[-1]  # All calls after it were made in an `except` block.
-        if not entry.handling:
+            is_last_call = entry is own[-1]
+            return not is_last_call
+        is_in_except_block = entry.handling
+        if not is_in_except_block:
             return False
     return False
 
@@ -275,7 +296,7 @@ def _has_progressed(run: ActiveRun) -> bool:
     if replay.has_new_effect or run.checkpoint != run.message.checkpoint:
         return True
     # A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
-    last_run = replay.journal.last_page.token
+    previous_token = replay.journal.last_page.token
     # An entry that this attempt has reached has this attempt's token.
-    has_skipped_a_call = any(each.token == last_run for each in replay.expected)
+    has_skipped_a_call = any(each.token == previous_token for each in replay.expected)
     return replay.has_new_step and not has_skipped_a_call

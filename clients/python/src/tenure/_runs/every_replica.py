@@ -38,6 +38,8 @@ Function = Callable[[datetime], Any]
 RETRY_S = 60.0
 # The number of occurrences that are remembered, so that a run and its event cause only one call.
 CALLED_MAX = 10_000
+# The revision for a watch that skips all past events.
+FROM_NOW = 0
 
 
 class EveryReplica:
@@ -95,16 +97,16 @@ class EveryReplica:
         """Call a job's function on the first attempt of each run. Runs on the I/O thread until the client closes."""
         tenant = self._connection.options.tenant
         kinds = (EventKind.RUN_ASSIGNED.value,)
-        from_revision = 0
+        from_revision = FROM_NOW
         while True:
             events = self._events = Watch(self._connection, tenant, from_revision, kinds, self._prefix or "")
-            from_revision = 0
+            from_revision = FROM_NOW
             try:
                 async for event in events:
                     if event.attempt == 1:
                         self._call_once(event.subject, event.due_wall_ms, event.sequence)
-                # `_include` has closed the watch, so resume without a gap. After an error, it starts from now.
-                from_revision = events.revision + 1 if events.revision else 0
+                # `_include` has closed the watch, so resume without a gap.
+                from_revision = events.revision + 1 if events.revision else FROM_NOW
                 await events.aclose()
             except errors.Compacted:
                 log.warning("%s: missed occurrences, because this client had no watch for too long", self._job_names())

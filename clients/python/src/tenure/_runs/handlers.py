@@ -130,7 +130,7 @@ class HandlerCall:
     def check_loop_closed(self) -> None:
         """Mark the call as cancelled if its event loop was closed. A closed loop runs no completion callbacks."""
         if self.task is not None and self.task.get_loop().is_closed():
-            self.settle(None, None, cancelled=True)
+            self.settle(value=None, failure=None, cancelled=True)
 
 
 def check_handler(handler: Handler, job: str) -> None:
@@ -232,15 +232,18 @@ class Handlers:
             if deadlines.needs_confirmation(run):
                 run.connection.spawn(self._queue_confirmed(thread, run, call))
                 continue
-            self._threads.add(thread)
-            try:
-                thread.start()
-            except RuntimeError as error:  # the process has reached its thread limit
-                self._threads.discard(thread)
-                call.settle(None, error)
+            self._start_thread(thread, call)
             if self._unstarted and time.perf_counter() >= until:
                 asyncio.get_running_loop().call_soon(self._start_threads)
                 return
+
+    def _start_thread(self, thread: threading.Thread, call: HandlerCall) -> None:
+        self._threads.add(thread)
+        try:
+            thread.start()
+        except RuntimeError as error:  # the process has reached its thread limit
+            self._threads.discard(thread)
+            call.settle(None, error)
 
     @property
     def in_handler_thread(self) -> bool:

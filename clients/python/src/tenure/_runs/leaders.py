@@ -202,7 +202,7 @@ class _Campaign:
             return None
 
     async def _lead(self, lease: LeaseState) -> None:
-        """Run one term, unless that was forbidden during the wait. Release the lease if the function has ended."""
+        """Run one term, unless a shutdown, an earlier term or a switch forbids it by now. Then step down."""
         leader = self.leader
         try:
             if self.is_stopped or leader.is_running or self._switches.forbids_starting(leader.name):
@@ -214,15 +214,18 @@ class _Campaign:
             await self.term.run(leader.function, leader.make_handle(leader.function, lease))
             log.info("no longer leading %s", leader.name)
         finally:
-            # An ended term would keep its connection alive, and a forked child could then not use gRPC.
-            if not leader.is_running:
-                leader.last_term = None
-            # Releasing the lease of a stuck function would let another replica lead beside it at once.
-            if self.term is not None and self.term.is_running:
-                lease.leave_to_expire()
-            else:
-                lease.give_up()
-            self.term = None
+            self._step_down(lease)
+
+    def _step_down(self, lease: LeaseState) -> None:
+        # An ended term would keep its connection alive, and a forked child could then not use gRPC.
+        if not self.leader.is_running:
+            self.leader.last_term = None
+        # Releasing the lease of a stuck function would let another replica lead beside it at once.
+        if self.term is not None and self.term.is_running:
+            lease.leave_to_expire()
+        else:
+            lease.give_up()
+        self.term = None
 
     def _log_obstacle(self, obstacle: str, message: str) -> None:
         if obstacle != self._obstacle and not self.is_stopped:
@@ -233,7 +236,7 @@ class _Campaign:
         with suppress(TimeoutError):
             async with asyncio.timeout(positive_jitter(BACKOFF_S)):
                 while not self.is_stopped:
-                    await self._wait_for_change(None)
+                    await self._wait_for_change(timeout=None)
 
     async def _wait_for_change(self, timeout: float | None) -> None:
         self._changed.clear()

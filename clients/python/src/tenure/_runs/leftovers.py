@@ -57,12 +57,12 @@ class Leftovers:
         clock = asyncio.get_running_loop().time
         tasks_until = clock() + TASKS_WAIT_S
         delay = POLL_S
-        since = call.ended_at
+        last_checked_at = call.ended_at
         reserved_s = REPORT_S
         has_cancelled_tasks = False
         was_interrupted: bool | None = None  # An interrupt changes the time left, so `reserved_s` is computed again.
-        while unfinished := call.tracker.list_unfinished(since):
-            since = time.perf_counter()
+        while unfinished := call.tracker.list_unfinished(last_checked_at):
+            last_checked_at = time.perf_counter()
             # Cancel the tasks only once, so that they can clean up, and not while begun effects may still finish.
             if run.cancelled and not has_cancelled_tasks and not run.stopping.spares_effects:
                 has_cancelled_tasks = True
@@ -76,16 +76,18 @@ class Leftovers:
                 log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(unfinished))
                 return unfinished
 
-            # Poll less and less often, but wake up when the time for the report has come.
-            self._changed.clear()
-            timeout = delay
-            if spare_s > 0:
-                timeout = max(min(delay, spare_s), POLL_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
-                    await self._changed.wait()
+            await self._wait_for_change(delay, spare_s)
             delay = min(delay * 1.5, POLL_MAX_S)
         return []
+
+    async def _wait_for_change(self, delay_s: float, spare_s: float) -> None:
+        """Sleep for ``delay_s``, until `wake` is called, or until the spare time before the report runs out."""
+        self._changed.clear()
+        if spare_s > 0:
+            delay_s = max(min(delay_s, spare_s), POLL_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                await self._changed.wait()
 
     def _keeps_waiting(self, *, lost: bool, has_time: bool, tasks_have_time: bool) -> bool:
         """Return whether the report still waits for the leftovers.

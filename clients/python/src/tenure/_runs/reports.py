@@ -104,16 +104,10 @@ class Reports:
             return
         if outcome.cancelled():
             await close_journal(run, asyncio.CancelledError())
-            cause = run.interrupt_cause or "by its own code"
-            await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
+            await self._report_cancelled(run, suffix)
             return
 
-        # A return is a success only if no call was rejected, left unawaited or wrongly skipped.
-        error = first_error(outcome.exception(), run.root.rejection)
-        if error is None:
-            error = _check_awaited(run)
-        if error is None:
-            error = await check_success(run)
+        error = await _find_error(run, outcome)
         is_uncounted = await close_journal(run, error)
         if is_uncounted:
             await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
@@ -124,40 +118,40 @@ class Reports:
 
     async def _report_error(self, run: ActiveRun, error: BaseException, suffix: str) -> None:
         """Report a handler's error as a stop, a permanent failure, a deferral or a retryable failure."""
-        found = [run.extensions.unwrap(each) for each in errors.flatten_group(error)]
-        asks_for_retry = any(isinstance(each, Retry) for each in found)
-        disturbed = _is_disturbed(run, found)
+        unwrapped = [run.extensions.unwrap(each) for each in errors.flatten_group(error)]
+        asks_for_retry = any(isinstance(each, Retry) for each in unwrapped)
+        disturbed = _is_disturbed(run, unwrapped)
         if run.interrupted_by_sidecar:
             await self._acknowledge(run, errors.format_error(error) + suffix)
-        elif any(isinstance(each, Permanent | errors.ApprovalRejected) for each in found):
+        elif any(isinstance(each, Permanent | errors.ApprovalRejected) for each in unwrapped):
             text = _format_message(error, "the handler failed for good")
             await self.report_failure(run, text + suffix, retryable=False)
-        elif any(isinstance(each, errors.InvalidArgument) for each in found) and not asks_for_retry:
+        elif any(isinstance(each, errors.InvalidArgument) for each in unwrapped) and not asks_for_retry:
             # Every attempt would pass the same invalid argument.
             log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
             await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
-        elif asks_for_retry or all(map(is_deferral, found)):
-            await self._report_retry(run, error, found, suffix, disturbed=disturbed)
+        elif asks_for_retry or all(map(is_deferral, unwrapped)):
+            await self._report_retry(run, error, unwrapped, suffix, disturbed=disturbed)
         else:
             # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
-            if not all(isinstance(each, errors.RunEnded) for each in found):
+            if not all(isinstance(each, errors.RunEnded) for each in unwrapped):
                 log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
 
     async def _report_retry(
-        self, run: ActiveRun, error: BaseException, found: Sequence[BaseException], suffix: str, *, disturbed: bool
+        self, run: ActiveRun, error: BaseException, unwrapped: Sequence[BaseException], suffix: str, *, disturbed: bool
     ) -> None:
-        """Report a deferral, or a request for another attempt. ``found`` has the unwrapped members of ``error``."""
-        retries = [each for each in found if isinstance(each, Retry)]
-        not_now = all(map(is_deferral, found))
+        """Report a deferral, or a request for another attempt. ``unwrapped`` has the members of ``error``."""
+        retries = [each for each in unwrapped if isinstance(each, Retry)]
+        not_now = all(map(is_deferral, unwrapped))
         # A single error is shown without the SDK's wrapper around it.
-        shown = error if isinstance(error, BaseExceptionGroup) else found[0]
+        shown = error if isinstance(error, BaseExceptionGroup) else unwrapped[0]
         default_text = "not now" if not_now else "the handler asked for another attempt"
         text = _format_message(shown, default_text) + suffix
         # The longest delay satisfies all members of a group.
         after = max((each.after for each in retries), default=0)
-        needed = _compute_needed(found) if not_now else None
-        nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
+        needed = _compute_needed(unwrapped) if not_now else None
+        nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in unwrapped)
 
         # A deferral for a budget or a limit alone has no `Retry`, and needs none of the following.
         source = job_pb2.DELAY_SOURCE_UNSPECIFIED
@@ -167,10 +161,8 @@ class Reports:
             longest = max(retries, key=lambda each: each.after)
             source = run.extensions.delay_source(longest)
             await run.extensions.before_deferral(run, retries)
-            # A handler that defers because of a stored result gets that result again, and would defer forever.
-            has_only_replayed = run.replayed_step and not run.account.has_performed
-            if has_only_replayed and not provider_failed:
-                warn_once(ONLY_REPLAYED, run.job)
+            if not provider_failed:
+                _warn_if_only_replayed(run)
         await self.report_failure(
             run,
             text,
@@ -266,22 +258,15 @@ class Reports:
             request.delay_source = source
         await self._send(run, FAIL_RUN, request)
 
-    async def _report_stopped(self, run: ActiveRun, acknowledgement: str, failure: str) -> None:
-        """Report a cancelled handler: with the first text if the sidecar interrupted it, and else as a failure."""
+    async def _report_cancelled(self, run: ActiveRun, suffix: str) -> None:
         if run.interrupted_by_sidecar:
-            await self._acknowledge(run, acknowledgement)
-        else:
-            await self.report_failure(run, failure, disturbed=run.interrupt_cause in EXTERNAL_CAUSES)
+            await self._acknowledge(run, f"stopped{suffix}")
+            return
+        cause = run.interrupt_cause or "by its own code"
+        await self.report_failure(run, f"cancelled: {cause}{suffix}", disturbed=run.interrupt_cause in EXTERNAL_CAUSES)
 
     async def _report_success(self, run: ActiveRun, value: object) -> None:
-        result = b""
-        problem = ""
-        try:
-            result = encode_value(value, "result")
-        except TypeError as error:
-            problem = str(error)
-        if len(result) > RESULT_BYTES_MAX:
-            problem = f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept"
+        result, problem = _encode_result(value)
         request = job_pb2.CompleteRunRequest(run_id=run.run_id, token=run.token, result=result)
         if isinstance(value, (str, bytes, bytearray, memoryview)) and Feature.RESULT_TYPES.is_in(run.message):
             request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
@@ -308,7 +293,7 @@ class Reports:
     async def _send(self, run: ActiveRun, kind: Kind[Any, Any], request: Any) -> None:
         """Send a report with the run's cost, until the cluster answers or the session ends. Raises only TooLarge."""
         run.account.close(request)
-        uncertain = False  # True once an unanswered try may have ended the run
+        has_unanswered_try = False  # Such a try may itself have ended the run.
 
         def build() -> Any:
             run.calls.send_last()  # The cluster accepts calls only until the run ends, so they go first in each try.
@@ -327,12 +312,12 @@ class Reports:
                     run.account.settle_lost()
                 return
             except errors.RunEnded as error:
-                if not uncertain:
+                if not has_unanswered_try:
                     log.warning("run %s of %s had ended before it was reported: %s", run.run_id, run.job, error)
                 run.account.settle_lost()
                 return
             except errors.Indefinite:
-                uncertain = True
+                has_unanswered_try = True
             except errors.TooLarge:
                 raise
             except (errors.Unavailable, errors.Overloaded) as error:
@@ -346,6 +331,33 @@ class Reports:
             await asyncio.sleep(REPORT_RETRY_S)
 
 
+async def _find_error(run: ActiveRun, outcome: asyncio.Future[Any]) -> BaseException | None:
+    """Return the handler's error, or the error for a rejected, unawaited or skipped call. None means success."""
+    error = first_error(outcome.exception(), run.root.rejection)
+    if error is None:
+        error = _check_awaited(run)
+    if error is None:
+        error = await check_success(run)
+    return error
+
+
+def _encode_result(value: object) -> tuple[bytes, str]:
+    """Return a handler's encoded result, and the problem that keeps it from being stored, or "" if there is none."""
+    try:
+        result = encode_value(value, "result")
+    except TypeError as error:
+        return b"", str(error)
+    if len(result) > RESULT_BYTES_MAX:
+        return result, f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept"
+    return result, ""
+
+
+def _warn_if_only_replayed(run: ActiveRun) -> None:
+    """Warn about a handler that defers because of a stored result, which every later attempt gets again."""
+    if run.replayed_step and not run.account.has_performed:
+        warn_once(ONLY_REPLAYED, run.job)
+
+
 def _check_awaited(run: ActiveRun) -> Permanent | None:
     """Return the error for a call that was never awaited. A checkpoint is exempt, because it only saves progress."""
     skipped = [call for call in run.unawaited.list().values() if call != CHECKPOINT_CALL]
@@ -357,11 +369,11 @@ def _check_awaited(run: ActiveRun) -> Permanent | None:
     return error
 
 
-def _is_disturbed(run: ActiveRun, found: Sequence[BaseException]) -> bool:
+def _is_disturbed(run: ActiveRun, unwrapped: Sequence[BaseException]) -> bool:
     """Return whether these errors are not the handler's fault, so that the run does not count as an attempt."""
     if run.interrupt_cause is not None:
         return run.interrupt_cause in EXTERNAL_CAUSES
-    is_blameless = all(isinstance(each, (errors.RunEnded, *NOT_ANSWERED)) for each in found)
+    is_blameless = all(isinstance(each, (errors.RunEnded, *NOT_ANSWERED)) for each in unwrapped)
     return is_blameless and run.remaining() > 0
 
 
@@ -376,14 +388,14 @@ def _describe_report(kind: Kind[Any, Any], request: Any) -> str:
     return OUTCOME_TEXTS[kind.field]
 
 
-def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:
+def _compute_needed(unwrapped: Sequence[BaseException]) -> job_pb2.Cost | None:
     """Return the budget amount that the next attempt needs, or None if this attempt did not exceed a budget."""
-    rejections = [each for each in found if isinstance(each, errors.OverBudget)]
+    rejections = [each for each in unwrapped if isinstance(each, errors.OverBudget)]
     if not rejections:
         return None
     # The next attempt must be able to afford the largest of the rejected reservations.
-    usd, tokens = (max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS)
-    return job_pb2.Cost(usd_micros=usd, tokens=tokens)
+    usd_micros, tokens = (max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS)
+    return job_pb2.Cost(usd_micros=usd_micros, tokens=tokens)
 
 
 def _format_message(error: BaseException, default: str) -> str:

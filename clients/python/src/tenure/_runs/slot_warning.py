@@ -46,7 +46,8 @@ class Load(NamedTuple):
 
     @property
     def full(self) -> bool:
-        return 0 < self.slots <= len(self.running)
+        takes_runs = self.slots > 0
+        return takes_runs and len(self.running) >= self.slots
 
 
 def _may_start_another(job: job_pb2.Job) -> bool:

@@ -64,7 +64,10 @@ class Term:
         """Call the function. Return when its work has ended, or when a closing client can wait no longer."""
         self._start(function, handle)
         outcome = self.call.outcome
-        while not outcome.done() and self._keeps_waiting():
+        while not outcome.done():
+            self._log_once_if_stuck()
+            if self._connection.too_late():
+                break
             await asyncio.wait({outcome}, timeout=POLL_S)
             # A task in a closed event loop would never report its end.
             self.call.check_loop_closed()
@@ -78,8 +81,7 @@ class Term:
                 "leader %s is still running at close, and loses its lease when the session expires", self._lease.name
             )
 
-    def _keeps_waiting(self) -> bool:
-        """Return False once a closing client can wait no longer. Also log, once, a function that has not stopped."""
+    def _log_once_if_stuck(self) -> None:
         if time.monotonic() >= self._report_stuck_at:
             self._report_stuck_at = math.inf
             log.error(
@@ -87,7 +89,6 @@ class Term:
                 "and a plain function must return when lease.wait_cancelled(seconds) is true",
                 self._lease.name,
             )
-        return not self._connection.too_late()
 
     def _log_failure(self) -> None:
         lease = self._lease
@@ -111,7 +112,8 @@ class Term:
 
         # Executor calls cannot be cancelled, and may still act under the lease, so the deadline does not apply to them.
         while waits_for_tasks() or tracker.calls():
-            if not self._keeps_waiting():
+            self._log_once_if_stuck()
+            if self._connection.too_late():
                 return
             await asyncio.sleep(LEFTOVERS_POLL_S)
         if names := [task.get_name() for task in tracker.tasks()]:
@@ -146,7 +148,7 @@ class Term:
         if inspect.isawaitable(value):  # a plain wrapper around a coroutine function
             self._post_task(lambda: value)
         else:
-            self._settle(None)
+            self._settle(error=None)
 
     def _post_task(self, begin: Callable[[], Any]) -> None:
         if not self._mailbox.post(self._start_task, begin):
@@ -174,7 +176,7 @@ class Term:
     def _on_task_done(self, task: asyncio.Task[SystemExit | None]) -> None:
         self._mailbox.active_scopes -= 1
         if task.cancelled():
-            self._settle(None)
+            self._settle(error=None)
         elif task.exception() is not None:
             self._settle(task.exception())
         else:

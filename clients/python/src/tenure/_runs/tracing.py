@@ -29,7 +29,7 @@ def current_traceparent() -> str:
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
 
 
-def _parent(trace: Any, run: ActiveRun, name: str, attributes: dict[str, Any]) -> Any:
+def _build_parent_context(trace: Any, run: ActiveRun, name: str, attributes: dict[str, Any]) -> Any:
     """Return the parent context for a run's span.
 
     If no parent span is exported to the tracing backend, the run's span becomes a root span. A reference to a span that
@@ -50,7 +50,7 @@ def _parent(trace: Any, run: ActiveRun, name: str, attributes: dict[str, Any]) -
     return trace.set_span_in_context(trace.NonRecordingSpan(remote))
 
 
-def _outcome(run: ActiveRun, error: BaseException) -> str:
+def _name_outcome(run: ActiveRun, error: BaseException) -> str:
     if isinstance(error, SystemExit) and error.code in (None, 0):
         return "succeeded"
     if run.is_deferred(error):
@@ -91,7 +91,7 @@ def in_span(view: RunView) -> Iterator[None]:
     tracer = trace.get_tracer("tenure", __version__)
     with tracer.start_as_current_span(
         name,
-        context=_parent(trace, run, name, attributes),
+        context=_build_parent_context(trace, run, name, attributes),
         kind=trace.SpanKind.CONSUMER,
         attributes=attributes,
         record_exception=False,
@@ -104,7 +104,7 @@ def in_span(view: RunView) -> Iterator[None]:
         try:
             yield
         except BaseException as error:
-            outcome = _outcome(run, error)
+            outcome = _name_outcome(run, error)
             # A deferral, a cancellation after an interrupt and ``sys.exit(0)`` do not mark the span as failed.
             is_error = isinstance(error, Exception) and outcome != "deferred"
             if is_error or outcome == "failed":
@@ -115,7 +115,7 @@ def in_span(view: RunView) -> Iterator[None]:
             span.set_attribute("tenure.outcome", outcome)
             usd_micros, tokens = run.account.spent
             if usd_micros or tokens:
-                span.set_attributes({"tenure.cost.usd": usd_micros / 1e6, "tenure.cost.tokens": tokens})
+                _record_cost(span, usd_micros, tokens)
 
 
 @contextmanager
@@ -136,13 +136,20 @@ def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: Entry) -> Itera
             yield
         finally:
             span.update_name(name())  # A decorated tool's kind is known only now.
-            span.set_attribute("tenure.outcome", enum_name(job_pb2.CallState, call.state, "CALL_STATE_"))
-            if call.HasField("cost"):
-                span.set_attributes(
-                    {"tenure.cost.usd": call.cost.usd_micros / 1e6, "tenure.cost.tokens": call.cost.tokens}
-                )
-            if call.state == job_pb2.CALL_STATE_FAILED:
-                kind, _, text = call.error.partition(": ")
-                details = {"exception.type": kind, "exception.message": text, "exception.stacktrace": call.traceback}
-                span.add_event("exception", details)
-                span.set_status(trace.Status(trace.StatusCode.ERROR, call.error))
+            _record_call_outcome(trace, span, entry)
+
+
+def _record_call_outcome(trace: Any, span: Any, entry: Entry) -> None:
+    call = entry.message
+    span.set_attribute("tenure.outcome", enum_name(job_pb2.CallState, call.state, "CALL_STATE_"))
+    if call.HasField("cost"):
+        _record_cost(span, call.cost.usd_micros, call.cost.tokens)
+    if call.state == job_pb2.CALL_STATE_FAILED:
+        kind, _, text = call.error.partition(": ")
+        details = {"exception.type": kind, "exception.message": text, "exception.stacktrace": call.traceback}
+        span.add_event("exception", details)
+        span.set_status(trace.Status(trace.StatusCode.ERROR, call.error))
+
+
+def _record_cost(span: Any, usd_micros: int, tokens: int) -> None:
+    span.set_attributes({"tenure.cost.usd": usd_micros / 1e6, "tenure.cost.tokens": tokens})

@@ -23,16 +23,7 @@ SUGGESTIONS_MAX = 3
 
 async def unknown(connection: Connection, job: str) -> str:
     """Return a warning if the job does not exist, or "" if it does. A name that ends in ``*`` is a prefix."""
-    request = job_pb2.GetJobRequest(name=job)
-    try:
-        if job.endswith("*"):
-            known = bool(await _list_names(connection, job[:-1], 1))
-        else:
-            await connection.call(GET_JOB, lambda: request, timeout=connection.options.timeout)
-            known = True
-    except errors.NotFound:
-        known = False
-    if known:
+    if await _exists(connection, job):
         return ""
     suggestions: list[str] = []
     # Search for similar names first among the jobs with the same first letter, and then among all jobs.
@@ -55,6 +46,17 @@ async def log_unknown(connection: Connection, jobs: list[str]) -> None:
                 log.warning("%s", warning)
 
 
+async def _exists(connection: Connection, job: str) -> bool:
+    request = job_pb2.GetJobRequest(name=job)
+    try:
+        if job.endswith("*"):
+            return bool(await _list_names(connection, prefix=job[:-1], limit=1))
+        await connection.call(GET_JOB, lambda: request, timeout=connection.options.timeout)
+    except errors.NotFound:
+        return False
+    return True
+
+
 async def _list_names(connection: Connection, prefix: str, limit: int) -> list[str]:
-    response = await fetch_jobs(connection, prefix, limit, "", connection.options.timeout)
+    response = await fetch_jobs(connection, prefix, limit, page_token="", timeout=connection.options.timeout)
     return [job.name for job in response.jobs]

@@ -29,6 +29,7 @@ import signal
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -81,6 +82,8 @@ FLUSH_TIMEOUT_S = 2.0
 # The number of keepalives to send per ``switch_staleness`` period, so that the switch state stays fresh.
 KEEPALIVES_PER_STALENESS = 4
 STARTED_REMEMBERED_MAX = 4_096
+# The first request to stop is graceful, and the second cancels the handlers.
+STOP_REQUESTS_MAX = 2
 
 Define = Callable[[], Awaitable[None]]
 
@@ -207,7 +210,6 @@ class Worker(Feed):
     def serve_in_thread(self, slots: int, finish_timeout: Seconds | None) -> None:
         """Serve jobs in a blocking call. An interrupt starts a graceful shutdown and is re-raised after it."""
         self._begin_serving(slots, finish_timeout, CallerContext(None))
-        interrupt: BaseException | None = None
         has_ctrl_c = False
 
         def on_signal(number: int) -> None:
@@ -221,17 +223,7 @@ class Worker(Feed):
         try:
             with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT):
                 ended = self._connection.io_thread.start(lambda: self.work(slots, self._finish_timeout))
-                while not ended.done():
-                    try:
-                        wait(ended)
-                    except BaseException as error:
-                        if ended.done():
-                            break
-                        # The wait itself was interrupted. Stop gracefully, then at once, and then give up waiting.
-                        interrupt = interrupt or error
-                        if self._stop_requests >= 2:
-                            raise
-                        self._request_stop()
+                interrupt = self._wait_through_interrupts(ended)
         finally:
             self._end_serving()
         if interrupt is not None:
@@ -239,6 +231,24 @@ class Worker(Feed):
         if has_ctrl_c:
             raise Interrupted(0)
         ended.result()
+
+    def _wait_through_interrupts(self, ended: Future[None]) -> BaseException | None:
+        """Block until `work` has ended, and return the first exception that has interrupted the wait, if any.
+
+        Each interrupt requests a stop. Once a further request would change nothing, the interrupt is raised.
+        """
+        interrupt: BaseException | None = None
+        while not ended.done():
+            try:
+                wait(ended)
+            except BaseException as error:
+                if ended.done():
+                    break
+                interrupt = interrupt or error
+                if self._stop_requests >= STOP_REQUESTS_MAX:
+                    raise
+                self._request_stop()
+        return interrupt
 
     def _begin_serving(self, slots: int, finish_timeout: Seconds | None, caller: CallerContext) -> None:
         timeout = seconds(finish_timeout, "finish_timeout")
@@ -265,16 +275,13 @@ class Worker(Feed):
         await stop.wait()
         self._connection.io_thread.post(self.stop)
 
-    def _request_stop(self, number: int | None = None) -> None:
-        """Request a graceful shutdown, or an immediate one if called again. Safe to call from any thread.
-
-        ``number`` is the signal that caused the request, if any.
-        """
+    def _request_stop(self, signal_number: int | None = None) -> None:
+        """Request a graceful shutdown, or an immediate one if called again. Safe to call from any thread."""
         self._stop_requests += 1
-        is_first_signal = number is not None and self._signal is None
+        is_first_signal = signal_number is not None and self._signal is None
         if is_first_signal:
             self._exit_deadline = time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S
-            self._signal = number
+            self._signal = signal_number
             self.hand_over()
         self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
 
@@ -300,7 +307,15 @@ class Worker(Feed):
         self._announce()
         await self._stopping.wait()
 
-        # The shutdown starts here.
+        self._begin_shutdown(finish_timeout)
+        await self._finish(finish_timeout)
+        if self._signal is not None and techniques.enabled("exit"):
+            self._schedule_forced_exit()
+        if self._rejection is not None:
+            raise self._rejection
+
+    def _begin_shutdown(self, finish_timeout: float) -> None:
+        """Offer no more slots, and notify the runs of the shutdown."""
         if self._runs:
             message = "stopping: %d runs have %g s to finish or to be handed over; a second signal cancels them"
             log.info(message, len(self._runs), finish_timeout)
@@ -309,16 +324,13 @@ class Worker(Feed):
         for running in self._runs.values():
             running.run.stopping.wants_hand_over |= self._hands_over  # It may have started during the signal.
             running.leftovers.wake(shutting_down=True)
-        await self._finish(finish_timeout)
 
-        # The signal would have ended the process. Force that exit in case `work` cannot return, as in a blocked loop.
-        if self._signal is not None and techniques.enabled("exit"):
-            left = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
-            if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
-                left = FORCE_EXIT_DELAY_S
-            self._exit_timer = asyncio.get_running_loop().call_later(left, self._force_exit)
-        if self._rejection is not None:
-            raise self._rejection
+    def _schedule_forced_exit(self) -> None:
+        """End the process after a signal even if `work` cannot return, as in a blocked event loop."""
+        delay_s = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
+        if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
+            delay_s = FORCE_EXIT_DELAY_S
+        self._exit_timer = asyncio.get_running_loop().call_later(delay_s, self._force_exit)
 
     def _end_serving(self) -> None:
         """Record that `work` has returned. Cancel the forced exit unless a handler is still running."""
@@ -352,13 +364,9 @@ class Worker(Feed):
 
     async def _finish(self, timeout: float) -> None:
         """Stop taking runs and wait for running handlers. Cancel them after ``timeout`` or on a second stop request."""
-        # `close` gives handlers no time to finish. Otherwise, announce that no slots are left, and wait for them.
-        if not self._closing:
-            self._announce()
-            waits = [asyncio.ensure_future(each) for each in (self._drain(timeout), self._cancel_now.wait())]
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            for each in waits:
-                each.cancel()
+        if not self._closing:  # `close` gives handlers no time to finish.
+            self._announce()  # The cluster learns that no slots are left.
+            await self._drain_until_second_stop(timeout)
         self._taking = False
         # `begin_close` may already have set a longer deadline.
         if not self._cancel_deadline:
@@ -369,6 +377,13 @@ class Worker(Feed):
         await self._wait_for_final_reports()
         self._stopping = None
         self._adjust_keepalives(self._connection.session)
+
+    async def _drain_until_second_stop(self, timeout: float) -> None:
+        draining = asyncio.ensure_future(self._drain(timeout))
+        second_stop = asyncio.ensure_future(self._cancel_now.wait())
+        await asyncio.wait([draining, second_stop], return_when=asyncio.FIRST_COMPLETED)
+        draining.cancel()
+        second_stop.cancel()
 
     async def _drain(self, timeout: float) -> None:
         """Give runs and leaders ``timeout`` seconds to finish. Begun effects may outlast a default timeout."""
@@ -400,15 +415,7 @@ class Worker(Feed):
     async def _wait_for_final_reports(self) -> None:
         """Wait for cancelled handlers to finish, and then for their reports to be sent."""
         loop = asyncio.get_running_loop()
-        waiters = [asyncio.ensure_future(running.over.wait()) for running in self._runs.values() if running.active]
-        if waiters:
-            timeout = max((self._cancel_deadline or 0) - time.monotonic(), 0)
-            _, unfinished = await asyncio.wait(waiters, timeout=timeout)
-            for waiter in unfinished:
-                waiter.cancel()
-        await self.leaders.wait_until_stopped((self._cancel_deadline or 0) - time.monotonic())
-        for running in self._runs.values():
-            self._log_stuck(running)
+        await self._wait_for_cancelled_handlers()
 
         # A handler that is still active ignores its cancellation, so its report is not waited for.
         deadline = loop.time() + FLUSH_TIMEOUT_S
@@ -417,6 +424,22 @@ class Worker(Feed):
         reports = self._tasks - stuck
         if reports:
             await asyncio.wait(reports, timeout=max(deadline - loop.time(), 0))
+
+    async def _wait_for_cancelled_handlers(self) -> None:
+        """Wait for handlers and leaders until the cancel deadline, and log the handlers that have not stopped."""
+        waiters = [asyncio.ensure_future(running.over.wait()) for running in self._runs.values() if running.active]
+        if waiters:
+            _, unfinished = await asyncio.wait(waiters, timeout=self._seconds_to_cancel_deadline())
+            for waiter in unfinished:
+                waiter.cancel()
+        await self.leaders.wait_until_stopped(self._seconds_to_cancel_deadline())
+        for running in self._runs.values():
+            self._log_stuck(running)
+
+    def _seconds_to_cancel_deadline(self) -> float:
+        if self._cancel_deadline is None:
+            return 0
+        return max(self._cancel_deadline - time.monotonic(), 0)
 
     @property
     def recently_cancelled(self) -> bool:
@@ -486,22 +509,14 @@ class Worker(Feed):
                 self._undefined = dict(self._definitions)
             try:
                 if self._slots and self._undefined:
-                    name, define = next(iter(self._undefined.items()))
-                    await define()
-                    self._undefined.pop(name, None)
+                    await self._send_next_definition()
                     continue
                 wanted = self._build_announcement(session)
                 if wanted == self._announced or not session.id:
                     # Either nothing has changed, or there is no session yet. `on_attach` announces the jobs once there
                     # is a session.
                     return
-                # A request without an answer may still take effect, so the previous announcement no longer counts.
-                self._announced = None
-                if self._slots:  # Report late outcomes first, or the next attempts would find those effects in doubt.
-                    await self._connection.flush_late_reports()
-                await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
-                self._announced = wanted
-                self._log_served(wanted.jobs, wanted.slots)
+                await self._send_announcement(session, wanted)
             # The connection has already replaced the session, so start again with the new one.
             except errors.SessionLost:
                 continue
@@ -510,6 +525,20 @@ class Worker(Feed):
             except (errors.Unavailable, errors.Overloaded, errors.Indefinite) as error:
                 log.warning("could not announce the served jobs, retrying: %s", error)
                 await asyncio.sleep(ANNOUNCE_RETRY_S)
+
+    async def _send_next_definition(self) -> None:
+        name, define = next(iter(self._undefined.items()))
+        await define()
+        self._undefined.pop(name, None)
+
+    async def _send_announcement(self, session: Session, wanted: _Announcement) -> None:
+        # A request without an answer may still take effect, so the previous announcement no longer counts.
+        self._announced = None
+        if self._slots:  # Report late outcomes first, or the next attempts would find those effects in doubt.
+            await self._connection.flush_late_reports()
+        await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
+        self._announced = wanted
+        self._log_served(wanted.jobs, wanted.slots)
 
     def _log_served(self, jobs: tuple[str, ...], slots: int) -> None:
         """Log an accepted announcement, and warn once about each served job that does not exist."""
@@ -575,33 +604,28 @@ class Worker(Feed):
 
         Return the time of the next check.
         """
-        mine = [each.run for each in self._runs.values() if each.run.session is session]
-        nearest = float("inf")
-        if mine or self.guards or self.leaders.leading:
-            is_switch_state_too_old = self._switches.stops()
-            if is_switch_state_too_old:
-                for run in mine:
-                    # Do not cancel a run that has just arrived for an unknown switch state. The cluster checked the
-                    # switches before it assigned the run.
-                    if now >= run.received_at + JUST_ASSIGNED_S:
-                        run.cancel(causes.SWITCH_STATE_UNKNOWN)
-                self._check_guards()
-            elif not self._switches.fail_open:
-                nearest = self._switches.stops_at()
-
-        in_danger = now >= session.validity.cancel_at
-        for run in mine:
-            if in_danger:
-                run.cancel(causes.SESSION_IN_DANGER)
-            elif now >= run.latest_deadline + DEADLINE_SLACK:
-                run.cancel(causes.TIMEOUT)
-            elif run.interrupt_cause is None:
-                nearest = min(nearest, run.latest_deadline + DEADLINE_SLACK)
+        runs = [each.run for each in self._runs.values() if each.run.session is session]
+        next_switch_check = float("inf")
+        if runs or self.guards or self.leaders.leading:
+            next_switch_check = self._enforce_switch_freshness(runs, now)
+        next_deadline = _enforce_deadlines(session, runs, now)
         for running in self._runs.values():
             running.call.check_loop_closed()
             if running.run.grace_over:
                 self._log_stuck(running)
-        return nearest
+        return min(next_switch_check, next_deadline)
+
+    def _enforce_switch_freshness(self, runs: list[ActiveRun], now: float) -> float:
+        """Stop runs, guards and leaders if the switch state is too old. Return when to check again, or infinity."""
+        is_too_old = self._switches.stops()
+        if not is_too_old:
+            return float("inf") if self._switches.fail_open else self._switches.stops_at()
+        for run in runs:
+            # A run that has just arrived continues, because the cluster checked the switches before assigning it.
+            if now >= run.received_at + JUST_ASSIGNED_S:
+                run.cancel(causes.SWITCH_STATE_UNKNOWN)
+        self._check_guards()
+        return float("inf")
 
     def on_session_end(self, session: Session) -> None:
         for running in list(self._runs.values()):
@@ -630,21 +654,22 @@ class Worker(Feed):
     def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
         """Start a new run. For a known one, only apply the allowance or the interrupt that its message carries."""
         known = self._runs.get((session, message.run_id))
-        # The share is the run's allowance from a budget. Version 0 means that the message has none.
-        if known is not None and message.share.version:
-            known.run.account.apply_share(message.share)
-        if known is not None and message.interrupted:
-            deadlines.interrupt(known.run, deadlines.interrupt_of(message))
-        if known is not None or self._started.get(message.run_id) == message.session_id:
-            return  # the handler was already started
-        if not message.job or session.ended is not None:
-            return  # An entry without a job name is only a summary, and the full run follows in a push.
-        # Remember the run beyond its end, so that a late copy of its message does not start it again.
+        if known is not None:
+            _update_run(known.run, message)
+            return
+        has_already_run = self._started.get(message.run_id) == message.session_id
+        is_only_a_summary = not message.job  # The full run follows in a push.
+        if has_already_run or is_only_a_summary or session.ended is not None:
+            return
+        self._remember_started(message)
+        self._start_run(session, message)
+
+    def _remember_started(self, message: job_pb2.Run) -> None:
+        """Remember a run beyond its end, so that a late copy of its message does not start it again."""
         self._started[message.run_id] = message.session_id
         self._started.move_to_end(message.run_id)
         if len(self._started) > STARTED_REMEMBERED_MAX:
             self._started.popitem(last=False)
-        self._start_run(session, message)
 
     def _start_run(self, session: Session, message: job_pb2.Run) -> None:
         """Start the handler of a new run, or report at once why it does not start."""
@@ -653,30 +678,34 @@ class Worker(Feed):
         deadlines.set_deadline(run)
         handler = self.handlers.of(message.job)
         if message.interrupted or handler is None or not self._taking:
-            # The handler will not run. Report a cost of zero, or the run's whole budget allowance would count as spent.
-            run.account.spend(0, 0)
-        if message.interrupted:
-            deadlines.interrupt(run, deadlines.interrupt_of(message))
+            self._decline_run(run, has_handler=handler is not None)
+            return
+
+        log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, message.attempt, run.due.isoformat())
+        run.stopping.spares_effects = True
+        run.stopping.wants_hand_over = self._hands_over
+        call = self.handlers.start(handler, view, self._caller)
+        running = _Running(run, call, Leftovers(run, call))
+        self._runs[session, run.run_id] = running
+        running.leftovers.wake(shutting_down=not self._slots)
+        run.stop = lambda: self._stop(running)
+        running.task = self._spawn(self._supervise(running))
+        self.slot_warning.schedule_check()
+        session.hooks.rearm()
+
+    def _decline_run(self, run: ActiveRun, *, has_handler: bool) -> None:
+        """Report a run that does not start because of an interrupt, a shutdown or a missing handler."""
+        _record_zero_cost(run)
+        if run.message.interrupted:
+            deadlines.interrupt(run, deadlines.interrupt_of(run.message))
             self._spawn(self._reports.report_not_started(run))
-        elif handler is None or not self._taking:
-            why = "has no handler for the job" if handler is None else "has stopped working"
-            text = f"not started: this agent {why}"
-            # A shutdown uses up no attempt (``disturbed``), but a missing handler does.
-            self._spawn(self._reports.report_failure(run, text, disturbed=handler is not None, nothing_done=True))
+        elif has_handler:
+            text = "not started: this agent has stopped working"
+            # ``disturbed`` keeps the shutdown from using up an attempt.
+            self._spawn(self._reports.report_failure(run, text, disturbed=True, nothing_done=True))
         else:
-            log.info(
-                "run %s of %s starts: attempt %d, due %s", run.run_id, run.job, message.attempt, run.due.isoformat()
-            )
-            run.stopping.spares_effects = True
-            run.stopping.wants_hand_over = self._hands_over
-            call = self.handlers.start(handler, view, self._caller)
-            running = _Running(run, call, Leftovers(run, call))
-            self._runs[session, run.run_id] = running
-            running.leftovers.wake(shutting_down=not self._slots)
-            run.stop = lambda: self._stop(running)
-            running.task = self._spawn(self._supervise(running))
-            self.slot_warning.schedule_check()
-            session.hooks.rearm()
+            text = "not started: this agent has no handler for the job"
+            self._spawn(self._reports.report_failure(run, text, disturbed=False, nothing_done=True))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._connection.spawn(work)
@@ -690,30 +719,13 @@ class Worker(Feed):
         call = running.call
         try:
             await asyncio.wait({call.outcome})
-            left = await running.leftovers.wait(lambda: running.lost)
+            leftover_names = await running.leftovers.wait(lambda: running.lost)
             # A delayed cancellation is still waiting for the run's begun effects.
             if running.sparing is not None:
                 await running.sparing
             await run.extensions.after_handler(run)
             running.over.set()
-
-            not_started = _never_started(run, call.outcome)
-            if not_started:
-                # Without a reported cost, the run's whole budget allowance would count as spent.
-                run.account.spend(0, 0)
-            elif _ran_out_of_time(run, call.outcome):
-                # The local deadline is slightly earlier than the cluster's. Wait for the interrupt, so that the attempt
-                # counts as a timeout and not as a failure. `tick` cancels the run if no interrupt arrives.
-                await running.cancelled.wait()
-            if running.lost:
-                _log_lost(run, call.outcome, not_started=not_started)
-                run.account.settle_lost()
-            elif not_started:
-                await self._reports.report_not_started(run)
-            else:
-                if run.stopping.stopped_before:  # The cluster must not assign the next attempt to this replica.
-                    await self._wait_for_announcement(float("inf"))
-                await self._reports.report_outcome(run, call.outcome, left)
+            await self._report(running, leftover_names)
         finally:
             if not call.outcome.done():
                 call.cancel()
@@ -723,6 +735,28 @@ class Worker(Feed):
             # A lost run was deducted from the announced slots while its handler kept running.
             if running.lost and self._slots:
                 self._announce()
+
+    async def _report(self, running: _Running, leftover_names: list[str]) -> None:
+        """Report a run whose handler has ended. For a lost run, report only the cost."""
+        run = running.run
+        outcome = running.call.outcome
+        not_started = _never_started(run, outcome)
+        if not_started:
+            _record_zero_cost(run)
+        elif _ran_out_of_time(run, outcome):
+            # The local deadline is slightly earlier than the cluster's. Wait for the interrupt, so that the attempt
+            # counts as a timeout and not as a failure. `tick` cancels the run if no interrupt arrives.
+            await running.cancelled.wait()
+
+        if running.lost:
+            _log_lost(run, outcome, not_started=not_started)
+            run.account.settle_lost()
+        elif not_started:
+            await self._reports.report_not_started(run)
+        else:
+            if run.stopping.stopped_before:  # The cluster must not assign the next attempt to this replica.
+                await self._wait_for_announcement(deadline=float("inf"))
+            await self._reports.report_outcome(run, outcome, leftover_names)
 
     def _stop(self, running: _Running) -> None:
         """Cancel the handler of a cancelled run: at once, or when its begun effects have ended."""
@@ -767,6 +801,35 @@ class Worker(Feed):
                 "the handler of run %s of %s has not stopped (%s); it keeps its slot",
                 running.run.run_id, running.run.job, running.run.interrupt_cause,
             )  # fmt: skip
+
+
+def _enforce_deadlines(session: Session, runs: list[ActiveRun], now: float) -> float:
+    """Cancel overdue runs, or all runs if the session is about to expire. Return the next deadline, or infinity."""
+    next_deadline = float("inf")
+    is_session_in_danger = now >= session.validity.cancel_at
+    for run in runs:
+        deadline = run.latest_deadline + DEADLINE_SLACK
+        if is_session_in_danger:
+            run.cancel(causes.SESSION_IN_DANGER)
+        elif now >= deadline:
+            run.cancel(causes.TIMEOUT)
+        elif run.interrupt_cause is None:
+            next_deadline = min(next_deadline, deadline)
+    return next_deadline
+
+
+def _update_run(run: ActiveRun, message: job_pb2.Run) -> None:
+    """Apply the budget allowance and the interrupt from a later copy of the run's message."""
+    has_allowance = message.share.version != 0
+    if has_allowance:
+        run.account.apply_share(message.share)
+    if message.interrupted:
+        deadlines.interrupt(run, deadlines.interrupt_of(message))
+
+
+def _record_zero_cost(run: ActiveRun) -> None:
+    """Record that a run has spent nothing. Without a reported cost, its whole allowance would count as spent."""
+    run.account.spend(0, 0)
 
 
 def _log_lost(run: ActiveRun, outcome: asyncio.Future[Any], *, not_started: bool) -> None:

@@ -73,13 +73,13 @@ class RunRight:
         return 0.0 if self.ended else max(self.own_until - self.session.clock(), 0.0)
 
     def raise_if_cancelled(self) -> None:
-        if not self.valid:
-            # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`. Work out a
-            # fallback cause for the error message.
-            unknown = self.session.clock() < self.deadline and self.connection.switches.stops()
-            noticed = causes.SWITCH_STATE_UNKNOWN if unknown else "its deadline has passed"
-            cause = self.interrupt_cause or self.session.ended or noticed
-            raise errors.RunEnded(f"run {self.run_id} of {self.job} must stop: {cause}", reason="RUN_INTERRUPTED")
+        if self.valid:
+            return
+        # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`.
+        is_switch_state_unknown = self.session.clock() < self.deadline and self.connection.switches.stops()
+        fallback_cause = causes.SWITCH_STATE_UNKNOWN if is_switch_state_unknown else "its deadline has passed"
+        cause = self.interrupt_cause or self.session.ended or fallback_cause
+        raise errors.RunEnded(f"run {self.run_id} of {self.job} must stop: {cause}", reason="RUN_INTERRUPTED")
 
     def handle_interrupt(self, message: session_pb2.RunInterrupted, until: float = float("inf")) -> None:
         """Handle an interrupt from the sidecar. The handler gets a grace period, which ends by ``until``."""

@@ -101,11 +101,9 @@ class TenureMiddleware(AgentMiddleware):
         """Create the loop of a graph, identified by its conversation and its data, or by the user's key."""
         state = request.state
         runtime = request.runtime
-        inputs = graph.inputs
         config = get_config()
-        given = inputs.get("messages") if isinstance(inputs, dict) else None
-        # A summary may already have replaced the given messages.
-        given = convert_to_messages(given if isinstance(given, list) else [])
+        # In the state, a summary may already have replaced the given messages.
+        given = _list_given_messages(graph.inputs)
         texts = list_user_contents([*state["messages"], *given])
         texts += [each.text for each in given if each.type == "ai"]
         # A sub-agent inherits files whose names and times can be new in a replay. Its enclosing call identifies it.
@@ -119,6 +117,11 @@ class TenureMiddleware(AgentMiddleware):
         if any(each.type == "ai" for each in state["messages"]):
             loop.restored = functools.partial(_list_restored_calls, graph, request, [each.content for each in given])
         return loop
+
+
+def _list_given_messages(inputs: Any) -> Any:
+    messages = inputs.get("messages") if isinstance(inputs, dict) else None
+    return convert_to_messages(messages if isinstance(messages, list) else [])
 
 
 def _find_name(graph: Chain, config: Any) -> str:
@@ -153,9 +156,9 @@ def _list_restored_calls(
 
     # A graph that resumes at its tools may have finished any of the calls. Otherwise the replies show which it has.
     answered = {each.tool_call_id for each in messages if each.type == "tool"}
-    in_tools = isinstance(request, ToolCallRequest)
+    resumes_at_tools = isinstance(request, ToolCallRequest)
     calls = enumerate(message.tool_calls)
-    return [(index, each["name"], each["args"]) for index, each in calls if in_tools or each["id"] in answered]
+    return [(index, each["name"], each["args"]) for index, each in calls if resumes_at_tools or each["id"] in answered]
 
 
 async def _call_model(
@@ -205,10 +208,10 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
     call = request.tool_call
     messages = request.state["messages"]
     kind = find_kind(request.tool, call["args"], driver)
-    watch = Watch(loop, call["id"], kind is Kind.EFFECT, is_delegation(request.tool))
+    watch = Watch(loop, call["id"], is_effect=kind is Kind.EFFECT, is_delegation=is_delegation(request.tool))
     index = _find_index(call, messages)
     channels = Channels(request)
-    told = []  # the reply into which an error handler or an inner middleware has turned the tool's error
+    error_replies = []  # the reply into which an error handler or an inner middleware has turned the tool's error
 
     async def invoke() -> Any:
         """Return the tool's result in storable form. Raise its real error, even if LangChain has made a reply of it."""
@@ -219,20 +222,18 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
                 raise
         else:
             if watch.error is None:
-                # Store only the text if `_restore_reply` can rebuild the message from it.
-                plain = isinstance(result, ToolMessage) and result == _reply(call, result.text)
-                return result.content if plain else store(result, messages)
-            told.append(store(result, messages))
+                return _store_reply(call, result, messages)
+            error_replies.append(store(result, messages))
 
         # The tool has failed. With invalid arguments it has never run, so the model can safely get the reply.
-        if told and _is_invalid_call(watch.error):
-            return Told(told[0])
+        if error_replies and _is_invalid_call(watch.error):
+            return Told(error_replies[0])
         raise watch.error
 
     def tell(error: Exception) -> Any:
-        if not told:
+        if not error_replies:
             raise error
-        return told[0]
+        return error_replies[0]
 
     graph.raised[index] = call  # It stays there only if the block below raises.
     with channels.recording():
@@ -240,6 +241,12 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
         value = await loop.tool(driver, index, call["name"], call["args"], kind, work, tell, state=channels.state)
     graph.raised.pop(index, None)
     return _restore_reply(call, value, messages)
+
+
+def _store_reply(call: Any, result: Any, messages: list[BaseMessage]) -> Any:
+    """Convert a tool's result to data. Keep only its text if `_restore_reply` needs no more."""
+    is_plain_text = isinstance(result, ToolMessage) and result == _reply(call, result.text)
+    return result.content if is_plain_text else store(result, messages)
 
 
 def _restore_reply(call: Any, value: Any, messages: list[BaseMessage]) -> Any:

@@ -148,6 +148,9 @@ def _list_messages(arguments: dict[str, Any]) -> list[Any]:
 
 def _reject_unrecorded_tools(config: _Config, given: Any) -> Any:
     """Return the user's hooks with one more check, because nothing obliges the SDK to call the recording copies."""
+    given = RunHooksBase() if given is None else given
+    if not isinstance(given, RunHooksBase):
+        return given  # The SDK explains the mistake.
 
     async def on_tool_start(context: Any, agent: Any, tool: Any) -> None:
         if isinstance(tool, agents.FunctionTool) and not any(tool is each for each in config.tools):
@@ -156,9 +159,6 @@ def _reject_unrecorded_tools(config: _Config, given: Any) -> Any:
             config.loop.check()  # This raises that error.
         await given.on_tool_start(context, agent, tool)
 
-    given = RunHooksBase() if given is None else given
-    if not isinstance(given, RunHooksBase):
-        return given  # The SDK explains the mistake.
     hooks = RunHooksBase()
     vars(hooks).update({name: getattr(given, name) for name in dir(hooks) if name.startswith("on_")})
     hooks.on_tool_start = on_tool_start
@@ -345,15 +345,8 @@ def _record(config: _Config, tool: Any) -> Any:
         message = f"the tool {tool.name!r} has needs_approval, but an interrupted loop cannot be resumed inside a run"
         raise errors.InvalidArgument(f"{message}. Use @tenure.effect(approval=True) instead")
 
-    # An agent behind a tool records its own effects, so the call around it is only a step.
     agent = internals.find_inner_agent(tool)
-    declared = getattr(tool, "mcp_annotations", None)
-    hints = {} if declared is None else declared.model_dump(by_alias=True)
-    read_only = agent is not None or hints.get("readOnlyHint") is True
-    kind = kind_of(getattr(tool, "__wrapped__", tool.on_invoke_tool), read_only=read_only)
-    servers = internals.list_mcp_servers(tool, config.agent)
-    if kind is Kind.EFFECT and any(getattr(each, "max_retry_attempts", 0) for each in servers):
-        raise errors.InvalidArgument(f"the tool {tool.name!r} could act twice. Remove its server's max_retry_attempts")
+    kind = _choose_kind(config, tool, has_inner_agent=agent is not None)
 
     async def call(context: Any, text: str) -> Any:
         await config.guardrails.wait()
@@ -370,10 +363,24 @@ def _record(config: _Config, tool: Any) -> Any:
         return result.value if isinstance(result, Told) else result
 
     # `_invoke` applies the tool's timeout inside the recorded call.
-    return _raising(tool, on_invoke_tool=call, timeout_seconds=None)
+    return _copy_as_raising(tool, on_invoke_tool=call, timeout_seconds=None)
 
 
-def _raising(tool: Any, **fields: Any) -> Any:
+def _choose_kind(config: _Config, tool: Any, *, has_inner_agent: bool) -> Kind:
+    """Return how to record a tool's calls. Reject an effect that the SDK could retry by itself."""
+    declared = getattr(tool, "mcp_annotations", None)
+    hints = {} if declared is None else declared.model_dump(by_alias=True)
+    # An agent behind a tool records its own effects, so the call around it is only a step.
+    read_only = has_inner_agent or hints.get("readOnlyHint") is True
+    kind = kind_of(getattr(tool, "__wrapped__", tool.on_invoke_tool), read_only=read_only)
+    servers = internals.list_mcp_servers(tool, config.agent)
+    if kind is Kind.EFFECT and any(getattr(each, "max_retry_attempts", 0) for each in servers):
+        raise errors.InvalidArgument(f"the tool {tool.name!r} could act twice. Remove its server's max_retry_attempts")
+
+    return kind
+
+
+def _copy_as_raising(tool: Any, **fields: Any) -> Any:
     """Return a copy that raises its errors. The SDK would turn them into text, and thereby hide a doubt."""
     changed = copy.copy(tool)
     vars(changed).update(fields, timeout_behavior="raise_exception")
@@ -382,13 +389,13 @@ def _raising(tool: Any, **fields: Any) -> Any:
 
 async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
     """Call the user's tool so that it raises its errors. An ``agent`` behind the tool gets a loop of its own."""
-    loop = None if agent is None else _start_loop(agent, [], context, None, config.key)
+    loop = None if agent is None else _start_loop(agent, messages=[], context=context, data=None, key=config.key)
     if loop is None:
         context.run_config = config.given
     else:
         context.run_config = _Config(loop, agent, config.given, config.key)
         context.run_config.input_queue = None  # The SDK would build a new configuration to remove the outer queue.
-    raising = _raising(tool)
+    raising = _copy_as_raising(tool)
     if not hasattr(tool.on_invoke_tool, BUILT_BY_SDK):  # A subclass's method must see the user's object.
         raising.on_invoke_tool = tool.on_invoke_tool
     try:

@@ -144,6 +144,13 @@ class _Operations(JournalCallableOperationBackend):
         return await recorder.operate(ctx, name.rpartition("__")[2], arguments, body)
 
 
+def _describe_framework() -> Framework:
+    # With ``tool_error_behavior="error"``, a ToolError stands for MCP's ``isError``.
+    mcp = sys.modules.get("fastmcp.exceptions")
+    answers = (*ANSWERS, mcp.ToolError) if mcp else tuple(ANSWERS)
+    return Framework(answers=answers, contexts=(ai.RunContext,))
+
+
 class _Recorder(capabilities.AbstractCapability):
     """One run of an agent. It is outermost, so it also sees the models and tools that other capabilities add."""
 
@@ -165,10 +172,7 @@ class _Recorder(capabilities.AbstractCapability):
         """Return a new recorder with the loops for one run of the agent. Outside a Tenure run, record nothing."""
         if find_run() is None:
             return self
-        # With ``tool_error_behavior="error"``, this exception stands for MCP's ``isError``.
-        mcp = sys.modules.get("fastmcp.exceptions")
-        answers = (*ANSWERS, mcp.ToolError) if mcp else tuple(ANSWERS)
-        framework = Framework(answers, (ai.RunContext,))
+        framework = _describe_framework()
         texts = [*list_contents(ctx.messages, ai.UserPromptPart | ai.TextPart), ctx.prompt]
         texts.append(getattr(ctx, "user_id", None))
         key = self._key(ctx) if callable(self._key) else self._key
@@ -296,11 +300,7 @@ class _Model(_Watched):
             await asyncio.wait([turn, asked], return_when=asyncio.FIRST_COMPLETED)
             is_replayed = turn.done()
             if is_replayed:
-                stored = turn.result()
-                parameters = model_request_parameters.with_default_output_mode(stored.get("output_mode", "auto"))
-                _, parameters = self.prepare_request(model_settings, parameters)
-                whole = RESPONSE.validate_python(stored)
-                yield models.CompletedStreamedResponse(whole, model_request_parameters=parameters, replay_events=True)
+                yield self._replay_stream(turn.result(), model_settings, model_request_parameters)
                 return
 
             stream = super().request_stream(messages, model_settings, model_request_parameters, run_context)
@@ -320,6 +320,14 @@ class _Model(_Watched):
                 await turn
         finally:
             turn.cancel()
+
+    def _replay_stream(
+        self, stored: Any, model_settings: Any, model_request_parameters: Any
+    ) -> models.StreamedResponse:
+        parameters = model_request_parameters.with_default_output_mode(stored.get("output_mode", "auto"))
+        _, parameters = self.prepare_request(model_settings, parameters)
+        whole = RESPONSE.validate_python(stored)
+        return models.CompletedStreamedResponse(whole, model_request_parameters=parameters, replay_events=True)
 
     async def _turn(self, messages: list[ai.ModelMessage], ask: Callable[[], Awaitable[Any]]) -> Any:
         """Run a request as the loop's next turn. A failed poll discards its background response."""
@@ -377,6 +385,10 @@ class _NotingContext(ai.RunContext):
         return enqueue_id
 
 
+def _attach_notes(noting: _NotingContext, value: Any) -> Any:
+    return {NOTES: noting.notes, "value": value} if noting.notes else value
+
+
 class _Unanswered(Exception):
     """A timeout or a transport error that pydantic-ai has presented as the tool's own `ModelRetry`."""
 
@@ -395,13 +407,10 @@ class _Tools(ai.WrapperToolset):
             raise ai.UserError(f"{message}. In your own code, call a function with @tenure.effect or @tenure.step")
         noting = _NotingContext(**{each.name: getattr(ctx, each.name) for each in fields(ctx) if each.init}, notes=[])
 
-        def with_notes(value: Any) -> Any:
-            return {NOTES: noting.notes, "value": value} if noting.notes else value
-
         async def invoke() -> Any:
             try:
                 with durable_unit_scope():
-                    return with_notes(await self.wrapped.call_tool(name, tool_args, noting, tool))
+                    return _attach_notes(noting, await self.wrapped.call_tool(name, tool_args, noting, tool))
             except ai.ModelRetry as retry:
                 if (cause := _find_hidden_failure(retry)) is not None:
                     raise _Unanswered(retry.message) from cause
@@ -414,10 +423,10 @@ class _Tools(ai.WrapperToolset):
                 definition = tool.tool_def
                 try:
                     result = await hook(ctx, call=call, tool_def=definition, args=tool_args, error=error)
-                    return with_notes({"result": result})
+                    return _attach_notes(noting, {"result": result})
                 except (*ANSWERS, ValidationError) as answer:
                     error = answer
-            return with_notes(_store_answer(error))
+            return _attach_notes(noting, _store_answer(error))
 
         index = f"{ctx.run_step} {position} {ctx.tool_call_approved}"
         state = find_capability_state(ctx)
@@ -432,13 +441,17 @@ class _Tools(ai.WrapperToolset):
         if (stack := _until_counted.get()) is not None:
             stack.enter_context(self.loop.counting())
 
-        # A `Told` has the text of a rejection, an answer from `_store_answer`, or the result of the error hook.
-        if not isinstance(result, Told) or isinstance(value, str):
-            return value
-        for kind in ANSWERS:
-            if kind.__name__ in value:
-                raise kind(**value[kind.__name__])
-        return value["result"]
+        return _return_or_raise(value) if isinstance(result, Told) else value
+
+
+def _return_or_raise(told: Any) -> Any:
+    """Return the text of a rejection or the error hook's result. Raise an answer that `_store_answer` has stored."""
+    if isinstance(told, str):
+        return told
+    for kind in ANSWERS:
+        if kind.__name__ in told:
+            raise kind(**told[kind.__name__])
+    return told["result"]
 
 
 def _store_answer(error: Exception) -> dict[str, Any]:

@@ -65,33 +65,15 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
     """
     database = Database(connection)
     sent = 0
-    last = 0  # the highest message ID so far
+    highest_id = 0
     failures: list[str] = []
     stopped: set[str] = set()  # the lanes in which a message has failed
 
-    async def execute_fenced(statement: str, *values: object) -> list[Any]:
-        """Run one statement in its own fenced transaction. Repeat it after a serialization failure."""
-        while True:
-            try:
-                async with fenced_transaction(database, right, None, ""):
-                    return await database.rows(statement, *values)
-            except Exception as error:
-                if sqlstate_of(error) != SERIALIZATION_FAILURE:
-                    raise
-
-    async def set_aside(number: int) -> bool:
-        try:
-            await execute_fenced(SET_ASIDE, number)
-        except Exception as error:
-            if sqlstate_of(error) != NO_FUNCTION:
-                raise
-            return False  # an older schema: the message stays in the outbox, like any other that failed
-        return True
-
     # Failed messages stay in the table. The query skips them by their stopped lane, or by ID if they have no lane.
-    while batch := await execute_fenced(WAITING, last, [*stopped], BATCH):
-        last = max(last, batch[-1][0])  # A message in a lane can have a lower ID than those of earlier batches.
-        for number, key, topic, body, headers, lane in batch:
+    while batch := await _execute_fenced(database, right, WAITING, highest_id, [*stopped], BATCH):
+        # A message in a lane can have a lower ID than those of earlier batches.
+        highest_id = max(highest_id, batch[-1][0])
+        for message_id, key, topic, body, headers, lane in batch:
             if lane in stopped:
                 continue
             raise_if_over(right)
@@ -99,19 +81,41 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
                 await await_if_needed(send(Message(key, topic, json.loads(body), json.loads(headers), lane)))
             except Exception as error:  # noqa: BLE001  stored with the message and reported at the end
                 text = _format_for_storage(error)
-                await execute_fenced(FAILED, text, number)
-                if isinstance(error, Undeliverable) and await set_aside(number):
+                await _execute_fenced(database, right, FAILED, text, message_id)
+                if isinstance(error, Undeliverable) and await _set_aside(database, right, message_id):
                     log.warning("message %r was moved to the table tenure.undeliverable: %s", key, text)
                     continue
                 failures.append(f"{topic} {key}: {text}")
                 if lane is not None:
                     stopped.add(lane)
                 continue
-            await execute_fenced(SENT, number)
+            await _execute_fenced(database, right, SENT, message_id)
             sent += 1
     if failures:
         raise Retry(f"{sent} messages were sent, {len(failures)} were not; the first: {failures[0]}")
     return sent
+
+
+async def _execute_fenced(database: Database, right: Right, statement: str, *values: object) -> list[Any]:
+    """Run one statement in its own fenced transaction. Repeat it after a serialization failure."""
+    while True:
+        try:
+            async with fenced_transaction(database, right, key=None, name=""):
+                return await database.rows(statement, *values)
+        except Exception as error:
+            if sqlstate_of(error) != SERIALIZATION_FAILURE:
+                raise
+
+
+async def _set_aside(database: Database, right: Right, message_id: int) -> bool:
+    """Move a message to ``tenure.undeliverable``, and return whether that was possible."""
+    try:
+        await _execute_fenced(database, right, SET_ASIDE, message_id)
+    except Exception as error:
+        if sqlstate_of(error) != NO_FUNCTION:
+            raise
+        return False  # an older schema: the message stays in the outbox, like any other that failed
+    return True
 
 
 def _format_for_storage(error: Exception) -> str:

@@ -97,10 +97,7 @@ async def _run_fenced(
     redis: Any, right: Right, commands: Sequence[Command], name: str, key: str = "", keep: Seconds = KEEP_S
 ) -> list[Any]:
     """Run the commands through the script ``FENCED``, and return their replies. With a ``key``, they run only once."""
-    for number, command in enumerate(commands, 1):
-        if not isinstance(command, (tuple, list)) or not 1 <= len(command) <= WORDS_MAX:
-            message = f'command {number} must be a tuple of 1 to {WORDS_MAX} words, such as ("SET", "report", text)'
-            raise errors.InvalidArgument(message, facts={"field": "commands"})
+    _check_commands(commands)
     keep_ms = math.ceil(seconds(keep, "keep", zero=False) * 1000) if key else 0
     raise_if_over(right)
     # A backfill has the same idempotency key as the original occurrence, but its default fence name may differ. Both
@@ -127,3 +124,10 @@ async def _run_fenced(
         done, why = answer
         raise ResponseError(f"command {done + 1} failed, after {done} had taken effect: {text(why)}")
     return correct(*answer)  # Restore the large integers that the script has rounded.
+
+
+def _check_commands(commands: Sequence[Command]) -> None:
+    for number, command in enumerate(commands, 1):
+        if not isinstance(command, (tuple, list)) or not 1 <= len(command) <= WORDS_MAX:
+            message = f'command {number} must be a tuple of 1 to {WORDS_MAX} words, such as ("SET", "report", text)'
+            raise errors.InvalidArgument(message, facts={"field": "commands"})

@@ -88,7 +88,7 @@ class _Hold:
 
 
 class _Lock(Generic[L]):
-    _threads: ClassVar[bool]  # True for the blocking form
+    _is_synchronous: ClassVar[bool]
 
     def __init__(
         self,
@@ -109,8 +109,8 @@ class _Lock(Generic[L]):
         Pass a redis-py client as ``also`` for as long as old replicas still take this lock in Redis. A ``pattern`` such
         as ``order:*`` lets many lock names share one `ChangeOver` record.
         """
-        kind = SyncClient if self._threads else Client
-        other = "AsyncLock" if self._threads else "Lock"
+        kind = SyncClient if self._is_synchronous else Client
+        other = "AsyncLock" if self._is_synchronous else "Lock"
         if not isinstance(client, (Agent, kind)):
             needs = f"a tenure.Agent or a tenure.{kind.__name__}, not {type(client).__name__}"
             raise TypeError(f"{type(self).__name__} needs {needs}; pass a Redis client as also=")
@@ -122,7 +122,7 @@ class _Lock(Generic[L]):
         self.blocking = blocking
         self.blocking_timeout = blocking_timeout
         self.raise_on_release_error = raise_on_release_error
-        self.redis = None if also is None else require_client(also, blocking=self._threads, otherwise=other)
+        self.redis = None if also is None else require_client(also, blocking=self._is_synchronous, otherwise=other)
         self._tenure = client
         # The default pattern matches only this name, so its wildcards are escaped.
         self._pattern = pattern or re.sub(r"[*?\[\\]", r"\\\g<0>", text(name))
@@ -147,7 +147,7 @@ class _Lock(Generic[L]):
     async def _client(self, wait: float = 0.0) -> Any:
         if not isinstance(self._tenure, Agent):
             return self._tenure
-        return await borrow_client(self._tenure, blocking=self._threads, wait=wait)
+        return await borrow_client(self._tenure, blocking=self._is_synchronous, wait=wait)
 
     async def _acquire(self, sleep: float, blocking: bool | None, wait: float | None, token: str | bytes) -> bool:
         """Take the lease, and during a migration also the Redis lock. Return False if the wait ends first."""
@@ -162,13 +162,7 @@ class _Lock(Generic[L]):
                 hold = _Hold(await await_if_needed(client.acquire(self.name, wait=left, metadata=text(token))))
             except errors.LeaseHeld:
                 return False
-            taken_at = None
-            try:
-                taken_at = time.monotonic() if self.redis is None else await self._take_old(hold, sleep, deadline)
-            finally:
-                if taken_at is None:
-                    with suppress(RedisError):
-                        await hold.release()
+            taken_at = await self._complete_or_release(hold, sleep, deadline)
             if taken_at is not None:
                 if self.timeout:
                     hold.expire_at(taken_at + self.timeout)
@@ -178,6 +172,17 @@ class _Lock(Generic[L]):
             # there is time for another try, start again with the lease.
             if time.monotonic() + sleep > deadline:
                 return False
+
+    async def _complete_or_release(self, hold: _Hold, sleep: float, deadline: float) -> float | None:
+        """Add the Redis lock, if any, and return when it was taken. On failure, release the lease and return None."""
+        taken_at = None
+        try:
+            taken_at = time.monotonic() if self.redis is None else await self._take_old(hold, sleep, deadline)
+        finally:
+            if taken_at is None:
+                with suppress(RedisError):
+                    await hold.release()
+        return taken_at
 
     async def _take_old(self, hold: _Hold, sleep: float, deadline: float) -> float | None:
         """Take the lock in Redis, and return when it was taken. Return None after a timeout or if the lease is lost."""
@@ -199,7 +204,7 @@ class _Lock(Generic[L]):
                 await note(self.redis, "old_seen", self._pattern)
             if time.monotonic() + sleep > deadline:
                 break
-            pause = time.sleep if self._threads else asyncio.sleep
+            pause = time.sleep if self._is_synchronous else asyncio.sleep
             await await_if_needed(pause(sleep))
         return None
 
@@ -239,7 +244,7 @@ class _Lock(Generic[L]):
         return True
 
     async def _enter(self) -> Self:
-        if not await self._acquire(self.sleep, None, None, ""):
+        if not await self._acquire(self.sleep, blocking=None, wait=None, token=""):
             raise LockError(f"the lock {self.name!r} did not become free in time")
         return self
 
@@ -259,7 +264,7 @@ class _Lock(Generic[L]):
 class Lock(_Lock[SyncLease]):
     """A replacement for redis-py's lock. Write ``Lock(agent, name, ...)`` instead of ``redis.lock(name, ...)``."""
 
-    _threads = True
+    _is_synchronous = True
 
     def acquire(
         self,
@@ -291,7 +296,7 @@ class Lock(_Lock[SyncLease]):
 
     def reacquire(self) -> bool:
         """Reset the remaining time to ``timeout``."""
-        return run_without_loop(self._extend(self.timeout, True))
+        return run_without_loop(self._extend(self.timeout, replace=True))
 
     def change_over(self) -> ChangeOver | None:
         """Return the lock's migration status, or None without ``also`` or before the first `acquire`."""
@@ -307,7 +312,7 @@ class Lock(_Lock[SyncLease]):
 class AsyncLock(_Lock[Lease]):
     """A replacement for the lock of ``redis.asyncio``. `Lock` describes the methods."""
 
-    _threads = False
+    _is_synchronous = False
 
     async def acquire(
         self,
@@ -331,7 +336,7 @@ class AsyncLock(_Lock[Lease]):
         return await self._extend(additional_time, replace_ttl)
 
     async def reacquire(self) -> bool:
-        return await self._extend(self.timeout, True)
+        return await self._extend(self.timeout, replace=True)
 
     async def change_over(self) -> ChangeOver | None:
         return await self._change_over()

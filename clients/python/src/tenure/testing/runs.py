@@ -144,7 +144,19 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
 
 def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     """Return the definition of the handler's job, with the arguments of `run` applied as overrides."""
-    job = given.get("job", "test")
+    spec = _copy_declared_spec(handler, given.get("job", "test"))
+    if "zone" in given:
+        time_zone(given["zone"])  # This only validates the name.
+        spec.schedule.zone = given["zone"]
+    if "delivery" in given:
+        spec.delivery = job_spec({"delivery": given["delivery"]}).delivery
+    if "payload" in given:
+        spec.payload = encode_value(given["payload"], "payload")
+    return spec
+
+
+def _copy_declared_spec(handler: Callable[[Any], Any], job: str) -> job_pb2.JobSpec:
+    """Return the job's definition from the handler's decorators or the fake cluster, or else an empty one."""
     spec = job_pb2.JobSpec()
     check_job_name(job.rpartition("/")[2], "job")
     specs = specs_of(handler)
@@ -161,13 +173,6 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
         check_spec(spec, "spec")
         check_can_run(spec)
 
-    if "zone" in given:
-        time_zone(given["zone"])  # This only validates the name.
-        spec.schedule.zone = given["zone"]
-    if "delivery" in given:
-        spec.delivery = job_spec({"delivery": given["delivery"]}).delivery
-    if "payload" in given:
-        spec.payload = encode_value(given["payload"], "payload")
     return spec
 
 
@@ -271,24 +276,28 @@ class _Case:
                     "the handler keeps asking for approvals. Do its arguments change each time?"
                 )
                 break
-            check_starting_deadline(self.spec, history.attempts)
-            self.raised = None
-            # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
-            sidecar.limit_holds.clear()
-            forget_models(state_of(client).connection)
-            self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
-            history.cap.start_attempt(self.spec)
-
-            run = sidecar.start_run(client.session_id, history)
-            sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
-            sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
-            sidecar.on_effect[run.run_id] = functools.partial(self._after_effect, sidecar)
-            await until(functools.partial(state_of(client).worker.has_ended, run.run_id))
-            if run.run_id in sidecar.runs:  # the client has given up on its report
-                sidecar.lose(run, "holder_lost")
+            await self._run_attempt(sidecar, client, history)
             if history.outcome.state != RETRYING or self._test_is_broken():
                 break
         return self._summarize(history)
+
+    async def _run_attempt(self, sidecar: PretendSidecar, client: Client, history: History) -> None:
+        """Assign the next attempt to the client, and wait for its end."""
+        check_starting_deadline(self.spec, history.attempts)
+        self.raised = None
+        # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
+        sidecar.limit_holds.clear()
+        forget_models(state_of(client).connection)
+        self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
+        history.cap.start_attempt(self.spec)
+
+        run = sidecar.start_run(client.session_id, history)
+        sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
+        sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
+        sidecar.on_effect[run.run_id] = functools.partial(self._after_effect, sidecar)
+        await until(functools.partial(state_of(client).worker.has_ended, run.run_id))
+        if run.run_id in sidecar.runs:  # the client has given up on its report
+            sidecar.lose(run, "holder_lost")
 
     def _new_history(self, sidecar: PretendSidecar) -> History:
         given = self.given

@@ -84,11 +84,8 @@ def sidecar(**settings: object) -> Iterator[Sidecar]:
             "http_listen": "",
             **settings,
         }
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("TENURE_")}
         command = _serve_command()
-        if Path(command[0]).parent != Path(sys.executable).parent:
-            # The tool has its own environment, into which this project's packages must not leak.
-            environment = {key: value for key, value in environment.items() if key not in ("PYTHONPATH", "PYTHONHOME")}
+        environment = _inherit_environment(executable=command[0])
         environment |= {f"TENURE_{key.upper()}": str(value) for key, value in wanted.items()}
         with (directory / "log").open("wb") as log:
             process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
@@ -102,6 +99,15 @@ def sidecar(**settings: object) -> Iterator[Sidecar]:
                 process.wait(STOP_S)
             process.kill()
             process.wait()
+
+
+def _inherit_environment(executable: str) -> dict[str, str]:
+    """Return the variables of this process that the sidecar may see."""
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("TENURE_")}
+    if Path(executable).parent != Path(sys.executable).parent:
+        # The tool has its own environment, into which this project's packages must not leak.
+        environment = {key: value for key, value in environment.items() if key not in ("PYTHONPATH", "PYTHONHOME")}
+    return environment
 
 
 def _wait_until_ready(found: Sidecar) -> None:

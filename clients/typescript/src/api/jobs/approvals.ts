@@ -59,17 +59,21 @@ export async function listApprovals(
       if (!(error instanceof NotFound)) throw error; // Otherwise it was decided in the meantime.
     }
   }
-  return found.map((each) => ({
-    id: each.approvalId,
-    job: each.job,
-    explanation: each.explanation,
-    function: each.function,
-    arguments: each.arguments,
-    warnings: each.warnings,
-    cause: String(ApprovalCause[each.cause] ?? each.cause).toLowerCase() as ApprovalRequest["cause"],
-    due: new Date(Number(each.dueWallMs)),
-    deadline: new Date(Number(each.deadlineWallMs)),
-  }));
+  return found.map(toApprovalRequest);
+}
+
+function toApprovalRequest(approval: Approval): ApprovalRequest {
+  return {
+    id: approval.approvalId,
+    job: approval.job,
+    explanation: approval.explanation,
+    function: approval.function,
+    arguments: approval.arguments,
+    warnings: approval.warnings,
+    cause: String(ApprovalCause[approval.cause] ?? approval.cause).toLowerCase() as ApprovalRequest["cause"],
+    due: new Date(Number(approval.dueWallMs)),
+    deadline: new Date(Number(approval.deadlineWallMs)),
+  };
 }
 
 export async function decideApproval(

@@ -80,6 +80,12 @@ function nameOfState(state: pb.OccurrenceState): OccurrenceState {
   return (STATES[state] ?? String(state)) as OccurrenceState;
 }
 
+function numberOfState(name: OccurrenceState): pb.OccurrenceState {
+  const number = STATES.indexOf(name);
+  if (number > pb.OccurrenceState.UNSPECIFIED) return number;
+  throw wrongValue("state", `one of ${STATES.slice(1).join(", ")}`, name);
+}
+
 export function toOccurrence(message: pb.Occurrence): Occurrence {
   const { job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries } = message;
   return {
@@ -163,11 +169,7 @@ export async function* occurrences(
 ): AsyncGenerator<Occurrence, void> {
   checkOptions(filter, "occurrences", { state: "any", since: "any", heldOnly: "boolean", signal: "signal" });
   const own = jobName(job, connection.tenant);
-  const states = [filter.state ?? []].flat().map((state) => {
-    // The index is the enum's value, and 0 is "unspecified".
-    if (STATES.indexOf(state) < 1) throw wrongValue("state", `one of ${STATES.slice(1).join(", ")}`, state);
-    return STATES.indexOf(state);
-  });
+  const states = [filter.state ?? []].flat().map(numberOfState);
   const since = filter.since ?? new Date(0);
   const sinceMs = since instanceof Date ? time(since, "since") : Date.now() - toMs(since, "since");
 

@@ -219,17 +219,17 @@ class Decoder {
       case "object":
         return this.#assign({}, stored[1]);
       case "error":
-        return this.#error(stored[1], stored[2], name !== "");
+        return this.#error(stored[1], stored[2], { isNested: name !== "" });
       case "response":
         return this.#response(this.#assign({}, stored[1]), stored[2]);
     }
   }
 
   /** Rebuilds an error as an instance of its class. A nested one whose class is not loaded gets a base class. */
-  #error(fields: Field[], lineage: Lineage, isNested: boolean): Error {
+  #error(fields: Field[], lineage: Lineage, { isNested }: { isNested: boolean }): Error {
     const [prototype, ...copies] = findClasses(lineage, this.attempt);
     // `fetch` loads the classes of its causes with its first request, and no handler can name them.
-    if (!prototype && isNested && lineage.length > 1) return this.#error(fields, lineage.slice(1), true);
+    if (!prototype && isNested && lineage.length > 1) return this.#error(fields, lineage.slice(1), { isNested });
     // An error that its library recognizes by a symbol works with any copy of its class.
     const hasBrand = fields.some(([name]) => name.startsWith(SYMBOL));
     const isAmbiguous = copies.length > 0 && !hasBrand;

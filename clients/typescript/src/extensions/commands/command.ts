@@ -13,6 +13,8 @@ const OWN_GRACE_MS = 5_000;
 const SIGTERM_SHARE = 0.4;
 /** Zombies stay in their group if nothing reaps them, as in a container without init. So this wait has a limit. */
 const KILLED_MS = 1_000;
+/** The signal number that delivers nothing. */
+const CHECK_EXISTS = 0;
 
 export interface CommandOptions {
   cwd?: string;
@@ -101,15 +103,8 @@ async function supervise(
 
 /** Sends SIGTERM and then SIGKILL to what is left of a process group, and waits until it is gone. */
 async function stopGroup(attempt: Attempt, group: number): Promise<void> {
-  const send = (signal: NodeJS.Signals | 0): boolean => {
-    try {
-      return process.kill(-group, signal);
-    } catch {
-      return false;
-    }
-  };
   let killAt = Number.POSITIVE_INFINITY;
-  let isAlive = send("SIGTERM");
+  let isAlive = signalGroup(group, "SIGTERM");
   while (isAlive && now() < killAt + KILLED_MS) {
     // A lost run may already continue elsewhere, so its command gets no grace period.
     const ownMs = attempt.lost ? 0 : Math.min(OWN_GRACE_MS, attempt.session.remainingMs());
@@ -117,6 +112,15 @@ async function stopGroup(attempt: Attempt, group: number): Promise<void> {
     // An interrupt or a lost session can shorten the grace period during this wait.
     killAt = Math.min(killAt, now() + SIGTERM_SHARE * graceMs);
     await sleep(POLL_MS);
-    isAlive = send(now() < killAt ? 0 : "SIGKILL"); // Signal 0 only checks that the group exists.
+    isAlive = signalGroup(group, now() < killAt ? CHECK_EXISTS : "SIGKILL");
+  }
+}
+
+/** Returns whether the signal has reached any process. */
+function signalGroup(group: number, signal: NodeJS.Signals | typeof CHECK_EXISTS): boolean {
+  try {
+    return process.kill(-group, signal);
+  } catch {
+    return false;
   }
 }

@@ -226,5 +226,7 @@ const factOf = ({ number, prompt }: Place, name: string): string => `${number}-$
 
 /** Returns whether a prompt differs from the recorded one only in times, or in the part that is code. */
 function hasSameInput({ input }: Place, { whole, built }: PromptDigests): boolean {
-  return (whole !== "" && whole === input?.whole) || built === (input?.built ?? "");
+  const differsOnlyInTimes = whole !== "" && whole === input?.whole;
+  const hasSameBuiltPart = built === (input?.built ?? "");
+  return differsOnlyInTimes || hasSameBuiltPart;
 }

@@ -38,8 +38,15 @@ export const digestForKey = ({ text }: Prompt): string => digest(text.replace(TI
 export const digestForOlderKey = ({ text }: Prompt): string => digest(text.replace(TIMES_IN_OLDER_KEYS, ""));
 
 export function digestParts({ text, built }: Prompt): PromptDigests {
-  const of = (part = "") => part && digest(part);
-  return { whole: of(withoutTimes(text)), built: of(withoutTimes(built)), dates: of(text.match(DATES)?.join(" ")) };
+  return {
+    whole: digestUnlessEmpty(withoutTimes(text)),
+    built: digestUnlessEmpty(withoutTimes(built)),
+    dates: digestUnlessEmpty(text.match(DATES)?.join(" ")),
+  };
+}
+
+function digestUnlessEmpty(part: string | undefined): string {
+  return part ? digest(part) : "";
 }
 
 function withoutTimes(text: string): string {

@@ -71,35 +71,12 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     maker: [performTool],
   } as const;
 
-  /** Throws if a call inside the tool was rejected, is in doubt or still runs, except an effect around this check. */
-  function throwIfStopped(): void {
-    state.throwIfRejected(key);
-    const enclosesCaller = (effectKey: string) => state.scope.inside.includes(callId(effectKey));
-    for (const [other, { error, inside }] of state.doubts) {
-      const isInsideTool = inside.includes(callId(key));
-      if (!isInsideTool || enclosesCaller(other)) continue;
-      const message = `the tool ${quoted(name)} may have acted, so its loop stops: ${errorText(error)}`;
-      throw findStop(error) ?? new RecordUnknown(message, { reason: "RECORD_UNKNOWN", cause: error });
-    }
-  }
-
-  /** Returns the stored form of an error for the model, or throws if the loop must stop. */
-  function tell(error: unknown): Told {
-    callLog.current.fail(error);
-    throwIfStopped();
-    state.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
-    const stop = findStop(error);
-    if (stop) throw stop;
-    // The model may now try the work again, so a task that this tool has left behind must start no effect.
-    state.abandoned.add(callId(key));
-    if (error instanceof Error) return { $told: { name: error.name, message: error.message } };
-    return { $told: { name: "Error", message: describe(error) } };
-  }
+  const tell = (error: unknown): Told => tellOrStop(state, key, name, error);
 
   /** Calls the tool. The final rejection or failure of an effect inside it becomes its result. */
   async function act(): Promise<unknown> {
     const value = await invoke().catch((error) => (isRefusal(error) ? tell(error) : Promise.reject(error)));
-    throwIfStopped(); // A replay of this result would hide the doubt.
+    throwIfStopped(state, key, name); // A replay of this result would hide the doubt.
     return kind === "wrapped" ? value : storable(value);
   }
 
@@ -123,6 +100,32 @@ export function performTool(state: RunState, which: string, { name, input, kind,
   return performStep(state, { ...call, shown, work, isWrapper, keeps }, key);
 }
 
+/** Throws if a call inside the tool was rejected, is in doubt or still runs, except an effect around this check. */
+function throwIfStopped(state: RunState, toolKey: string, toolName: string): void {
+  state.throwIfRejected(toolKey);
+  for (const [effectKey, { error, inside }] of state.doubts) {
+    const isInsideTool = inside.includes(callId(toolKey));
+    if (!isInsideTool) continue;
+    const enclosesCaller = state.scope.inside.includes(callId(effectKey));
+    if (enclosesCaller) continue;
+    const message = `the tool ${quoted(toolName)} may have acted, so its loop stops: ${errorText(error)}`;
+    throw findStop(error) ?? new RecordUnknown(message, { reason: "RECORD_UNKNOWN", cause: error });
+  }
+}
+
+/** Returns the stored form of a tool's error for the model, or throws if the loop must stop. */
+function tellOrStop(state: RunState, toolKey: string, toolName: string, error: unknown): Told {
+  state.context.callLog.current.fail(error);
+  throwIfStopped(state, toolKey, toolName);
+  state.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
+  const stop = findStop(error);
+  if (stop) throw stop;
+  // The model may now try the work again, so a task that this tool has left behind must start no effect.
+  state.abandoned.add(callId(toolKey));
+  if (error instanceof Error) return { $told: { name: error.name, message: error.message } };
+  return { $told: { name: "Error", message: describe(error) } };
+}
+
 /** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */
 function isRefusal(error: unknown): boolean {
   return error instanceof ApprovalRejected || (error instanceof RecordFailed && !(error instanceof ResultNotKept));
@@ -131,7 +134,8 @@ function isRefusal(error: unknown): boolean {
 /** Replaces a result that cannot be stored, such as the row of an ORM, with the JSON that the model would get. */
 function storable(value: unknown): unknown {
   try {
-    return storeResult(value, "effect", true).bytes ? value : JSON.parse(JSON.stringify(value));
+    const isDecorated = true;
+    return storeResult(value, "effect", isDecorated).bytes ? value : JSON.parse(JSON.stringify(value));
   } catch {
     return value;
   }

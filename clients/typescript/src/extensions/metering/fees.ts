@@ -51,7 +51,7 @@ export function unpricedInRequest(path: string, body: Fields): string[] {
   const names = PAID_OPTIONS.filter((key) => body[key]).map((key) => `the option ${key}`);
   for (const plugin of plugins) names.push(`the plugin ${plugin.id}`);
   if (searches) names.push(`the search of model ${body.model}`);
-  return [...names, ...unpricedTools(body.tools, !isChat)];
+  return [...names, ...unpricedTools(body.tools, { reportsUse: !isChat })];
 }
 
 /** Returns the tools and counters that a response has used, and that nothing prices. */
@@ -60,13 +60,13 @@ export function unpricedInResponse(answer: Fields): string[] {
   const called = calls.map((item) => ({ ...item, type: String(item.type).replace(/_call$/, "") }));
   const image = fields(fields(answer.tool_usage).image_gen);
   const lacksUsage = called.some(({ type }) => type === "image_generation") && !image.output_tokens;
-  const tools = unpricedTools(called, true);
+  const tools = unpricedTools(called, { reportsUse: true });
   if (lacksUsage) tools.push("the tool image_generation");
   const counters = ["usage", "tool_usage"].flatMap((key) => unpricedCounters(answer[key], key, DEPTH_MAX));
   return [...tools, ...counters];
 }
 
-function unpricedTools(tools: unknown, reportsUse: boolean): string[] {
+function unpricedTools(tools: unknown, { reportsUse }: { reportsUse: boolean }): string[] {
   const isKnown = (name: string) => FREE_TOOL.test(name) || (reportsUse && PRICED_TOOL.test(name));
   const unknown = hostedTools(tools).filter((name) => !isKnown(name));
   return unknown.map((name) => `the tool ${name}`);

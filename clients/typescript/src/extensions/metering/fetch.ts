@@ -315,24 +315,24 @@ function observe(
   reader: ResponseReader,
   settle: (ended: boolean, error: unknown) => void,
 ): Response {
-  let open = true;
-  const finish = (ended = false, error?: unknown): void => {
-    if (open) settle(ended, error);
-    open = false;
+  let isOpen = true;
+  const finish = ({ hasBodyEnded, error }: { hasBodyEnded: boolean; error?: unknown }): void => {
+    if (isOpen) settle(hasBodyEnded, error);
+    isOpen = false;
   };
   if (!response.body) {
-    finish(true);
+    finish({ hasBodyEnded: true });
     return response;
   }
   const source = response.body.getReader();
-  source.closed.catch((error) => finish(false, error));
+  source.closed.catch((error) => finish({ hasBodyEnded: false, error }));
   const body = new ReadableStream<Uint8Array>({
     async pull(controller) {
       for (;;) {
         const { done, value } = await source.read();
         const bytes = done ? reader.end() : reader.feed(value);
         // Settle before the caller sees the last event, because it may stop reading there.
-        if (done || reader.final) finish(done);
+        if (done || reader.final) finish({ hasBodyEnded: done });
         if (bytes.length) controller.enqueue(new Uint8Array(bytes));
         if (done) controller.close();
         // The reader withholds a partial event. Keep reading then, because a pull without a chunk is not repeated.
@@ -340,7 +340,7 @@ function observe(
       }
     },
     cancel(reason) {
-      finish();
+      finish({ hasBodyEnded: false });
       return source.cancel(reason);
     },
   });

@@ -188,13 +188,15 @@ function unlistedLongWrite(prices: Library.ModelPrice, input: number): number {
 
 /** Returns the cost of a request if each of its tokens is of the most expensive kind. */
 function dearest(prices: Library.ModelPrice, input: number, output: number): number {
+  const tokenKeys = Object.keys(prices).filter((key) => key.endsWith("_mtok"));
   // `input` is only a bound, so both the base price and that of its tier can apply.
-  const rates = (isOutput: boolean) =>
-    Object.keys(prices)
-      .filter((key) => key.endsWith("_mtok") && key.startsWith("output") === isOutput)
-      .flatMap((key) => [rate(prices[key], 0), rate(prices[key], input)]);
-  const inputRate = Math.max(unlistedLongWrite(prices, input), ...rates(false));
-  return input * inputRate + output * Math.max(0, ...rates(true)) + 1_000 * rate(prices.requests_kcount, input);
+  const ratesOf = (key: string) => [rate(prices[key], 0), rate(prices[key], input)];
+  const inputRates = tokenKeys.filter((key) => !key.startsWith("output")).flatMap(ratesOf);
+  const outputRates = tokenKeys.filter((key) => key.startsWith("output")).flatMap(ratesOf);
+  const inputMicros = input * Math.max(unlistedLongWrite(prices, input), ...inputRates);
+  const outputMicros = output * Math.max(0, ...outputRates);
+  const requestFeeMicros = 1_000 * rate(prices.requests_kcount, input);
+  return inputMicros + outputMicros + requestFeeMicros;
 }
 
 /** Finds a model's listing: by the user's mapping, by its exact name, or without a router's suffix. */
@@ -220,14 +222,7 @@ function find(model: string, seller: string) {
   if (!library) return undefined;
   const { calcPrice, findProvider } = library;
   const provider = findProvider(seller.includes("://") ? { providerApiUrl: seller } : { providerId: seller })?.id;
-  const bare = model.slice(model.lastIndexOf("/") + 1);
-  // The SDKs of OpenAI and Anthropic are also used for other models. OpenAI's embeddings match no provider's pattern.
-  const providers = provider && !["openai", "anthropic"].includes(provider) ? [provider] : [undefined, "openai"];
-  const candidates = providers.flatMap((providerId) => [
-    { providerId, name: model },
-    { providerId, name: bare },
-  ]);
-  for (const { providerId, name } of candidates) {
+  for (const { providerId, name } of listCandidates(model, provider)) {
     const calculate = (counts: Library.Usage, priceContext?: Library.PriceContext, timestamp?: Date) => {
       try {
         return calcPrice(counts, name, { providerId, priceContext, timestamp });
@@ -239,6 +234,18 @@ function find(model: string, seller: string) {
     if (Object.keys(calculate({})?.model_price ?? {}).some((key) => key.endsWith("_mtok"))) return { calculate };
   }
   return undefined;
+}
+
+/** Returns where a model may be listed. Without a `providerId`, the library goes by the model's name. */
+function listCandidates(model: string, provider: string | undefined) {
+  const withoutVendor = model.slice(model.lastIndexOf("/") + 1);
+  // The SDKs of OpenAI and Anthropic are also used for other models. OpenAI's embeddings match no provider's pattern.
+  const isProviderCertain = provider && !["openai", "anthropic"].includes(provider);
+  const providers = isProviderCertain ? [provider] : [undefined, "openai"];
+  return providers.flatMap((providerId) => [
+    { providerId, name: model },
+    { providerId, name: withoutVendor },
+  ]);
 }
 
 function load(): typeof Library | null {

@@ -96,13 +96,16 @@ export function readRequest(
   const predicted = Buffer.byteLength(JSON.stringify(body.prediction) ?? "");
   const output = generated * ((stated || assumed.output) + predicted);
 
-  const options = fields(body.stream_options);
-  const lacksUsage = path.endsWith("/completions") && body.stream === true && !options.include_usage;
-  const bodyWithUsage = lacksUsage
-    ? JSON.stringify({ ...body, stream_options: { ...options, include_usage: true } })
-    : undefined;
+  const bodyWithUsage = addUsageOption(path, body);
   const choices = (largest(body.n) || 1) * prompts;
   return { ...named, input, output, typical: typical + generated * stated, choices, bodyWithUsage };
+}
+
+/** Returns a body that asks a stream of completions for its usage, or undefined if the request needs no change. */
+function addUsageOption(path: string, body: Fields): string | undefined {
+  const options = fields(body.stream_options);
+  const lacksUsage = path.endsWith("/completions") && body.stream === true && !options.include_usage;
+  return lacksUsage ? JSON.stringify({ ...body, stream_options: { ...options, include_usage: true } }) : undefined;
 }
 
 interface Input {

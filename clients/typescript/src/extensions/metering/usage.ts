@@ -8,6 +8,8 @@
 import { AMOUNT_MAX, checkTokens } from "../../base/amounts.js";
 import { entries, type Fields, fields } from "../providers/json.js";
 
+const MICROS_PER_TICK = 1e-4;
+
 /** The usage of one model call. `input` includes all cached tokens, and `output` includes reasoning. */
 export interface Usage {
   /** The model that answered, or the one that did this work for it. */
@@ -53,18 +55,21 @@ export function readUsage(answer: Fields, imageModel?: string): Usage[] {
 
 /** Returns the millionths of a dollar that xAI, Perplexity, OpenRouter or another gateway charges. Never throws. */
 export function reportedCost(usage: Fields): number | undefined {
-  const money = (value: unknown, microsPerUnit = 1e6): number => {
-    if (typeof value !== "number" && typeof value !== "string") return 0;
-    return Number(value) > 0 ? Math.min(Number(value) * microsPerUnit, AMOUNT_MAX) : 0;
-  };
-  const cost = money(usage.cost_in_usd_ticks, 1e-4) || money(fields(usage.cost).total_cost ?? usage.cost);
+  const cost =
+    readMicros(usage.cost_in_usd_ticks, MICROS_PER_TICK) || readMicros(fields(usage.cost).total_cost ?? usage.cost);
   // Other gateways report 0 for a model that they have no price for.
   if (usage.is_byok === false) return cost > 0 || usage.cost === 0 ? cost : undefined;
   // With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
-  const upstream = money(fields(usage.cost_details).upstream_inference_cost);
+  const upstream = readMicros(fields(usage.cost_details).upstream_inference_cost);
   const isOnlyFee = usage.is_byok || upstream > cost;
   const total = isOnlyFee ? cost + upstream : cost;
   return total > 0 ? total : undefined;
+}
+
+/** Converts an amount, by default of dollars, to millionths of a dollar. Returns 0 unless the amount is positive. */
+function readMicros(value: unknown, microsPerUnit = 1e6): number {
+  if (typeof value !== "number" && typeof value !== "string") return 0;
+  return Number(value) > 0 ? Math.min(Number(value) * microsPerUnit, AMOUNT_MAX) : 0;
 }
 
 function readImageCall(usage: Fields, model?: string): Usage {

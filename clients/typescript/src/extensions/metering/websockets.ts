@@ -30,9 +30,11 @@ export function warnAboutWebSockets({ account, context }: MeteredRun, apis: Iter
 
 function onRequest(message: unknown): void {
   const { request } = message as { request?: Handshake };
-  if (String(request?.upgrade ?? request?.getHeader?.("upgrade")).toLowerCase() !== "websocket") return;
+  const upgrade = request?.upgrade ?? request?.getHeader?.("upgrade");
+  if (String(upgrade).toLowerCase() !== "websocket") return;
   const api = MODEL_SOCKET.exec(request?.path?.split("?")[0] ?? "")?.[0];
+  if (!api) return;
   const run = currentMeteredRun();
-  if (api && run) warnAboutWebSockets(run, [api]);
-  else if (api) shared.add(api);
+  if (run) warnAboutWebSockets(run, [api]);
+  else shared.add(api);
 }

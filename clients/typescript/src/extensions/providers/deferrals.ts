@@ -29,6 +29,8 @@ const SERVER_CODE = /^(500|servererror|apierror|internalserver(error|exception))
 const UNANSWERED = /Timeout|Abort|APIConnectionError|^(fetch failed|terminated)$|^(ECONN|UND_ERR_)/;
 const MODEL_PATH = /\/(completions|embeddings|v1\/responses|v1\/messages|converse(-stream)?)$|[gG]enerateContent$/;
 const TEXT_MAX = 16_384;
+/** How many levels of a body, or of nested `AggregateError`s, are read. */
+const DEPTH_MAX = 4;
 // Codes are compared in lowercase and without separators.
 const PERMANENT_CODE =
   /insufficient(quota|credits|balance|funds)|billing|spend(ing)?limit|(budget|usagelimit|contextlength)exceeded|creditbalance|request(toolarge|overdeploymenttpm)/;
@@ -51,7 +53,7 @@ const PROVIDERS: [RegExp, string[]][] = [
 /** Returns the deferral that an error means, or undefined if it is no provider's error or waiting does not help. */
 export function deferralOf(error: unknown): Deferral | undefined {
   try {
-    return classify(error instanceof NotNow ? error.cause : error, 4);
+    return classify(error instanceof NotNow ? error.cause : error, DEPTH_MAX);
   } catch {
     return undefined; // a malformed error must not replace the original one
   }
@@ -81,21 +83,24 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
   const deferral =
     known && new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: known.held ? null : limit });
   const isThrottling = known && !known.failed;
-  if (isThrottling) return deferral;
+  return isThrottling ? deferral : deferForOutage(cause, deferral);
+}
 
-  // This is no throttling, but it may be an outage, unless the run's own request has caused it.
+/** Returns a deferral if a model is down, unless the run's own request is at fault. `deferral` is that of a 500. */
+function deferForOutage(cause: unknown, deferral: NotNow | undefined): NotNow | undefined {
   const account = currentMeteredRun()?.account;
   // One flag for each metered request whose last try has failed: whether it is at fault (outages.ts).
   const failed = [...(account?.requests.failed.values() ?? [])];
   const isRequestAtFault = failed.includes(true);
   if (isRequestAtFault) return undefined;
+  const isMetered = failed.length > 0;
   // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
-  if (!failed.length && account?.hasPaidForFailure) return undefined;
+  if (!isMetered && account?.hasPaidForFailure) return undefined;
   if (deferral) return asOutage(deferral);
 
   // With several errors, waiting helps only if it helps for each.
   const errors: unknown[] = cause instanceof AggregateError ? cause.errors : [cause];
-  const reasons = errors.map((each) => deferralOf(each)?.reason ?? describeUnanswered(each, failed.length > 0));
+  const reasons = errors.map((each) => deferralOf(each)?.reason ?? describeUnanswered(each, isMetered));
   if (!reasons.length || !reasons.every(Boolean)) return undefined;
   return asOutage(new NotNow({ reason: reasons[0], cause }));
 }
@@ -150,12 +155,7 @@ function classify(error: unknown, depth: number): Deferral | undefined {
   }
   const overload = chain.find((each) => each.isOverload) ?? chain.find((each) => each.isModelFailure);
   if (!overload || chain.some((each) => each.isPermanent)) return undefined;
-  // An error inside a stream has no status. The stream's headers were sent earlier, and say nothing about it.
-  const delays = chain.flatMap(
-    ({ status, headers, text }) => readDelay(status, status ? headers : new Map(), text) ?? [],
-  );
-  // Prefer a delay that the provider has asked for, and then that of the innermost cause.
-  const delay = delays.findLast((each) => !each.guessed) ?? delays.at(-1);
+  const delay = chooseDelay(chain);
   // Name only the host, because the full URL could contain an API key.
   const host = chain.findLast((each) => each.url)?.url?.hostname ?? "";
   const answer = overload.status ? `answers ${overload.status}` : "reports an error";
@@ -168,6 +168,15 @@ function classify(error: unknown, depth: number): Deferral | undefined {
     failed: !overload.isOverload,
     findLimit: (limits) => findLimit(limits, host, overload.sdk, servesModels),
   };
+}
+
+/** Prefers a delay that the provider has asked for, and then the delay of the innermost cause. */
+function chooseDelay(chain: ReturnType<typeof readError>[]) {
+  // An error inside a stream has no status. The stream's headers were sent earlier, and say nothing about the error.
+  const delays = chain.flatMap(
+    ({ status, headers, text }) => readDelay(status, status ? headers : new Map(), text) ?? [],
+  );
+  return delays.findLast((each) => !each.guessed) ?? delays.at(-1);
 }
 
 /** Returns the longest deferral, if each of the errors means one. */
@@ -192,7 +201,7 @@ function readError(error: object) {
   const body = typeof raw === "string" ? (parse(raw) ?? raw) : raw;
   const shown = typeof body === "string" ? body : JSON.stringify(fields(body).error ?? body);
   const text = (shown ?? String(own.message)).slice(0, TEXT_MAX);
-  const codes = codesIn(body, 4);
+  const codes = codesIn(body, DEPTH_MAX);
   if (status) codes.push(...codesIn({ code: own.code, type: own.type }, 1));
   const address = String(own.url ?? fields(own.request).url ?? response.url);
   const sdk = findSdkClass(error);
@@ -207,12 +216,17 @@ function readError(error: object) {
   const isServerError = status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code));
   const isModelFailure = isOfModel && isServerError;
 
+  const isUnanswered = showsNoAnswer(error, status);
+  return { status, headers, text, url, sdk, isOverload, isPermanent, servesModels, isModelFailure, isUnanswered };
+}
+
+/** Returns whether an error is a timeout, an abort, a failed connection or a server's error. */
+function showsNoAnswer(error: object, status: number | undefined): boolean {
+  const own = fields(error);
   const signs = [own.name, error.constructor?.name, own.code];
   if (own.name === "TypeError") signs.push(own.message); // Only the message tells a failed `fetch` from a bug.
-  const isUnanswered = status
-    ? status >= 500 || status === 408 || status === 499
-    : signs.some((each) => UNANSWERED.test(String(each)));
-  return { status, headers, text, url, sdk, isOverload, isPermanent, servesModels, isModelFailure, isUnanswered };
+  if (status) return status >= 500 || status === 408 || status === 499;
+  return signs.some((each) => UNANSWERED.test(String(each)));
 }
 
 function readHeaders(headers: unknown): Map<string, string> {

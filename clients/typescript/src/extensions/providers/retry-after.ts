@@ -19,7 +19,7 @@ export function readDelay(status: number | undefined, headers: Map<string, strin
   // Dates are compared with the server's own clock, because this one may differ.
   const now = Date.parse(headers.get("date") ?? "") || Date.now();
   const asked =
-    toDelay(headers.get("retry-after-ms"), now, 1) ??
+    toDelay(headers.get("retry-after-ms"), now, UNITS_MS.ms) ??
     toDelay(headers.get("retry-after"), now) ??
     toDelay(DELAY_IN_TEXT.exec(text)?.[1], now);
   if (asked !== undefined) return { ms: Math.min(asked, DAY_MS), guessed: false };
@@ -28,15 +28,21 @@ export function readDelay(status: number | undefined, headers: Map<string, strin
 
 /** Guesses the delay from the reset times of the rate limits that the request has hit. */
 function guessFromResets(headers: Map<string, string>, text: string, now: number): Delay | undefined {
+  const delays = listHitResets(headers, text).flatMap((name) => toDelay(headers.get(name), now) ?? []);
+  return delays.length ? { ms: Math.min(Math.max(...delays), GUESS_MAX_MS), guessed: true } : undefined;
+}
+
+/** Returns the names of the reset headers of the rate limits that the request has hit. */
+function listHitResets(headers: Map<string, string>, text: string): string[] {
   const resets = [...headers.keys()].filter((name) => name.includes("ratelimit") && name.includes("reset"));
   const remaining = resets.map((name) => headers.get(name.replace("reset", "remaining")));
-  let hit = resets.filter((_, index) => remaining[index] === "0");
+  const exhausted = resets.filter((_, index) => remaining[index] === "0");
+  if (exhausted.length) return exhausted;
   // A lack of tokens rarely leaves exactly 0, but the error names the limit.
-  const named = LIMIT_IN_TEXT.exec(text)?.slice(1).join("").toLowerCase().replace(" ", "-");
-  if (!hit.length && named) hit = resets.filter((name) => name.includes(named));
-  else if (resets.length === 1 && remaining[0] === undefined) hit = resets;
-  const delays = hit.flatMap((name) => toDelay(headers.get(name), now) ?? []);
-  return delays.length ? { ms: Math.min(Math.max(...delays), GUESS_MAX_MS), guessed: true } : undefined;
+  const namedLimit = LIMIT_IN_TEXT.exec(text)?.slice(1).join("").toLowerCase().replace(" ", "-");
+  if (namedLimit) return resets.filter((name) => name.includes(namedLimit));
+  const isSoleLimitWithoutCount = resets.length === 1 && remaining[0] === undefined;
+  return isSoleLimitWithoutCount ? resets : [];
 }
 
 /** Parses "30", "0.5", "6m0s", a date, or a timestamp in seconds or milliseconds since 1970. */
@@ -47,12 +53,14 @@ function toDelay(text: string | undefined, now: number, unitMs = 1_000): number 
   // A larger number is a timestamp: 1e9 seconds, like 1e12 milliseconds, is in the year 2001.
   if (number <= 1e9) return number * unitMs;
   const isDuration = text.replace(PART, "") === "";
-  if (isDuration) {
-    let ms = 0;
-    for (const [, count, unit = ""] of text.matchAll(PART)) ms += Number(count) * (UNITS_MS[unit] ?? 0);
-    return ms;
-  }
+  if (isDuration) return parseDurationMs(text);
   const timestampMs = number > 1e12 ? number : number * 1_000;
   const moment = Number.isNaN(number) ? Date.parse(text) : timestampMs;
   return moment ? Math.max(moment - now, 0) : undefined;
+}
+
+function parseDurationMs(text: string): number {
+  let ms = 0;
+  for (const [, count, unit = ""] of text.matchAll(PART)) ms += Number(count) * (UNITS_MS[unit] ?? 0);
+  return ms;
 }

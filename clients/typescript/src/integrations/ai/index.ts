@@ -149,13 +149,14 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
 /** Creates a loop that is identified by its key, or else by its messages and the plain values of its contexts. */
 function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
   const agent = name || call.id || "agent";
-  if (key !== undefined) {
+  const hasKey = key !== undefined;
+  if (hasKey) {
     const own = typeof key === "function" ? key(call) : key;
     if (own == null) throw invalid("key", `the key of agent ${quoted(agent)} has no value in this call`);
-    return new Loop(run, agent, ["key", own], true);
+    return new Loop(run, agent, ["key", own], hasKey);
   }
   const data = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")].map((each) => plainValues(each));
-  return new Loop(run, agent, [digestMessages(settings), data], false);
+  return new Loop(run, agent, [digestMessages(settings), data], hasKey);
 }
 
 /** Returns the digests of the user's messages and of the assistant's texts, for a loop's identity. */

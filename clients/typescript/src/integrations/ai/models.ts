@@ -37,7 +37,7 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
   }
   const { specificationVersion, provider, modelId, supportedUrls } = model;
 
-  async function record(request: Request, ask: () => Promise<Turn>, isStream = false): Promise<Turn> {
+  async function record(request: Request, ask: () => Promise<Turn>, { isStream = false } = {}): Promise<Turn> {
     const systemTexts = request.prompt.map((each) => (each.role === "system" ? each.content : ""));
     const turn = await loop.turn(toPrompt(systemTexts.join("")), () => ask().then(countTokens), isStream);
     calls.clear();
@@ -85,12 +85,12 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
         else emit({ type: "error", error });
         reject(error);
       };
-      // A turn that calls none of the application's tools is the loop's last.
       const noteEnd = async (turn: Turn): Promise<Turn> => {
-        if (!turn.content.some((each) => each.type === "tool-call" && !each.providerExecuted)) await loop.finish();
+        const isLastTurn = !turn.content.some(callsApplicationTool);
+        if (isLastTurn) await loop.finish();
         return turn;
       };
-      void record(request, ask, true)
+      void record(request, ask, { isStream: true })
         .then(noteEnd)
         .then(finish, fail)
         .then(() => writer.close().catch(() => {}));
@@ -98,6 +98,10 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
   }
 
   return { specificationVersion, provider, modelId, supportedUrls, doGenerate, doStream };
+}
+
+function callsApplicationTool(part: Part | Turn["content"][number]): boolean {
+  return part.type === "tool-call" && !part.providerExecuted;
 }
 
 /** Shows the model tokens of a turn that no meter has counted. */
@@ -114,7 +118,7 @@ async function assemble(stream: ReadableStream<Part>, emit: (part: Part) => void
   const texts = new Map<string, { type: string; text: string }>();
   for await (const part of stream) {
     if (part.type === "error") throw part.error;
-    const canStartTool = part.type === "finish" || (part.type === "tool-call" && !part.providerExecuted);
+    const canStartTool = part.type === "finish" || callsApplicationTool(part);
     if (held.length || canStartTool) held.push(part);
     else emit(part);
 

@@ -1,6 +1,11 @@
 /** The outcome of an attempt. These rules restate the sidecar's, and clients/conformance keeps the two equal. */
 
-import { Delivery, HolderLossPolicy, type JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
+import {
+  Delivery,
+  type FailRunRequest,
+  HolderLossPolicy,
+  type JobSpec,
+} from "../../base/generated/tenure/v1/job_pb.js";
 import type { Operation } from "../../base/generated/tenure/v1/session_pb.js";
 
 /** The report that ends an attempt, or its crash. */
@@ -29,19 +34,28 @@ export type Outcome =
   | ("retrying" | "deferred" | "stopped" | "crashed" | "asked" | "replayed");
 
 export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
-  const { end, timedOut, inDoubt, overCap, capIsSpent } = attempt;
-  const atMostOnce = spec.delivery === Delivery.AT_MOST_ONCE;
-  // The outcome for an attempt that may have done its work, and must not be repeated.
-  const unknown = inDoubt || spec.onHolderLoss !== HolderLossPolicy.SKIP ? "held" : "unknown";
-  if (end.case === "crash") {
-    const givesUp = [HolderLossPolicy.SKIP, HolderLossPolicy.HOLD_FOR_PERSON].includes(spec.onHolderLoss);
-    if (atMostOnce || givesUp) return unknown;
-    if (capIsSpent) return inDoubt ? "held" : "unknown";
-    return "crashed";
-  }
+  const { end, inDoubt } = attempt;
+  if (end.case === "crash") return decideAfterCrash(spec, attempt);
   if (end.case === "completeRun") return inDoubt ? "held" : "succeeded";
+  return decideAfterFailure(spec, attempt, end.value);
+}
 
-  const failure = end.value;
+/** Returns the outcome for an attempt that may have done its work, and must not be repeated. */
+function decideUnrepeatable(spec: JobSpec, { inDoubt }: Attempt): Outcome {
+  if (inDoubt) return "held";
+  return spec.onHolderLoss === HolderLossPolicy.SKIP ? "unknown" : "held";
+}
+
+function decideAfterCrash(spec: JobSpec, attempt: Attempt): Outcome {
+  const givesUp = [HolderLossPolicy.SKIP, HolderLossPolicy.HOLD_FOR_PERSON].includes(spec.onHolderLoss);
+  if (spec.delivery === Delivery.AT_MOST_ONCE || givesUp) return decideUnrepeatable(spec, attempt);
+  if (attempt.capIsSpent) return attempt.inDoubt ? "held" : "unknown";
+  return "crashed";
+}
+
+function decideAfterFailure(spec: JobSpec, attempt: Attempt, failure: FailRunRequest): Outcome {
+  const { timedOut, inDoubt, overCap, capIsSpent } = attempt;
+  const atMostOnce = spec.delivery === Delivery.AT_MOST_ONCE;
   // A model's outage defers a run only if repeating that run is safe.
   if (failure.providerFailed && (inDoubt || atMostOnce)) return inDoubt ? "held" : "failed";
   // A deferral or a stopped worker uses up no attempt. A deferral at the job's own cap is a failure.
@@ -49,7 +63,7 @@ export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
   const neverStarted = failure.workerStopped && failure.nothingDone;
   const isUncounted = timedOut ? neverStarted : isDisturbed;
   if (isUncounted) {
-    if (atMostOnce && !failure.nothingDone) return unknown;
+    if (atMostOnce && !failure.nothingDone) return decideUnrepeatable(spec, attempt);
     if (capIsSpent) return inDoubt ? "held" : "failed";
     return failure.notNow ? "deferred" : "stopped";
   }

@@ -65,11 +65,7 @@ export class Store {
 
     // With job scope, another occurrence's record can answer. `peek` asks only for that, and begins nothing.
     const others = placement?.jobScope ? this.#listInJob(run, key) : [];
-    const [other] = PRECEDENCE.flatMap((state) => others.filter((each) => each.state === state));
-    if (other?.state === RecordState.UNKNOWN) {
-      const message = `the effect is in doubt in another occurrence of job ${run.job}`;
-      throw new RecordInProgress(message, { reason: "EFFECT_CLAIMED", facts: { cause: "doubt" } });
-    }
+    const other = chooseAnswering(others, run.job);
     if (other) return answerWith(other);
     if (peek) throw new NotFound("no occurrence of the job has made this effect", { reason: "RECORD_NOT_FOUND" });
 
@@ -90,7 +86,7 @@ export class Store {
       sequence: run.sequence,
       runToken: run.token,
     });
-    if (known?.placement?.afterLoss) requireOnPath(record, true);
+    if (known?.placement?.afterLoss) requireOnPath(record, { afterLoss: true });
     effects.set(key, record);
     return { outcome: BeginOutcome.NEW, record };
   }
@@ -187,9 +183,18 @@ export class Store {
   }
 
   saveCheckpoint(run: RunMessage, state: Uint8Array): void {
-    if (Buffer.compare(run.checkpoint, state) || !run.checkpointRevision) run.checkpointRevision = ++this.#revision;
+    const hasChanged = Buffer.compare(run.checkpoint, state) !== 0;
+    if (hasChanged || !run.checkpointRevision) run.checkpointRevision = ++this.#revision;
     run.checkpoint = state;
   }
+}
+
+/** Returns the record of another occurrence that answers for an effect, if any. Throws if that record is in doubt. */
+function chooseAnswering(others: RecordMessage[], job: string): RecordMessage | undefined {
+  const [other] = PRECEDENCE.flatMap((state) => others.filter((each) => each.state === state));
+  if (other?.state !== RecordState.UNKNOWN) return other;
+  const message = `the effect is in doubt in another occurrence of job ${job}`;
+  throw new RecordInProgress(message, { reason: "EFFECT_CLAIMED", facts: { cause: "doubt" } });
 }
 
 /** Answers with an existing record. One that is done without a stored result is reported as FAILED. */
@@ -203,12 +208,12 @@ function requireEffectsAfter({ effects, steps }: Progress, lostMs: bigint): void
   for (const record of effects.values()) {
     const mayBeInsideStep = Boolean(record.placement?.inside) && steps.size > 0;
     const afterLoss = mayBeInsideStep || !record.endedRevision || record.endedRevision > lostMs;
-    if (afterLoss || !record.placement?.keyDefinition) requireOnPath(record, afterLoss);
+    if (afterLoss || !record.placement?.keyDefinition) requireOnPath(record, { afterLoss });
   }
 }
 
 /** Makes later attempts reach an effect, as if it were decorated and had no key. */
-function requireOnPath(record: RecordMessage, afterLoss: boolean): void {
+function requireOnPath(record: RecordMessage, { afterLoss }: { afterLoss: boolean }): void {
   record.placement ??= create(PlacementSchema);
   const { placement } = record;
   if (placement.wholePath) return; // A hold of the path is no effect, and no call can reach it.

@@ -5,6 +5,8 @@ import { Snapshot, type Visit } from "./snapshots.js";
 
 /** Every step pays for this check, which only leads to a warning. */
 const VALUES_MAX = 2_000;
+/** Makes `publicParts` treat names that start with "_" as private, even in plain data. */
+const AS_ROOT = true;
 
 /** Returns a function that tells whether `given` has changed since, other than in what a replay brings back. */
 export function watchArguments(given: readonly unknown[]): (result: unknown, roots?: readonly object[]) => boolean {
@@ -21,8 +23,11 @@ export function watchArguments(given: readonly unknown[]): (result: unknown, roo
 /** Returns whether a changed container differs in more than its private fields, credentials and clients. */
 function hasPublicChange({ container, content }: Visit): boolean {
   if (!content) return true; // It was too large to copy, and its size has changed.
-  const before = publicParts(container, content, true);
-  const after = publicParts(container, readContent(container), true);
-  const hasLostPart = sizeOf(container) < content.size && after.size < before.size;
-  return hasLostPart || [...after].some(([key, value]) => !Object.is(before.get(key), value));
+  const before = publicParts(container, content, AS_ROOT);
+  const after = publicParts(container, readContent(container), AS_ROOT);
+  // A part that was replaced with a client is no longer public, but it was not deleted.
+  const hasShrunk = sizeOf(container) < content.size;
+  const hasFewerPublicParts = after.size < before.size;
+  if (hasShrunk && hasFewerPublicParts) return true;
+  return [...after].some(([key, value]) => !Object.is(before.get(key), value));
 }

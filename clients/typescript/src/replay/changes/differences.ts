@@ -32,8 +32,9 @@ export class Differences {
     const isSequence = !content.keys;
     if (isSequence) return this.#splice(content.values, now.values);
 
-    const before = publicParts(container, content, !parent);
-    const after = publicParts(present, now, !parent);
+    const isRoot = !parent;
+    const before = publicParts(container, content, isRoot);
+    const after = publicParts(present, now, isRoot);
     const kept = new Set(now.keys);
     const edits: Edit[] = [];
     for (const [key, old] of before) {

@@ -90,7 +90,7 @@ export class Restorer {
       if (overlaps) edit.overlaps = true;
     }
     // A waiting patch may fit the state after this new write.
-    if (this.#backlogs.size && !this.#applying) queueMicrotask(() => this.#drain(true));
+    if (this.#backlogs.size && !this.#applying) queueMicrotask(() => this.#drain({ isEager: true }));
   }
 
   add(backlog: Backlog): void {
@@ -98,21 +98,23 @@ export class Restorer {
   }
 
   /** Makes the patches of some calls due. Ahead of new work, every other patch that fits is applied too. */
-  restore(isChosen: (call: ChangingCall) => boolean, isAheadOfWork = false): void {
+  restore(isChosen: (call: ChangingCall) => boolean, { isAheadOfWork = false } = {}): void {
     for (const backlog of this.#backlogs) {
       if (!isChosen(backlog.call)) continue;
       const last = stampOf(backlog, -1);
       if (compare(last, this.#due) > 0) this.#due = last;
     }
-    this.#drain(isAheadOfWork);
+    this.#drain({ isEager: isAheadOfWork });
   }
 
   /** Gives the waiting patches of the chosen, returned calls their last chance. Returns those that still conflict. */
   settle(isChosen: (call: ChangingCall) => boolean): Backlog[] {
-    const list = () => this.#inOrder().filter(({ call }) => call.hasReturned && isChosen(call));
+    const listWaiting = () => this.#inOrder().filter(({ call }) => call.hasReturned && isChosen(call));
     // Each patch that is forced in may let others fit in the ordinary way.
-    while (list().some((each) => this.#applyNext(each, true))) this.#drain(false);
-    return list();
+    while (listWaiting().some((each) => this.#applyNext(each, { isLastChance: true }))) {
+      this.#drain({ isEager: false });
+    }
+    return listWaiting();
   }
 
   /** Drops a call's first remaining patch, which is applied or given up. */
@@ -130,8 +132,8 @@ export class Restorer {
   }
 
   /** Applies patches until none fits. It starts over after each, because one patch can make an earlier one fit. */
-  #drain(isEager: boolean): void {
-    const advance = (each: Backlog) => (isEager || this.#isDue(each)) && this.#applyNext(each, false);
+  #drain({ isEager }: { isEager: boolean }): void {
+    const advance = (each: Backlog) => (isEager || this.#isDue(each)) && this.#applyNext(each, { isLastChance: false });
     let hasAdvanced = true;
     while (hasAdvanced) hasAdvanced = this.#inOrder().some(advance);
   }
@@ -145,7 +147,7 @@ export class Restorer {
   }
 
   /** Applies a call's first remaining patch. Returns false if it has a conflict. */
-  #applyNext(backlog: Backlog, isLastChance: boolean): boolean {
+  #applyNext(backlog: Backlog, { isLastChance }: { isLastChance: boolean }): boolean {
     const { call, token, patches } = backlog;
     const patch = patches[0] as Patch;
     const stamp = String(stampOf(backlog));

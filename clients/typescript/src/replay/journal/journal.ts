@@ -69,12 +69,15 @@ export class Journal {
       this.#unsaved.add(entry);
     }
 
-    // Index the entries, so that this attempt's calls can claim them. `#collectLeftOut` uses the index too.
+    this.#indexAsUnclaimed();
+    this.#collectLeftOut();
+  }
+
+  #indexAsUnclaimed(): void {
     // A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
     for (const entry of [...this.entries.values()].sort(compareLabels)) {
       for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#listUnclaimed(index).add(entry));
     }
-    this.#collectLeftOut();
   }
 
   /** Fills `leftOut` with the owed calls whose enclosing call has succeeded in a later attempt. */
@@ -88,12 +91,8 @@ export class Journal {
 
   /** Binds the errors that an effect has followed. `writer` saved its last page before it knew that effect's outcome. */
   #bindRecorded(pages: Page[], writer: number, happened: Map<string, number>): void {
-    const writersPages = pages.filter((page) => page.token === writer);
-    // For each effect, the count of events at which the last run came to it.
-    const reachedAt = new Map(writersPages.flatMap((page) => Object.entries(page.effects)));
-    const effects = [...reachedAt].map(([call, at]) => ({ call, at })).filter(({ call }) => happened.has(call));
     // The last effect decides. An error in doubt is not bound by its own effect, so it may need the one before.
-    const latest = effects.sort((a, b) => a.at - b.at).slice(-2);
+    const latest = listReachedEffects(pages, writer, happened).slice(-2);
     for (const entry of [...this.entries.values()].filter(hasFailed)) {
       if (entry.request) {
         entry.bound = false; // An error response is not stored.
@@ -141,20 +140,26 @@ export class Journal {
     const entries = this.#listUnclaimed(byPlace(group, trail.after));
     // A try that a retry loop no longer needs has the same predecessor as the call after the loop.
     for (const entry of entries) if (entry.task === trail.task && entry.site === trail.site) return entry;
-    const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
-    for (const entry of entries) if (entry.task === trail.task && fits(entry)) return entry;
+    for (const entry of entries) if (entry.task === trail.task && this.#mayClaim(entry, trail)) return entry;
+    if (trail.isLate) return undefined;
     // Tasks that start together keep their order if the work list loses some of them.
-    return trail.isLate ? undefined : [...entries].find((each) => !each.late_ms && fits(each));
+    return [...entries].find((each) => !each.late_ms && this.#mayClaim(each, trail));
   }
 
   /** Returns the entry of a call whose task has gained calls since, or has waited for another task than before. */
   findNearby(group: string, trail: Trail): Entry | undefined {
     if (!this.#listUnclaimed(group).size) return undefined;
-    const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
     for (const earlier of trail.walkBack()) {
-      for (const entry of this.#listUnclaimed(byPlace(group, earlier.after))) if (fits(entry)) return entry;
+      for (const entry of this.#listUnclaimed(byPlace(group, earlier.after))) {
+        if (this.#mayClaim(entry, trail)) return entry;
+      }
     }
-    return [...this.#listUnclaimed(group)].find((each) => each.task === trail.task && fits(each));
+    return [...this.#listUnclaimed(group)].find((each) => each.task === trail.task && this.#mayClaim(each, trail));
+  }
+
+  /** Returns whether a call may take the entry. One that is owed to an item goes only to its own line of code. */
+  #mayClaim(entry: Entry, trail: Trail): boolean {
+    return entry.site === trail.site || !this.#isOwedToAnItem(entry, trail);
   }
 
   /** Returns the most likely entry for a call whose place has changed, with the code or with the work list. */
@@ -304,8 +309,10 @@ export class Journal {
       const later = nextTries.get(byPlace(entry.group, entry.label)) ?? nextTries.get(entry.group);
       nextTries.set(entry.group, entry);
       nextTries.set(byPlace(entry.group, entry.after), entry);
-      if (!later || !hasFailed(entry) || entry.doubt || !this.#isNextTry(entry, later)) continue;
-      if (later.outcome === "result" || overcome.has(later)) overcome.set(entry, overcome.get(later) ?? later);
+      const isRetriedFailure = later && hasFailed(entry) && !entry.doubt && this.#isNextTry(entry, later);
+      if (!isRetriedFailure) continue;
+      const lastTry = overcome.get(later) ?? later;
+      if (lastTry.outcome === "result") overcome.set(entry, lastTry);
     }
     return overcome;
   }
@@ -373,6 +380,14 @@ export class Journal {
 const byPlace = (group: string, after: string) => `${group}@${after}`;
 const byNumber = (group: string, number: number) => `${group}#${number}`;
 const byParent = (id: string) => `>${id}`;
+
+/** Returns, in order, the effects in `happened` that a run came to. `at` is the run's count of events at that time. */
+function listReachedEffects(pages: Page[], token: number, happened: Map<string, number>) {
+  const ownPages = pages.filter((page) => page.token === token);
+  const reachedAt = new Map(ownPages.flatMap((page) => Object.entries(page.effects)));
+  const effects = [...reachedAt].map(([call, at]) => ({ call, at }));
+  return effects.filter(({ call }) => happened.has(call)).sort((a, b) => a.at - b.at);
+}
 
 /** Returns the names under which an unclaimed entry can be found. */
 function indexesOf(entry: Entry): string[] {

@@ -322,7 +322,7 @@ export class CallLog {
     while (entries.length) {
       const batch = entries.splice(0, CALLS_MAX);
       const calls = batch.map((entry) => this.#toMessage(entry));
-      const again = (error: unknown): void => {
+      const requeueIfUnanswered = (error: unknown): void => {
         const isUnanswered = error instanceof Unavailable || error instanceof Indefinite;
         if (!isUnanswered) return;
         for (const entry of batch) this.publish(entry);
@@ -330,7 +330,7 @@ export class CallLog {
       this.#unanswered++;
       void session
         .call("reportCalls", { runId: message.runId, token: message.token, calls })
-        .catch(again)
+        .catch(requeueIfUnanswered)
         .then(() => this.#unanswered--);
     }
   }

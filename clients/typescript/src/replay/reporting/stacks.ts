@@ -9,6 +9,7 @@ const STACK_BYTES_MAX = 8_192;
 const LINE_BYTES_MAX = 1_024;
 const MESSAGE_LINES_MAX = 5;
 const CAUSES_MAX = 100;
+const SITE_DIGEST_LENGTH = 6;
 const INTERNAL = [resolve(__dirname, "../..") + sep, "node:internal/", "node:async_hooks", "(<anonymous>)"];
 const FRAME = /^\s+at /;
 
@@ -27,10 +28,11 @@ export function captureSite(): Site {
 /** Returns "LINE.STACK": a digest of the line that has called `name`, and one of the frames since the last `await`. */
 export function digestSite(name: string, site: Site | undefined): string {
   const frames = String(site?.stack).split("\n").slice(2); // without the heading and the wrapper
-  const own = frames
-    .filter((line) => !/at async |node:/.test(line))
-    .map((line) => line.slice(line.lastIndexOf(sep) + 1));
-  return [own[0], own].map((each) => callId(`${name} ${each}`).slice(0, 6)).join(".");
+  const ownFrames = frames.filter((line) => !/at async |node:/.test(line));
+  const locations = ownFrames.map((line) => line.slice(line.lastIndexOf(sep) + 1));
+  const lineDigest = callId(`${name} ${locations[0]}`).slice(0, SITE_DIGEST_LENGTH);
+  const stackDigest = callId(`${name} ${locations}`).slice(0, SITE_DIGEST_LENGTH);
+  return `${lineDigest}.${stackDigest}`;
 }
 
 /** Returns an error, the members of an `AggregateError` and their causes, outermost first. */

@@ -25,7 +25,7 @@ const OPTIONS: ChannelOptions = {
 /** The failure to reach an address. `refused` means that the process that listened there has exited. */
 export type Unreachable = Failure & { refused: boolean };
 
-export function unreachable(address: Address, problem: string, refused = false): Unreachable {
+export function unreachable(address: Address, problem: string, { refused = false } = {}): Unreachable {
   return { kind: "Unavailable", message: `${address.text}: ${problem}`, reason: "NO_SIDECAR", refused };
 }
 
@@ -52,11 +52,11 @@ function explain(address: Address, { code, message }: NodeJS.ErrnoException): Un
   const local = "path" in address;
   if (code === "ENOENT") {
     const remedy = "start a sidecar (`tenure dev` or `tenure serve`), or set TENURE_ADDRESS or the address option";
-    return unreachable(address, `there is no such socket; ${remedy}`, true);
+    return unreachable(address, `there is no such socket; ${remedy}`, { refused: true });
   }
   if (code === "ECONNREFUSED") {
     const remedy = local ? "the sidecar has stopped, so start it again" : "start a sidecar with TENURE_GRPC_LISTEN";
-    return unreachable(address, `nothing listens there; ${remedy}`, true);
+    return unreachable(address, `nothing listens there; ${remedy}`, { refused: true });
   }
   if (local && (code === "EACCES" || code === "EPERM")) {
     return unreachable(address, "not allowed to use this socket; join its group (TENURE_SOCKET_GROUP of the sidecar)");
@@ -98,12 +98,12 @@ function createClient(target: string, address: Address, { tls }: Settings): Clie
   return new Client(target, secure, { ...options, "grpc.ssl_target_name_override": name });
 }
 
-/** Returns a connected client. `patient` extends the wait for a handshake for as long as it returns true. */
+/** Returns a connected client. `keepsWaiting` extends the wait for a handshake for as long as it returns true. */
 export async function openChannel(
   address: Address,
   settings: Settings,
   signal: AbortSignal,
-  patient = () => false,
+  keepsWaiting = () => false,
 ): Promise<Client | Unreachable> {
   const target = await probe(address, signal);
   if (typeof target !== "string") return target;
@@ -112,13 +112,15 @@ export async function openChannel(
   const close = () => client.close();
   signal.addEventListener("abort", close);
 
-  // The argument `true` makes an idle channel connect. `late` is set when a wait for the next state times out.
+  // The argument `true` makes an idle channel connect.
   let state = channel.getConnectivityState(true);
-  let late = false;
+  let hasTimedOut = false;
   while (!signal.aborted && (state === connectivityState.IDLE || state === connectivityState.CONNECTING)) {
-    if (late && !patient()) break;
+    if (hasTimedOut && !keepsWaiting()) break;
     const deadline = Date.now() + dialTimeoutMs(settings);
-    late = await new Promise((resolve) => channel.watchConnectivityState(state, deadline, (error) => resolve(!!error)));
+    hasTimedOut = await new Promise((resolve) =>
+      channel.watchConnectivityState(state, deadline, (error) => resolve(!!error)),
+    );
     state = channel.getConnectivityState(!signal.aborted);
   }
   signal.removeEventListener("abort", close);

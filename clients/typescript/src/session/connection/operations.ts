@@ -147,13 +147,15 @@ export class Operations {
     }
     const { code, message, detail } = outcome.value;
     const failure = fromDetail(code, message, detail, isReadOnly(String(call.body.case)));
-    // The outcome of an earlier try was kept in the session, so the end of the session decides about this call.
-    if (failure.kind !== "SessionLost" || call.sent === 1) this.rejected(call, failure);
-    return failure.kind !== "SessionLost";
+    const isSessionAlive = failure.kind !== "SessionLost";
+    const isFirstTry = call.sent === 1;
+    // The outcome of an earlier try was kept in the session, so the end of the session decides about a repeated call.
+    if (isSessionAlive || isFirstTry) this.retryOrFail(call, failure);
+    return isSessionAlive;
   }
 
   /** Handles an error result: sends the call again after a delay if that can help, and otherwise fails it. */
-  private rejected(call: Call, failure: Failure): void {
+  private retryOrFail(call: Call, failure: Failure): void {
     const isRepeatedWrite = call.sent > 1 && !isReadOnly(String(call.body.case));
     if (failure.kind === "Unavailable" && isRepeatedWrite) {
       failure = { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };

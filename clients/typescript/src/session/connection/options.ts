@@ -115,9 +115,8 @@ function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; k
   return tls;
 }
 
-/** Returns plain data, which can be sent to the session's thread. */
-export function toSettings(name: string, options: ConnectionOptions) {
-  const addresses = parseAddresses(options.address ?? (process.env.TENURE_ADDRESS || DEFAULT_ADDRESS));
+/** Returns the TLS data and the access token. Plain text to another machine needs `tls: false` and no token. */
+function readCredentials(options: ConnectionOptions, addresses: Address[]) {
   const usesTcp = addresses.some((address) => "host" in address);
   // A Unix socket needs no TLS, so the environment's files are read only for TCP.
   const tls = options.tls !== false && (usesTcp || options.tls) ? readTls(options.tls) : undefined;
@@ -130,6 +129,13 @@ export function toSettings(name: string, options: ConnectionOptions) {
     throw wrong("address", `${exposed.text} is not on this machine: set tls or TENURE_TLS_CA; ${remedy}`);
   }
 
+  return { tls, token };
+}
+
+/** Returns plain data, which can be sent to the session's thread. */
+export function toSettings(name: string, options: ConnectionOptions) {
+  const addresses = parseAddresses(options.address ?? (process.env.TENURE_ADDRESS || DEFAULT_ADDRESS));
+  const { tls, token } = readCredentials(options, addresses);
   const ttlMs = toMs(options.ttl ?? 15_000, "ttl");
   if (ttlMs < 500 || ttlMs > 3_600_000) throw wrong("ttl", `must be from 500 ms to 1 hour, not ${ttlMs} ms`);
   const timeoutMs = toMs(options.timeout ?? 10_000, "timeout");

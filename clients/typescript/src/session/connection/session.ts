@@ -105,7 +105,7 @@ export class ThreadSession implements Session {
     if (!this.id || this.signal.aborted) return 0;
     const remaining = Number(Atomics.load(this.safeUntil, 0)) - now();
     if (remaining > 0) return remaining;
-    this.end(lost(`session ${this.id} has ended: it could not be renewed in time`), true);
+    this.end(lost(`session ${this.id} has ended: it could not be renewed in time`), { retire: true });
     return 0;
   }
 
@@ -149,7 +149,7 @@ export class ThreadSession implements Session {
   }
 
   close({ releases = true } = {}): Promise<void> {
-    this.end(new AgentClosed("the agent has closed its session", { reason: "CLIENT_CLOSED" }), releases);
+    this.end(new AgentClosed("the agent has closed its session", { reason: "CLIENT_CLOSED" }), { retire: releases });
     return this.closing as Promise<void>;
   }
 
@@ -215,7 +215,7 @@ export class ThreadSession implements Session {
         this.host.log[message.level](message.message);
         break;
       case "ended":
-        this.end(toError(message.failure), message.abandoned);
+        this.end(toError(message.failure), { retire: message.abandoned });
     }
   }
 
@@ -262,11 +262,11 @@ export class ThreadSession implements Session {
     const message = `the session's thread failed: ${cause.message}${remedy}`;
     // A thread that cannot even open its session would fail again, so that error invites no retry.
     const ErrorClass = this.id ? SessionLost : TenureError;
-    this.end(new ErrorClass(message, { reason: "CLIENT_FAILED", cause }), true);
+    this.end(new ErrorClass(message, { reason: "CLIENT_FAILED", cause }), { retire: true });
   }
 
   /** Stops the session's work, and only then lets the cluster release what the session holds. */
-  private end(error: TenureError, retire: boolean): void {
+  private end(error: TenureError, { retire }: { retire: boolean }): void {
     if (this.closing) return;
     const closed = error instanceof AgentClosed;
     // Deferred, so that the abort below reaches the holders first.
@@ -279,12 +279,7 @@ export class ThreadSession implements Session {
     });
 
     this.ending.abort(error);
-    for (const { name, reject } of this.callers.values()) {
-      const certain = name === "open" || isReadOnly(name) || ENDS_WITH_SESSION.includes(name);
-      const message = `the session ended before the answer to ${name} came; it may have happened`;
-      reject(certain ? error : new Indefinite(message, { reason: "SESSION_NOT_FOUND", cause: error }));
-    }
-    this.callers.clear();
+    this.rejectCallers(error);
     this.listeners.clear();
     this.port.close();
 
@@ -293,6 +288,15 @@ export class ThreadSession implements Session {
     this.host.log.warn(`${error.message}; its leases and runs are lost`);
     this.reportNeverStarted();
     this.host.sendLate();
+  }
+
+  private rejectCallers(error: TenureError): void {
+    for (const { name, reject } of this.callers.values()) {
+      const hasNoEffect = name === "open" || isReadOnly(name) || ENDS_WITH_SESSION.includes(name);
+      const message = `the session ended before the answer to ${name} came; it may have happened`;
+      reject(hasNoEffect ? error : new Indefinite(message, { reason: "SESSION_NOT_FOUND", cause: error }));
+    }
+    this.callers.clear();
   }
 
   /** Frees the keys whose work has not begun, so that the loss of the session does not leave them in doubt. */

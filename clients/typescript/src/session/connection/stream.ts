@@ -29,7 +29,9 @@ export class Stream {
     this.call.on("data", (message: ConnectResponse) => this.onMessage(message));
     this.call.on("error", () => {}); // The status follows, with the same content.
     this.call.on("status", (status: StatusObject) => {
-      this.onEnd(fromStatus({ ...status, details: status.details || "the sidecar ended the stream" }, true));
+      const details = status.details || "the sidecar ended the stream";
+      const isReadOnly = true; // Only the stream's operations can be in doubt, and operations.ts tracks those.
+      this.onEnd(fromStatus({ ...status, details }, isReadOnly));
       this.close();
     });
   }

@@ -45,6 +45,11 @@ interface Link {
   draining: boolean;
 }
 
+interface Ending {
+  /** True if the cluster may still have the session. */
+  readonly needsClosing: boolean;
+}
+
 class Keeper {
   private readonly validity = new Validity(safeUntil);
   private readonly operations = new Operations(post, () => this.wake());
@@ -91,7 +96,7 @@ class Keeper {
 
   /** Ends the session if it may have expired. Returns whether it still lasts. */
   private checkAlive(): boolean {
-    if (now() >= this.validity.safeUntil) this.lose("no renewal was confirmed in time", true);
+    if (now() >= this.validity.safeUntil) this.lose("no renewal was confirmed in time", { needsClosing: true });
     return !this.ended.signal.aborted;
   }
 
@@ -111,14 +116,7 @@ class Keeper {
     const stalled = now() >= this.stallsAt(link);
     // A stalled stream gets keepalives more often, so that its recovery is noticed soon.
     const periodMs = stalled ? stallMs / 2 : keepAliveMs;
-    if (now() >= link.keptAliveAt + periodMs) {
-      link.keptAliveAt = now();
-      this.keepAliveId += 1n;
-      link.unanswered.set(this.keepAliveId, link.keptAliveAt);
-      // Only the latest ones are remembered.
-      link.unanswered.delete(this.keepAliveId - BigInt(UNANSWERED_MAX));
-      link.stream.write({ keepAlive: { id: this.keepAliveId }, acknowledgedId: this.operations.acknowledgedId() });
-    }
+    if (now() >= link.keptAliveAt + periodMs) this.sendKeepAlive(link);
 
     for (;;) {
       const message = this.operations.nextMessage();
@@ -127,6 +125,15 @@ class Keeper {
     }
     const nextKeepAliveAt = link.keptAliveAt + periodMs;
     return stalled ? nextKeepAliveAt : Math.min(nextKeepAliveAt, this.stallsAt(link));
+  }
+
+  private sendKeepAlive(link: Link): void {
+    link.keptAliveAt = now();
+    this.keepAliveId += 1n;
+    link.unanswered.set(this.keepAliveId, link.keptAliveAt);
+    // Only the latest keepalives are remembered.
+    link.unanswered.delete(this.keepAliveId - BigInt(UNANSWERED_MAX));
+    link.stream.write({ keepAlive: { id: this.keepAliveId }, acknowledgedId: this.operations.acknowledgedId() });
   }
 
   /** Dials the addresses in turn until no new stream is needed. The delay grows after each round. */
@@ -148,32 +155,35 @@ class Keeper {
   /** Ends the session if further dialing cannot help. Otherwise reports the failure, unless a stream is still open. */
   private dialFailed(failure: Failure): void {
     if (failure.kind === "SessionLost") {
-      if (this.sessionId) this.lose("the cluster has ended it", false);
+      if (this.sessionId) this.lose("the cluster has ended it", { needsClosing: false });
       this.openingId = randomUUID(); // An earlier request without an answer opened a session that has since ended.
     } else if (failure.reason === "SESSION_TAKEN_OVER") {
-      this.lose("another process has taken it over", false);
+      this.lose("another process has taken it over", { needsClosing: false });
     } else if (!proven && !this.sessionId && /^(InvalidArgument|PermissionDenied|NotFound)$/.test(failure.kind)) {
       // This connection has never had a session, so its options are wrong.
-      this.end(failure, false);
+      this.end(failure, { needsClosing: false });
     } else if (!this.link) {
       this.operations.problem = failure;
       post({ type: "detached", failure });
-      // Warn once for each outage, and only if there is a session to lose.
-      if (!this.sessionId || this.lostAt !== undefined) return;
-      this.lostAt = now();
-      const left = this.validity.describeRemaining(this.lostAt);
-      const message = `no sidecar answers; leases and runs stay valid for ${left}: ${failure.message}`;
-      post({ type: "log", level: "warn", message });
+      if (this.sessionId) this.warnOncePerOutage(failure);
     }
+  }
+
+  private warnOncePerOutage(failure: Failure): void {
+    if (this.lostAt !== undefined) return;
+    this.lostAt = now();
+    const left = this.validity.describeRemaining(this.lostAt);
+    const message = `no sidecar answers; leases and runs stay valid for ${left}: ${failure.message}`;
+    post({ type: "log", level: "warn", message });
   }
 
   /** Tries once to attach the session. Returns the failure, if any. */
   private async dial(index: number): Promise<Failure | undefined> {
     const address = addresses[index] as Address;
     // Giving up an attach starts the grace period, which is pointless while there is nowhere else to go.
-    const patient = () => addresses.length === 1 && this.link !== undefined;
+    const keepsWaiting = () => addresses.length === 1 && this.link !== undefined;
     const id = socketId(address);
-    const client = await openChannel(address, settings, this.ended.signal, patient);
+    const client = await openChannel(address, settings, this.ended.signal, keepsWaiting);
     if (!(client instanceof Client)) {
       const { broken } = this;
       // Nothing listens where the stream has just broken. That sidecar has exited, and cannot have cut the session.
@@ -200,7 +210,7 @@ class Keeper {
       };
       const giveUp = () => fail(unreachable(address, "connected, but the sidecar did not attach the session"));
       const timer = setInterval(() => {
-        if (!patient()) giveUp();
+        if (!keepsWaiting()) giveUp();
       }, dialTimeoutMs(settings));
       stream.onEnd = fail;
       stream.onMessage = (message) => {
@@ -249,8 +259,11 @@ class Keeper {
     const { link } = this;
     if (!link || !this.checkAlive()) return;
     for (const { kind } of pushes) {
-      if (kind.case === "sessionLost") this.lose(`the cluster reports it as ${kind.value.cause}`, false);
-      else if (kind.case) post({ type: "event", event: kind });
+      if (kind.case === "sessionLost") {
+        this.lose(`the cluster reports it as ${kind.value.cause}`, { needsClosing: false });
+      } else if (kind.case) {
+        post({ type: "event", event: kind });
+      }
       if (kind.case === "draining") link.draining = true;
     }
     for (const ack of keepAliveAcks) {
@@ -263,7 +276,7 @@ class Keeper {
     }
     for (const result of results) {
       const isSessionAlive = this.operations.receive(result);
-      if (!isSessionAlive) this.lose("the cluster has ended it", false);
+      if (!isSessionAlive) this.lose("the cluster has ended it", { needsClosing: false });
     }
     this.wake();
   }
@@ -273,11 +286,15 @@ class Keeper {
     this.link = undefined;
     // If this thread has sent a newer attach since, that may be what has taken the session over.
     const takenOver = failure.reason === "SESSION_TAKEN_OVER";
-    if (failure.kind === "SessionLost") this.lose("the cluster has ended it", false);
-    else if (takenOver && link.generation === this.generation) this.lose("another process has taken it over", false);
-    else if (takenOver) this.assumeCut();
-    else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") this.lose(failure.message, true);
-    else if (link.rule !== DisconnectRule.TTL) {
+    if (failure.kind === "SessionLost") {
+      this.lose("the cluster has ended it", { needsClosing: false });
+    } else if (takenOver && link.generation === this.generation) {
+      this.lose("another process has taken it over", { needsClosing: false });
+    } else if (takenOver) {
+      this.assumeCut();
+    } else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") {
+      this.lose(failure.message, { needsClosing: true });
+    } else if (link.rule !== DisconnectRule.TTL) {
       // An older sidecar states no rule, and may cut the session too.
       const at = this.assumeCut();
       if (link.rule === DisconnectRule.GRACE) this.broken = { index: link.index, at };
@@ -294,17 +311,17 @@ class Keeper {
     return this.validity.disconnected();
   }
 
-  private lose(cause: string, abandoned: boolean): void {
+  private lose(cause: string, { needsClosing }: Ending): void {
     const message = `session ${this.sessionId} has ended: ${cause}`;
-    this.end({ kind: "SessionLost", message, reason: "SESSION_NOT_FOUND" }, abandoned);
+    this.end({ kind: "SessionLost", message, reason: "SESSION_NOT_FOUND" }, { needsClosing });
   }
 
-  private end(failure: Failure, abandoned: boolean): void {
+  private end(failure: Failure, { needsClosing }: Ending): void {
     if (this.ended.signal.aborted) return;
     this.ended.abort();
     this.validity.end();
     this.link?.stream.close();
-    post({ type: "ended", failure, abandoned });
+    post({ type: "ended", failure, abandoned: needsClosing });
   }
 }
 

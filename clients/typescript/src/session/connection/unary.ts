@@ -46,10 +46,7 @@ export class UnaryCalls {
     options: CallOptions,
   ): Promise<MessageShape<O>> {
     options.signal?.throwIfAborted();
-    const filled: Record<string, unknown> = { ...request };
-    if (method.input.field.tenant) filled.tenant ||= this.settings.tenant;
-    if (method.input.field.requestId) filled.requestId ||= randomUUID();
-    const bytes = Buffer.from(encodeRequest(method.localName, method.input, filled as MessageInitShape<I>));
+    const bytes = this.encode(method, request);
 
     // The timeout, the caller's signal and `close` all end the tries through `stop`.
     const timeoutMs = timeoutOf(options, this.settings);
@@ -89,6 +86,14 @@ export class UnaryCalls {
     }
     if (cause?.reason && !inDoubt) throw toError(cause);
     throw toError(timedOut(method.localName, timeoutMs, inDoubt, cause));
+  }
+
+  /** Encodes a request, and fills in an empty tenant and request id. */
+  private encode(method: DescMethodUnary, request: object): Buffer {
+    const filled: Record<string, unknown> = { ...request };
+    if (method.input.field.tenant) filled.tenant ||= this.settings.tenant;
+    if (method.input.field.requestId) filled.requestId ||= randomUUID();
+    return Buffer.from(encodeRequest(method.localName, method.input, filled));
   }
 
   /** Makes one try, and returns the response or the failure. If the sidecar fails, later tries use the next address. */

@@ -35,7 +35,8 @@ export async function persist<T>(session: Session, call: () => Promise<T>, onDel
       return await call();
     } catch (error) {
       const delayMs = error instanceof TenureError ? error.retryDelayMs : 0;
-      if (!(delayMs || error instanceof Unavailable || error instanceof Indefinite)) break;
+      const isTransient = delayMs || error instanceof Unavailable || error instanceof Indefinite;
+      if (!isTransient) break;
       onDelay?.();
       await pause(Math.max(delayMs, RETRY_DELAY_MS), session.signal);
     }

@@ -11,6 +11,7 @@ export type ErrorOutcome = "notDone" | "inDoubt";
 /** An effect whose error is linked to more errors than this is in doubt. */
 const ERRORS_MAX = 1000;
 const WRAPPERS_MAX = 20;
+const CLIENT_WRAPPERS_MAX = 2;
 
 const CONNECT_CODE = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
 const CERTIFICATE_CODE = /^(CERT_|UNABLE_TO_(GET|VERIFY)_|ERR_TLS_CERT_)|SELF_SIGNED_CERT/;
@@ -80,7 +81,7 @@ function looksLikeResponse(result: unknown): boolean {
 
 /** Returns whether the error comes from an SDK that retries by default, and reports only its last try. */
 export function mayHideRetries(error: unknown): boolean {
-  return relatedErrors(error).some((each) => names(each).some((name) => /^(OpenAI|Anthropic)Error$/.test(name)));
+  return relatedErrors(error).some((each) => hasName(each, /^(OpenAI|Anthropic)Error$/));
 }
 
 /** Returns an error and all that it links to: causes, the members of an aggregate, and suppressed errors. */
@@ -116,12 +117,11 @@ function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   }
   const code = text(error, "code");
   const message = text(error, "message");
-  const named = (pattern: RegExp): boolean => names(error).some((name) => pattern.test(name));
   if (get(error, "request", "_redirectable", "_redirectCount") || get(error, "request", "_redirectCount")) {
     return "inDoubt"; // axios has followed a redirect, so a server answered an earlier request
   }
   // Its members are classified one by one.
-  if (named(/^AggregateError$/)) return undefined;
+  if (hasName(error, /^AggregateError$/)) return undefined;
   if (failedToConnect(error)) return "notDone";
   const isGrpcError = typeof get(error, "details") === "string" && get(error, "metadata");
   if (isGrpcError) return classifyGrpc(error);
@@ -129,24 +129,37 @@ function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (isSmtpError) return classifySmtp(error);
   const isPostgresError = text(error, "severity") && code.length === 5;
   if (isPostgresError) return POSTGRES_UNKNOWN.test(code) ? "inDoubt" : "notDone";
-  if (named(/^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
+  if (hasName(error, /^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
   if (code === "slack_webapi_platform_error" && SLACK_UNKNOWN.test(text(get(error, "data"), "error"))) return "inDoubt";
 
+  return classifyHttp(error, message, strict) ?? (isCutOff(error, code, message) ? "inDoubt" : undefined);
+}
+
+/** Classifies an error with an HTTP status, or one of an HTTP client. Returns undefined if that decides nothing. */
+function classifyHttp(error: unknown, message: string, strict: boolean): ErrorOutcome | undefined {
   const status = httpStatus(error);
-  if (status !== undefined && named(HTTP_CLIENT_NAME)) {
+  const isFromClient = hasName(error, HTTP_CLIENT_NAME);
+  if (status !== undefined && isFromClient) {
     const headers = get(error, "headers") ?? get(error, "responseHeaders") ?? get(error, "response", "headers") ?? {};
     return outcomeOfStatus(status, strict ? headers : undefined);
   }
   // The status of an unknown class may not come from a server. It can raise a doubt, but proves no rejection.
   if (status !== undefined && status >= 400 && outcomeOfStatus(status) === "inDoubt") return "inDoubt";
+  const isFromFetch = hasName(error, /^TypeError$/) && /^(fetch failed|terminated)$/.test(message);
+  if (!isFromClient && !isFromFetch) return undefined;
   // These errors are thrown in any phase of a request, so their cause decides.
-  if (named(HTTP_CLIENT_NAME) || (named(/^TypeError$/) && /^(fetch failed|terminated)$/.test(message))) {
-    return causes(error).some((each) => isNotDone(each, 2)) ? "notDone" : "inDoubt";
-  }
+  return causes(error).some((each) => isNotDone(each, CLIENT_WRAPPERS_MAX)) ? "notDone" : "inDoubt";
+}
 
-  const unreadable = named(UNREADABLE_NAME) || text(error, "stack").includes("at parseJSONFromBytes ");
-  const broken = BROKEN_CODE.test(code) || BROKEN_PREFIX.test(code) || message.startsWith("Connection terminated");
-  return unreadable || broken || named(INTERRUPTED_NAME) ? "inDoubt" : undefined;
+/** Returns whether an error shows an unreadable response, a broken connection, a timeout or an abort. */
+function isCutOff(error: unknown, code: string, message: string): boolean {
+  if (hasName(error, UNREADABLE_NAME) || text(error, "stack").includes("at parseJSONFromBytes ")) return true;
+  if (BROKEN_CODE.test(code) || BROKEN_PREFIX.test(code)) return true;
+  return message.startsWith("Connection terminated") || hasName(error, INTERRUPTED_NAME);
+}
+
+function hasName(error: unknown, pattern: RegExp): boolean {
+  return names(error).some((name) => pattern.test(name));
 }
 
 function failedToConnect(error: unknown): boolean {

@@ -22,7 +22,7 @@ interface Request {
   readonly isIdempotent: boolean;
   /** Any failure after a followed redirect is in doubt. */
   readonly redirected: boolean;
-  /** 0 without an answer. */
+  /** An HTTP status, or `NO_ANSWER`. */
   status: number;
   /** True after a clear rejection or a failure to connect. */
   rejected: boolean;
@@ -33,6 +33,7 @@ interface Request {
 
 /** A function that returns after one of these statuses has usually found that its work was done already. */
 const ALREADY_DONE = [404, 409, 410];
+const NO_ANSWER = 0;
 
 /** Steps and effects can be nested. A request belongs to the innermost one. */
 const current = new AsyncLocalStorage<RequestLog>();
@@ -123,47 +124,55 @@ export class RequestLog {
     subscribed = true;
     const on = (name: string, listener: (message: Message) => void): void =>
       subscribe(name, (message) => listener(message as Message));
-    const settle = (request: object, status: number, rejected: boolean): void => {
-      const entry = observed.get(request);
-      if (entry) Object.assign(entry, { status, rejected, hasEnded: true });
-      observed.delete(request);
-    };
-
-    const started = ({ request }: Message): void => {
-      const all = current.getStore()?.all;
-      if (!all) return;
-      const kind = kindOf(request);
-      if (kind === "telemetry") return;
-      const redirected = all.some(({ status }) => status === 307 || status === 308);
-      const entry: Request = {
-        kind,
-        method: request.method,
-        identity: identityOf(request),
-        isIdempotent: isIdempotent(request),
-        redirected,
-        status: 0,
-        rejected: false,
-        hasEnded: false,
-        repeats: [],
-      };
-      for (const earlier of all.filter(isUnknownWrite)) {
-        if (earlier.hasEnded && earlier.identity && earlier.identity === entry.identity) earlier.repeats.push(entry);
-      }
-      all.push(entry);
-      observed.set(request, entry);
-      // For `node:http`. Unlike a listener for "error", this does not mark the error as handled.
-      request.once?.(errorMonitor, (error) => settle(request, 0, classifyError(error) === "notDone"));
-    };
-    const answered = ({ request, response: { statusCode, headers } }: Message): void => {
-      // A 1xx status is not the final answer.
-      if (statusCode >= 200) settle(request, statusCode, outcomeOfStatus(statusCode, headers ?? {}) === "notDone");
-    };
-    on("undici:request:create", started);
-    on("http.client.request.start", started);
-    on("undici:request:headers", answered);
-    on("http.client.response.finish", answered);
-    on("undici:request:error", ({ request, error }) => settle(request, 0, classifyError(error) === "notDone"));
+    on("undici:request:create", noteStart);
+    on("http.client.request.start", noteStart);
+    on("undici:request:headers", noteAnswer);
+    on("http.client.response.finish", noteAnswer);
+    on("undici:request:error", ({ request, error }) => noteError(request, error));
   }
+}
+
+/** Adds a request to the log of the innermost call, and to the failed writes that it repeats. */
+function noteStart({ request }: Message): void {
+  const all = current.getStore()?.all;
+  if (!all) return;
+  const kind = kindOf(request);
+  if (kind === "telemetry") return;
+  const redirected = all.some(({ status }) => status === 307 || status === 308);
+  const entry: Request = {
+    kind,
+    method: request.method,
+    identity: identityOf(request),
+    isIdempotent: isIdempotent(request),
+    redirected,
+    status: NO_ANSWER,
+    rejected: false,
+    hasEnded: false,
+    repeats: [],
+  };
+  for (const earlier of all.filter(isUnknownWrite)) {
+    if (earlier.hasEnded && earlier.identity && earlier.identity === entry.identity) earlier.repeats.push(entry);
+  }
+  all.push(entry);
+  observed.set(request, entry);
+  // For `node:http`. Unlike a listener for "error", this does not mark the error as handled.
+  request.once?.(errorMonitor, (error) => noteError(request, error));
+}
+
+function noteAnswer({ request, response: { statusCode, headers } }: Message): void {
+  const isFinal = statusCode >= 200;
+  if (!isFinal) return;
+  noteEnd(request, { status: statusCode, rejected: outcomeOfStatus(statusCode, headers ?? {}) === "notDone" });
+}
+
+function noteError(request: object, error: unknown): void {
+  noteEnd(request, { status: NO_ANSWER, rejected: classifyError(error) === "notDone" });
+}
+
+function noteEnd(request: object, outcome: Pick<Request, "status" | "rejected">): void {
+  const entry = observed.get(request);
+  if (entry) Object.assign(entry, outcome, { hasEnded: true });
+  observed.delete(request);
 }
 
 const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isErrorStatus(status);

@@ -124,12 +124,6 @@ export class Attempt {
   /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
   async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
     const { requests } = this;
-    const end = (error: unknown): Promise<void> => {
-      const { outcome, certain } = this.classify(error, policy, requests);
-      const mayOnlyRead = outcome === "inDoubt" && policy.isTool && !requests.hasWritten;
-      const advice = mayOnlyRead ? ". If this tool only reads, wrap it in step()" : "";
-      return this.fail(errorText(error) + advice, outcome, certain);
-    };
 
     let value: T;
     let failure: ResponseError | undefined;
@@ -138,7 +132,7 @@ export class Attempt {
       failure = failureIn(value, requests, policy.isTool);
       if (failure && policy.decorated) throw failure;
     } catch (error) {
-      await end(error);
+      await this.recordError(error, policy);
       requests.disown(error);
       throw error;
     }
@@ -151,8 +145,15 @@ export class Attempt {
     const isLastingRejection = failure?.status && failure.status < 500 && failure.status !== 429;
     if (!failure || isLastingRejection) return this.keep(value, policy);
     this.returnedFailure = failure;
-    await end(failure);
+    await this.recordError(failure, policy);
     return value;
+  }
+
+  private recordError(error: unknown, policy: Policy): Promise<void> {
+    const { outcome, certain } = this.classify(error, policy, this.requests);
+    const mayOnlyRead = outcome === "inDoubt" && policy.isTool && !this.requests.hasWritten;
+    const advice = mayOnlyRead ? ". If this tool only reads, wrap it in step()" : "";
+    return this.fail(errorText(error) + advice, outcome, certain);
   }
 
   /** Records that the work is done, with its result if that can be stored. */
@@ -161,22 +162,16 @@ export class Attempt {
     if (isResponse(value)) {
       this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
     }
-    const withoutResult = (send: Send, whyNot: string): Promise<unknown> => {
-      const error = shorten(`it was done, but its result cannot be stored: ${whyNot}`, ERROR_BYTES_MAX);
-      if (!this.whyNotKept) this.log.warn(`${this}: ${quoted(error)}`);
-      this.whyNotKept = whyNot;
-      return send("failRecord", { error, tookEffect: true });
-    };
 
     // `complete` can run again in a later session, and must then send the same bytes.
     let result: Uint8Array | undefined;
     const complete = (send: Send): Promise<unknown> => {
-      if (!stored.bytes) return withoutResult(send, stored.whyNot);
+      if (!stored.bytes) return this.sendWithoutResult(send, stored.whyNot);
       result ??= this.attach(stored.bytes);
       return send("completeRecord", { result }).catch((error: unknown) => {
         // A cluster that is full, or runs an older release, may reject a result within the client's limit.
         if (error instanceof InvalidArgument || error instanceof LimitReached)
-          return withoutResult(send, error.message);
+          return this.sendWithoutResult(send, error.message);
         throw error;
       });
     };
@@ -184,6 +179,13 @@ export class Attempt {
       this.log.error(`${this} succeeded but was not recorded, so it may be repeated or be in doubt: ${why}`);
     });
     return stored.value;
+  }
+
+  private sendWithoutResult(send: Send, whyNot: string): Promise<unknown> {
+    const error = shorten(`it was done, but its result cannot be stored: ${whyNot}`, ERROR_BYTES_MAX);
+    if (!this.whyNotKept) this.log.warn(`${this}: ${quoted(error)}`);
+    this.whyNotKept = whyNot;
+    return send("failRecord", { error, tookEffect: true });
   }
 
   /** Ends the attempt without a result. Never rejects, because the caller has an error of its own to throw. */

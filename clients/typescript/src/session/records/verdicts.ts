@@ -64,8 +64,9 @@ export function provesNotDone(error: unknown, requests: RequestLog, isTool = fal
   const isFailedLookup =
     isTool && requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
   if (isFailedLookup) return classifyError(error) !== "inDoubt";
-  // No observed request has tried to act, so the error alone must prove it, by the strict rules.
-  return classifyError(error, true) === "notDone" && !mayHaveUnseenTries(error, requests);
+  // No observed request has tried to act, so the error alone must be the proof.
+  const isStrict = true;
+  return classifyError(error, isStrict) === "notDone" && !mayHaveUnseenTries(error, requests);
 }
 
 /** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */

@@ -230,7 +230,7 @@ class JobCalls:
         tenant = self._connection.options.tenant
         expires_ms = None
         if expires_after is not None and seconds(expires_after, "expires_after") < LONGEST:
-            expires_ms = milliseconds(expires_after, "expires_after", 0)
+            expires_ms = milliseconds(expires_after, "expires_after", most=0)
         job = "" if job is None else job_name(job, tenant)
         if fleet:
             scope = switch_pb2.SWITCH_SCOPE_FLEET
@@ -308,7 +308,8 @@ class JobCalls:
         """Define a job from code. Conflicts, limits and missing permissions are only logged, not raised."""
         try:
             # Older sidecars ignore `from_code`. The expected revision 0 keeps them from overwriting an existing job.
-            response = await self._apply(name, spec, options, None if replace else 0, from_code=True)
+            expected_revision = None if replace else 0
+            response = await self._apply(name, spec, options, expected_revision, from_code=True)
         except errors.JobConflict:
             log.warning("job %r has another specification in the cluster, which applies; see `tenure job show`", name)
             return
@@ -486,9 +487,9 @@ class JobCalls:
             repeat_at_most_once=repeat_at_most_once,
             nothing_since_backup=nothing_since_backup,
         )
-        time = self._state.timeout(timeout)
+        timeout_s = self._state.timeout(timeout)
         response = await self._connection.unary(
-            lambda channel: retry_if_supported(channel, request, time), timeout=time, read_only=dry_run
+            lambda channel: retry_if_supported(channel, request, timeout_s), timeout=timeout_s, read_only=dry_run
         )
         return occurrence_info(response.occurrence)
 

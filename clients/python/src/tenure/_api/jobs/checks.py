@@ -83,7 +83,10 @@ def find_problems(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     yield from _check_bounds(spec)
     yield from _check_names(spec)
     yield from _check_routing(spec)
-    yield from _check_combinations(spec)
+    yield from _check_delivery(spec)
+    yield from _check_catch_up(spec)
+    yield from _check_overlap(spec)
+    yield from _check_deadlines(spec)
     yield from _check_estimates(spec)
 
 
@@ -148,23 +151,27 @@ def _is_exclusion(text: str) -> bool:
 
 
 def _check_bounds(spec: job_pb2.JobSpec) -> Iterator[Problem]:
-    """Check each set field against ``RANGES``: a number by its value, a text by its bytes, a list by its length."""
+    """Check each set field against ``RANGES``."""
     parts: dict[str, Any] = {"": spec, "schedule.": spec.schedule, "retry.": spec.retry, "approval.": spec.approval}
     values = {path + field.name: value for path, part in parts.items() for field, value in part.ListFields()}
     for field, value in values.items():
-        if field not in RANGES or field in _NAMES:
-            continue
-        least, most = RANGES[field]
-        if isinstance(value, int):
-            if not least <= value <= most:
-                show: Any = format_duration if field.endswith("_ms") else int
-                yield _wrong(field, show(value), f"from {show(least)!r} to {show(most)!r}", "VALUE_OUT_OF_RANGE")
-        elif isinstance(value, str | bytes):
-            if (size := _size(value)) > most:
-                yield Problem(field, f"{field} has {size} bytes, and the limit is {most}", "FIELD_TOO_LARGE")
-        elif len(value) > most:
-            message = f"{option_of(field)} has {len(value)} entries, and the limit is {most}"
-            yield Problem(field, message, "VALUE_OUT_OF_RANGE")
+        if field in RANGES and field not in _NAMES:
+            yield from _check_field_bounds(field, value)
+
+
+def _check_field_bounds(field: str, value: Any) -> Iterator[Problem]:
+    """Check a number by its value, a text by its bytes, and a list by its length."""
+    least, most = RANGES[field]
+    if isinstance(value, int):
+        if not least <= value <= most:
+            show: Any = format_duration if field.endswith("_ms") else int
+            yield _wrong(field, show(value), f"from {show(least)!r} to {show(most)!r}", "VALUE_OUT_OF_RANGE")
+    elif isinstance(value, str | bytes):
+        if (size := _size(value)) > most:
+            yield Problem(field, f"{field} has {size} bytes, and the limit is {most}", "FIELD_TOO_LARGE")
+    elif len(value) > most:
+        message = f"{option_of(field)} has {len(value)} entries, and the limit is {most}"
+        yield Problem(field, message, "VALUE_OUT_OF_RANGE")
 
 
 def _size(value: str | bytes) -> int:
@@ -207,13 +214,15 @@ def _check_routing(spec: job_pb2.JobSpec) -> Iterator[Problem]:
             yield Problem("canary.label", "canary needs a 'label' that selects its workers", "FIELD_REQUIRED")
 
 
-def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
+def _check_delivery(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     if spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE:
         if spec.on_holder_loss == job_pb2.HOLDER_LOSS_POLICY_RETRY:
             yield _wrong("on_holder_loss", "retry", "'skip' or 'hold_for_person' with delivery='at_most_once'")
         if spec.retry.attempts_max > 1:
             yield _wrong("retry.attempts_max", spec.retry.attempts_max, "1 with delivery='at_most_once'")
 
+
+def _check_catch_up(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     catches_up_all = spec.misfire_policy == job_pb2.MISFIRE_POLICY_ALL
     if catches_up_all and not spec.catch_up_max:
         message = f"misfire_policy='all' needs catch_up_max, the most due times to catch up (1 to {_CATCH_UP_MAX})"
@@ -221,6 +230,8 @@ def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     if spec.catch_up_max and not catches_up_all:
         yield Problem("catch_up_max", "catch_up_max applies only with misfire_policy='all'")
 
+
+def _check_overlap(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     allows_overlap = spec.overlap_policy == job_pb2.OVERLAP_POLICY_ALLOW
     if allows_overlap and spec.concurrent_max < 2:
         message = f"overlap_policy='allow' needs concurrent_max, the most runs at once (2 to {_CONCURRENT_MAX})"
@@ -228,6 +239,8 @@ def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     if spec.concurrent_max > 1 and not allows_overlap:
         yield Problem("concurrent_max", "concurrent_max applies only with overlap_policy='allow'")
 
+
+def _check_deadlines(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     if spec.expected_by and spec.expected_within_ms:
         yield Problem("expected_within_ms", "expected_by and expected_within both set the deadline: pass only one")
     for field in ("expected_by", "expected_within_ms"):
@@ -243,7 +256,9 @@ def _check_estimates(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     for unit in ("cost_micros", "tokens"):
         field = f"estimated_{unit}"
         cap = getattr(spec, f"max_{unit}")
-        if getattr(spec, field) and spec.free:
+        estimate = getattr(spec, field)
+        if estimate and spec.free:
             yield Problem(field, f"{field} contradicts free=True, which means that runs cost nothing: pass only one")
-        if 0 < cap < getattr(spec, field):
-            yield _wrong(field, getattr(spec, field), f"at most max_{unit} ({cap})")
+        has_cap = cap > 0
+        if has_cap and estimate > cap:
+            yield _wrong(field, estimate, f"at most max_{unit} ({cap})")

@@ -70,27 +70,32 @@ def _values(field: _Field, term: str) -> range:
         # A special term (see `_Field.special`) matches some day in every month. Validation does not need the exact day,
         # so return the field's first value.
         return range(field.first, field.first + 1)
-    wrong = ValueError(f"{field.first}-{field.last} as the {field.name}, in lists, ascending ranges and steps")
     found = re.fullmatch(r"(?:\*|(\w+)(?:-(\w+))?)(?:/(\d+))?", term)
     if found is None:
-        raise wrong
-
-    def number(text: str | None, default: int) -> int:
-        if text is None:
-            return default
-        if text in field.names:
-            return field.first + field.names.index(text)
-        if not text.isdecimal():
-            raise wrong
-        return int(text)
+        raise _invalid_term(field)
 
     start_text, end_text, step_text = found.groups()
-    start = number(start_text, field.first)
+    start = _parse_number(field, start_text, default=field.first)
     is_open_ended = not start_text or step_text  # as in "*" and "5/10"
-    end = number(end_text, field.last if is_open_ended else start)
+    end = _parse_number(field, end_text, default=field.last if is_open_ended else start)
     step = int(step_text or 1)
-    if not field.first <= start <= end <= field.last or not 1 <= step <= field.step_max:
-        raise wrong
-    if step_text and start_text and start_text == end_text:  # a step over one value, as in "5-5/10"
-        raise wrong
+
+    is_in_range = field.first <= start <= end <= field.last and 1 <= step <= field.step_max
+    steps_over_one_value = step_text and start_text and start_text == end_text  # as in "5-5/10"
+    if not is_in_range or steps_over_one_value:
+        raise _invalid_term(field)
     return range(start, end + 1, step)
+
+
+def _parse_number(field: _Field, text: str | None, *, default: int) -> int:
+    if text is None:
+        return default
+    if text in field.names:
+        return field.first + field.names.index(text)
+    if text.isdecimal():
+        return int(text)
+    raise _invalid_term(field)
+
+
+def _invalid_term(field: _Field) -> ValueError:
+    return ValueError(f"{field.first}-{field.last} as the {field.name}, in lists, ascending ranges and steps")

@@ -122,7 +122,7 @@ async def find_occurrence_to_retry(
         raise errors.InvalidArgument(message, facts={"field": "job"})
     due_ms = None if due is None else wall_ms("due", due)
     at_due: OccurrenceInfo | None = None
-    async for occurrence in iterate_occurrences(connection, OccurrenceFilter(job), 100, timeout):
+    async for occurrence in iterate_occurrences(connection, OccurrenceFilter(job), page_size=100, timeout=timeout):
         if occurrence.job != job or due_ms not in (None, occurrence.due_wall_ms):
             continue
         if occurrence.state in _UNSUCCESSFUL:
@@ -131,5 +131,8 @@ async def find_occurrence_to_retry(
             at_due = occurrence
     if at_due is not None:
         return at_due
-    which = "that ended without success" if due is None else f"that was due at {due.isoformat()}"
-    raise errors.NotFound(f"job {job!r} has no occurrence {which}", reason="OCCURRENCE_NOT_FOUND")
+    if due is None:
+        message = f"job {job!r} has no occurrence that ended without success"
+    else:
+        message = f"job {job!r} has no occurrence that was due at {due.isoformat()}"
+    raise errors.NotFound(message, reason="OCCURRENCE_NOT_FOUND")

@@ -98,7 +98,11 @@ def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
         message = f"occurrence {found.ref}: {response.explanation}"
         reason = "HELD" if found.held else found.state
         raise _ERRORS.get(found.state, errors.OccurrenceUnknown)(message, reason=reason.upper(), facts=facts)
-    value: Any = found.result
+    return _decode_result(found.result, kind)
+
+
+def _decode_result(result: bytes, kind: int) -> Any:
+    value: Any = result
     with suppress(ValueError):  # Invalid UTF-8 stays bytes, and invalid JSON stays text.
         if kind != job_pb2.RESULT_TYPE_BYTES:
             value = value.decode()

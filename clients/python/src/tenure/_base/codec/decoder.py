@@ -30,12 +30,12 @@ class Decoder:
         self._layouts: dict[type, object_state.Layout | None] = {}
         self._reported: set[Reference] = set()
         self._builders = {
-            "instance": self._instance,
-            "enum": self._enum,
-            "stripe": self._stripe,
-            "protobuf": self._protobuf,
-            "numpy": self._numpy,
-            "url": self._url,
+            "instance": self._build_instance,
+            "enum": self._build_enum,
+            "stripe": self._build_stripe,
+            "protobuf": self._build_protobuf,
+            "numpy": self._build_numpy,
+            "url": self._build_url,
         }
 
     def decode(self, node: Any) -> Any:
@@ -50,7 +50,7 @@ class Decoder:
         class_index = parts[0]
         return self._builders[tag](Stored(tag, self._references[class_index], parts[1:]))
 
-    def _instance(self, stored: Stored) -> Any:
+    def _build_instance(self, stored: Stored) -> Any:
         """Rebuild an object from its base type's parts and its attributes. ``names`` are a named tuple's fields."""
         tag, parts, state, *names = stored.parts
         base = BY_TAG[tag]
@@ -68,7 +68,7 @@ class Decoder:
         if cls not in self._layouts:
             self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
         layout = self._layouts[cls]
-        if layout is None or layout.base is not base or not _same_kind(cls, state):
+        if layout is None or layout.base is not base or not _is_same_kind(cls, state):
             return self._substitute_instance(stored)
         items = _in_field_order(cls, names, parts) if names else parts
         if items is None:
@@ -96,10 +96,10 @@ class Decoder:
         if isinstance(content, list | tuple | dict | set):
             return self._stand_in(stored, fields, content)
         stand_in = self._stand_in(stored, fields)  # This also reports the missing class.
-        # If the missing class derived from a string, number, date or exception, return a value of that base type.
-        return stand_in if base.cls is object else content
+        has_scalar_base = base.cls is not object  # such as a string, a number, a date or an exception
+        return content if has_scalar_base else stand_in
 
-    def _enum(self, stored: Stored) -> Any:
+    def _build_enum(self, stored: Stored) -> Any:
         """Return the member with the stored name, or else with the stored value, or else a stand-in."""
         name, value = stored.parts
         cls = self._finder.find(stored.reference)
@@ -115,7 +115,7 @@ class Decoder:
                     return member
         return self._stand_in(stored, {"name": name, "value": value}, value)
 
-    def _stripe(self, stored: Stored) -> Any:
+    def _build_stripe(self, stored: Stored) -> Any:
         data, account, version, filters = stored.parts
         base = find_loaded("stripe._stripe_object", "StripeObject")
         cls = self._finder.find(stored.reference)
@@ -128,7 +128,7 @@ class Decoder:
         dict.update(value if isinstance(value, dict) else vars(value)["_data"], data)
         return value
 
-    def _protobuf(self, stored: Stored) -> Any:
+    def _build_protobuf(self, stored: Stored) -> Any:
         (data,) = stored.parts
         base = find_loaded("google.protobuf.message", "Message")
         cls = self._finder.find(stored.reference)
@@ -136,7 +136,7 @@ class Decoder:
             return self._stand_in(stored, {"serialized": data})
         return cls.FromString(data)
 
-    def _numpy(self, stored: Stored) -> Any:
+    def _build_numpy(self, stored: Stored) -> Any:
         dtype, shape, data = stored.parts
         from_buffer = find_loaded("numpy", "frombuffer")
         if from_buffer is None:
@@ -144,7 +144,7 @@ class Decoder:
         array = from_buffer(data, dtype)
         return array[0] if shape is None else array.reshape(shape).copy()
 
-    def _url(self, stored: Stored) -> Any:
+    def _build_url(self, stored: Stored) -> Any:
         (text,) = stored.parts
         cls = find_loaded("pydantic_core", "Url" if stored.reference[1] == "Url" else "MultiHostUrl")
         return text if cls is None else cls(text)
@@ -160,7 +160,7 @@ class Decoder:
         return StandIn(stored, fields, content)
 
 
-def _same_kind(cls: type, state: dict[str, Any]) -> bool:
+def _is_same_kind(cls: type, state: dict[str, Any]) -> bool:
     """Return whether the stored state still fits the class.
 
     It does not fit if the class has become a pydantic model since the state was stored, or is no longer one.
@@ -168,9 +168,14 @@ def _same_kind(cls: type, state: dict[str, Any]) -> bool:
     if issubclass(cls, Enum):
         return False
     # pydantic 2 keeps ``__pydantic_fields_set__`` in each instance, and pydantic 1 keeps ``__fields_set__``.
+    was_pydantic_2 = "__pydantic_fields_set__" in state
+    was_pydantic_1 = "__fields_set__" in state
     if object_state.has(cls, "__pydantic_fields_set__"):
-        return "__pydantic_fields_set__" in state
-    return "__pydantic_fields_set__" not in state and object_state.is_model(cls) == ("__fields_set__" in state)
+        return was_pydantic_2
+    if was_pydantic_2:
+        return False
+    is_pydantic_1 = object_state.is_model(cls)
+    return is_pydantic_1 == was_pydantic_1
 
 
 def _in_field_order(cls: Any, names: list[str], items: list[Any]) -> list[Any] | None:

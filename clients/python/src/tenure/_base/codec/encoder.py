@@ -19,6 +19,8 @@ from tenure._base.codec.standard_types import BY_CLASS, base_of
 
 log = logging.getLogger("tenure")
 
+# The step in a path that leads from an instance to the items of its base type.
+_STEP_TO_ITEMS = ("", None)
 DEPTH_MAX = 150
 # The maximum number of values in one encoded tree, which is far more than fits into a step result. An object is encoded
 # again for each reference to it, so without a limit the tree could grow exponentially.
@@ -100,13 +102,13 @@ class Encoder:
             raise Unbounded(f"it is nested more than {DEPTH_MAX} levels deep")
         self._open.add(id(value))
         try:
-            node = self._compound(value, cls)
+            node = self._encode_compound(value, cls)
         finally:
             self._open.remove(id(value))
         self._path.pop()
         return node
 
-    def _compound(self, value: Any, cls: type) -> Any:
+    def _encode_compound(self, value: Any, cls: type) -> Any:
         """Encode any value that is no JSON scalar. Only lists, and dicts with text keys, keep the result ``plain``."""
         if cls is dict and all(type(key) is str for key in value):
             return {key: self._encode(each, "[{!r}]", key) for key, each in value.items()}
@@ -123,45 +125,46 @@ class Encoder:
             form = "[{}]" if cls in (list, tuple) else ""
             return [standard.tag, *[self._encode(each, form, at) for at, each in enumerate(standard.split(value))]]
         if cls is _Private:
-            return {name: self._private(name, each, optional=True) for name, each in value.items()}
+            return {name: self._encode_private(name, each, optional=True) for name, each in value.items()}
         if issubclass(cls, Enum):
             content = None
             # Omit an enum member's value if it cannot be stored. The decoder can find the member by its name.
             with suppress(_Omitted):
-                content = self._optional("value", value._value_)
-            return ["enum", self._index(reference_to(cls)), value._name_, content]
+                content = self._encode_optional("value", value._value_)
+            return ["enum", self._register_class(reference_to(cls)), value._name_, content]
         # A stand-in is stored as it was read, so that a process that has its class gets the real object.
         stored = stored_form_of(value) if cls is StandIn else _split_special(value, cls)
         if stored is None:
-            return self._instance_or_plain_value(value, cls)
-        return [stored.tag, self._index(stored.reference), *[self._encode(each, "", None) for each in stored.parts]]
+            return self._encode_instance_or_plain_value(value, cls)
+        class_index = self._register_class(stored.reference)
+        return [stored.tag, class_index, *[self._encode(each, form="", key=None) for each in stored.parts]]
 
-    def _index(self, reference: Reference) -> int:
+    def _register_class(self, reference: Reference) -> int:
         """Return a class's position in the class table, and add it if it is new."""
         return self.classes.setdefault(reference, len(self.classes))
 
-    def _instance_or_plain_value(self, value: Any, cls: type) -> Any:
+    def _encode_instance_or_plain_value(self, value: Any, cls: type) -> Any:
         """Encode an instance. If that fails for a subclass of a plain value, such as a text, encode only that value."""
         depth = len(self._path)
         try:
-            return self._instance(value, cls)
+            return self._encode_instance(value, cls)
         except (Unsupported, Unbounded):
             base = base_of(cls)
             is_plain = base.cls in object_state.PLAIN_BASES and not object_state.declares_fields(cls)
             # A container's failure may lie in its items. Trying them again at each level would take exponential time.
-            is_in_items = self._path[depth : depth + 1] == [("", None)]
+            is_in_items = self._path[depth : depth + 1] == [_STEP_TO_ITEMS]
             if not is_plain or is_in_items or object_state.holds_access(value) or self._count > VALUES_MAX:
                 raise
 
         # Forget where the first try has failed, and encode a copy that has only the base type.
         del self._path[depth:]
-        node = self._encode(base.build(base.cls, *base.split(value)), "", None)
+        node = self._encode(base.build(base.cls, *base.split(value)), form="", key=None)
         if _name(cls) not in self._reported:
             self._reported.add(_name(cls))
             log.warning("Later attempts get %s as a plain %s, because the rest cannot be stored.", _name(cls), base.tag)
         return node
 
-    def _instance(self, value: Any, cls: type) -> list[Any]:
+    def _encode_instance(self, value: Any, cls: type) -> list[Any]:
         """Encode an object as its class, the parts of its standard base type, and its attributes."""
         if cls not in self._layouts:
             if reason := object_state.obstacle(cls):
@@ -179,19 +182,19 @@ class Encoder:
             # A cached property can be computed again, so it may be left out.
             if name in layout.cached:
                 with suppress(_Omitted):
-                    attributes[name] = self._optional(name, each)
+                    attributes[name] = self._encode_optional(name, each)
             elif name.startswith("_") and not name.startswith("__"):
-                attributes[name] = self._private(name, each, optional=layout.is_model)
+                attributes[name] = self._encode_private(name, each, optional=layout.is_model)
             else:
                 attributes[name] = self._encode(each, ".{}", name)
 
         base = layout.base
-        parts = self._encode(list(base.split(value)), "", None)
+        parts = self._encode(list(base.split(value)), form="", key=None)
         # A named tuple's field names let the decoder cope with fields that were reordered since.
         names = getattr(cls, "_fields", ()) if base.cls is tuple else ()
-        return ["instance", self._index(reference_to(cls)), base.tag, parts, attributes, *map(str, names)]
+        return ["instance", self._register_class(reference_to(cls)), base.tag, parts, attributes, *map(str, names)]
 
-    def _private(self, name: str, value: object, *, optional: bool) -> Any:
+    def _encode_private(self, name: str, value: object, *, optional: bool) -> Any:
         """Encode a private attribute, or return None to omit its value.
 
         The value is omitted if the name suggests a credential. With ``optional``, a value that cannot be encoded is
@@ -200,14 +203,14 @@ class Encoder:
         try:
             if value is not None and _CREDENTIAL.fullmatch(name):
                 raise _Omitted("its name suggests a client or a credential")
-            return self._optional(name, value) if optional else self._encode(value, ".{}", name)
+            return self._encode_optional(name, value) if optional else self._encode(value, ".{}", name)
         except _Omitted as error:
             if name not in self._reported:
                 self._reported.add(name)
                 log.warning("The private attribute %s of a result is stored as None: %s.", name, error)
             return None
 
-    def _optional(self, name: str, value: object) -> Any:
+    def _encode_optional(self, name: str, value: object) -> Any:
         """Encode an attribute, or raise _Omitted if it cannot be stored.
 
         The limit for the whole value still applies.
@@ -240,18 +243,12 @@ def _without_default_code(model: Any, private: dict[str, Any]) -> dict[str, Any]
 def _split_special(value: Any, cls: type) -> Stored | None:
     """Return the stored form of a library's object that needs its own, or None for any other value."""
     if derives(cls, "stripe._stripe_object", "StripeObject"):
-        data = dict(dict.items(value)) if isinstance(value, dict) else vars(value)["_data"]
-        # A Stripe list object needs its request filters to fetch the next page.
-        filters = {key: each for key, each in value._retrieve_params.items() if key not in ("api_key", "headers")}
-        return Stored("stripe", reference_to(cls), [data, value.stripe_account, value.stripe_version, filters])
+        return _split_stripe(value, cls)
     if derives(cls, "google.protobuf.message", "Message"):
         return Stored("protobuf", reference_to(cls), [value.SerializePartialToString()])
     is_numpy = cls is find_loaded("numpy", "ndarray") or derives(cls, "numpy", "generic")
     if is_numpy and value.dtype.kind in "biufcmMSU":  # booleans, numbers, times and fixed-width texts
-        # A numpy scalar is stored without a shape.
-        shape = list(value.shape) if cls.__name__ == "ndarray" else None
-        array = value.__array__()
-        return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
+        return _split_numpy(value, cls)
     if cls is find_loaded("pydantic_core", "Url") or cls is find_loaded("pydantic_core", "MultiHostUrl"):
         return Stored("url", ("pydantic_core", cls.__name__), [str(value)])
     if cls is find_loaded("pydantic_core", "ValidationError"):  # LangChain returns one beside the raw answer.
@@ -263,6 +260,20 @@ def _split_special(value: Any, cls: type) -> Stored | None:
         fields["headers"] = {name: each for name, each in headers.items() if not is_credential(name)}
         return Stored("instance", reference_to(cls), ["object", [], fields])
     return None
+
+
+def _split_stripe(value: Any, cls: type) -> Stored:
+    data = dict(dict.items(value)) if isinstance(value, dict) else vars(value)["_data"]
+    # A Stripe list object needs its request filters to fetch the next page.
+    filters = {key: each for key, each in value._retrieve_params.items() if key not in ("api_key", "headers")}
+    return Stored("stripe", reference_to(cls), [data, value.stripe_account, value.stripe_version, filters])
+
+
+def _split_numpy(value: Any, cls: type) -> Stored:
+    is_scalar = cls.__name__ != "ndarray"
+    shape = None if is_scalar else list(value.shape)
+    array = value.__array__()
+    return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
 
 
 def _name(cls: type) -> str:

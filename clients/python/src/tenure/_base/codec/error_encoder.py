@@ -63,31 +63,35 @@ class ErrorEncoder(Encoder):
 
     def encode_error(self, first: BaseException) -> list[dict[str, Any]]:
         """Return the records of an error, of the errors among its data, and of their causes."""
-        self._number(first)
+        self._register_error(first)
         # The list grows while it is read, by the errors among the data, such as the members of a group.
-        records = [self._record(each, is_cause=False) for each in self._errors]
+        records = [self._encode_record(each, is_cause=False) for each in self._errors]
+        self._add_causes(records)
+        return records
+
+    def _add_causes(self, records: list[dict[str, Any]]) -> None:
+        """Link each record to its causes, and append their records. A cause that cannot be stored gets an empty one."""
         required = len(records)
-        # Causes are appended in the same way. They are optional, so one that cannot be stored gets an empty record.
+        # `_register_error` appends to the list, so the loop reaches the causes of causes too.
         for number, error in enumerate(self._errors):
             is_only_a_cause = number >= required
             if is_only_a_cause:
                 records.append({})
                 with suppress(Exception):
-                    records[number] = self._record(error, is_cause=True)
+                    records[number] = self._encode_record(error, is_cause=True)
             for link in ("__cause__", "__context__"):
                 other = getattr(error, link)
                 if other is not None and len(self._errors) < required + CAUSES_MAX:
-                    records[number][link] = self._number(other)
-        return records
+                    records[number][link] = self._register_error(other)
 
-    def _number(self, error: BaseException) -> int:
+    def _register_error(self, error: BaseException) -> int:
         """Return the number of an error's record, and queue the error if it is new."""
         if id(error) not in self._numbers:
             self._numbers[id(error)] = len(self._errors)
             self._errors.append(error)
         return self._numbers[id(error)]
 
-    def _record(self, error: BaseException, *, is_cause: bool) -> dict[str, Any]:
+    def _encode_record(self, error: BaseException, *, is_cause: bool) -> dict[str, Any]:
         reference = reference_to_error(type(error))
         self.error_classes[reference] = type(error)
         # Set the state for `_encode`. Only the application's own error must keep all of its data.
@@ -96,10 +100,10 @@ class ErrorEncoder(Encoder):
         self._may_omit = is_cause or is_from_library
         self._content = _Content.ANSWER if is_from_library else _Content.OWN
         record = {
-            "class": self._index(reference),
-            "parts": self._encode(read_parts(error), "", None),
-            "state": self._encode(read_state(error), "", None),
-            "args": self._encode(vars(BaseException)["args"].__get__(error), "", None),
+            "class": self._register_class(reference),
+            "parts": self._encode(read_parts(error), form="", key=None),
+            "state": self._encode(read_state(error), form="", key=None),
+            "args": self._encode(vars(BaseException)["args"].__get__(error), form="", key=None),
         }
         # These follow from the traceback, which is not stored.
         if not is_cause:
@@ -122,29 +126,29 @@ class ErrorEncoder(Encoder):
         self._content = self._content_of(name)
         self._may_omit |= self._content is _Content.SECRET
         try:
-            return super()._encode(self._clean(value), form, key)
+            return super()._encode(self._mask_and_cut(value), form, key)
         except (Unsupported, Unbounded):
             del self._path[depth:]
             if name == "response" and hasattr(value, "status_code"):  # An SDK's own response may hold a stream.
                 head = SimpleNamespace(status_code=value.status_code, headers=getattr(value, "headers", {}))
-                return self._encode(head, "", None)
-            if not (self._may_omit or object_state.holds_access(value)):
-                raise
-            return self._omit(value)
+                return self._encode(head, form="", key=None)
+            if self._may_omit or object_state.holds_access(value):
+                return self._omit(value)
+            raise
         finally:
             self._content = content
             self._may_omit = may_omit
 
-    def _private(self, name: str, value: object, *, optional: bool) -> Any:
+    def _encode_private(self, name: str, value: object, *, optional: bool) -> Any:
         """Encode a private attribute like any other, because `_encode` already masks and omits by name."""
         return self._encode(value, ".{}", name)
 
-    def _compound(self, value: Any, cls: type) -> Any:
+    def _encode_compound(self, value: Any, cls: type) -> Any:
         """Encode the objects that only errors may contain, such as other errors, classes, requests and responses."""
         if isinstance(value, BaseException):
-            return ["error", self._number(value)]
+            return ["error", self._register_error(value)]
         if isinstance(value, type):
-            return ["class", self._index(reference_to(value))]
+            return ["class", self._register_class(reference_to(value))]
         if cls is Omitted:
             return self._omit(value)
         if cls is bytes:  # As text, a body is smaller, and its stored form is not masked or cut a second time.
@@ -153,19 +157,20 @@ class ErrorEncoder(Encoder):
             base, form = found
             if form.is_request:
                 # A request's headers are not stored, but a message may quote the credentials in them.
-                self._find_secrets(value.headers or {})
+                self._remember_secrets(value.headers or {})
             self._content = _Content.ANSWER
-            return ["library", self._index(reference_to(base)), self._encode(form.split(value), "", None)]
+            class_index = self._register_class(reference_to(base))
+            return ["library", class_index, self._encode(form.split(value), form="", key=None)]
         if response := summarize_response(value):
-            return self._encode(response, "", None)
+            return self._encode(response, form="", key=None)
         name = name_of_pair(value) if cls in (list, tuple) else ""
         if name and self._content_of(name) is _Content.SECRET:
             # In a pair such as ("Authorization", "..."), the first item names the second, which is then masked.
-            return [cls.__name__, self._encode(value[0], "", None), self._encode(value[1], "", name)]
+            return [cls.__name__, self._encode(value[0], form="", key=None), self._encode(value[1], form="", key=name)]
         # A named tuple is encoded by position, so `_encode` never sees the names that reveal its credentials.
         if isinstance(value, tuple):
-            self._find_secrets(dict(zip(getattr(cls, "_fields", ()), value, strict=False)))
-        return super()._compound(value, cls)
+            self._remember_secrets(dict(zip(getattr(cls, "_fields", ()), value, strict=False)))
+        return super()._encode_compound(value, cls)
 
     def _omit(self, value: object) -> Any:
         """Keep of an object only what the error's message shows."""
@@ -185,16 +190,16 @@ class ErrorEncoder(Encoder):
             return _Content.SECRET
         return _Content.ANSWER if name in _BODY_NAMES else _Content.OWN
 
-    def _find_secrets(self, fields: Any) -> None:
+    def _remember_secrets(self, fields: Any) -> None:
         """Remember the credentials among some headers or fields, to mask them wherever they are quoted."""
         for name, value in fields.items():
             if isinstance(value, str) and is_credential(str(name)):
                 self._secrets.update(value.split()[-1:])  # without a scheme such as "Bearer"
 
-    def _clean(self, value: Any) -> Any:
+    def _mask_and_cut(self, value: Any) -> Any:
         """Mask a text or bytes, and cut it to the limit. Return any other value unchanged."""
         if type(value) is bytes:
-            return self._clean(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+            return self._mask_and_cut(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
         if type(value) is not str or not value:
             return value
         if self._content is _Content.SECRET:

@@ -29,12 +29,7 @@ def read_parts(error: Any) -> list[Any]:
 def create_error(cls: Any, parts: list[Any]) -> Any:
     """Create an error from the result of `read_parts`, still without its attributes."""
     if derives(cls, "pydantic_core", "ValidationError"):
-        title, lines, hides_input = parts
-        details = list(map(_validation_line, lines))
-        error = cls.from_exception_data(title, details, "python", hides_input)
-        # Only the wording shows whether the input was JSON.
-        is_same = [each["msg"] for each in error.errors()] == [each["msg"] for each in lines]
-        return error if is_same else cls.from_exception_data(title, details, "json", hides_input)
+        return _create_validation_error(cls, parts)
     if derives(cls, "urllib.error", "HTTPError"):
         error = OSError.__new__(cls)
         find_loaded("urllib.error", "HTTPError").__init__(error, *parts)
@@ -44,6 +39,15 @@ def create_error(cls: Any, parts: list[Any]) -> Any:
     while not isinstance(vars(native).get("__new__"), BuiltinFunctionType):
         native = native.__base__
     return native.__new__(cls, *parts)
+
+
+def _create_validation_error(cls: Any, parts: list[Any]) -> Any:
+    title, lines, hides_input = parts
+    details = list(map(_validation_line, lines))
+    error = cls.from_exception_data(title, details, "python", hides_input)
+    # Only the wording shows whether the input was JSON.
+    has_same_wording = [each["msg"] for each in error.errors()] == [each["msg"] for each in lines]
+    return error if has_same_wording else cls.from_exception_data(title, details, "json", hides_input)
 
 
 def _validation_line(line: dict[str, Any]) -> dict[str, Any]:

@@ -112,9 +112,9 @@ def _build_request_info(cls: Any, method: str, url: Any) -> Any:
 
 def _split_future(future: Any) -> list[Any]:
     """Return the arguments of tenacity's ``Future.construct``. The last one is whether the value is an error."""
-    error = future.exception(0)
+    error = future.exception(timeout=0)
     if error is None:
-        return [future.attempt_number, future.result(0), False]
+        return [future.attempt_number, future.result(timeout=0), False]
     return [future.attempt_number, error, True]
 
 

@@ -112,19 +112,19 @@ class ClassFinder:
         cls = self._find_by_name(module, name)
         if cls is None or not arguments or _GENERICS not in vars(cls):
             return cls
-        for each in self._hinted:
+        for each in self._hinted_classes:
             if reference_to(each) == reference and issubclass(each, cls):
                 return each
         # If this fails, use the class without type arguments. pydantic ignores them when it compares instances.
         with suppress(Exception):
-            return cls[tuple(map(self._argument, arguments))]
+            return cls[tuple(map(self._build_type_argument, arguments))]
         return next((each for each in type.__subclasses__(cls) if reference_to(each) == reference), cls)
 
-    def _argument(self, reference: Reference) -> Any:
+    def _build_type_argument(self, reference: Reference) -> Any:
         """Rebuild one type argument of a generic model. Raise LookupError if its class is not loaded."""
         module, name, *arguments = reference
         if (module, name) == _UNION:
-            return reduce(operator.or_, map(self._argument, arguments))
+            return reduce(operator.or_, map(self._build_type_argument, arguments))
         variable = find_loaded(module, name)
         if type(variable) is TypeVar:
             return variable
@@ -134,11 +134,11 @@ class ClassFinder:
         # `find` has already applied the arguments of a pydantic model. Others, as in ``list[int]``, are applied here.
         if not arguments or _GENERICS in vars(cls):
             return cls
-        return GenericAlias(cls, tuple(map(self._argument, arguments)))
+        return GenericAlias(cls, tuple(map(self._build_type_argument, arguments)))
 
     def _find_by_name(self, module: str, name: str) -> Any:
         """Search the hinted classes, then the module's attributes, and then all classes. Return None if none fits."""
-        for each in self._hinted:
+        for each in self._hinted_classes:
             if _name_of(each) == (module, name):
                 return each
         cls = find_loaded(module, name)
@@ -146,11 +146,11 @@ class ClassFinder:
             return cls
         # No class was found under the stored module name, so search by class name alone. The class may have moved, or
         # its module may have run as a script in one process and been imported in the other.
-        moved = [each for each in self._hinted if each.__name__ == name.rpartition(".")[2]]
-        return moved[0] if len(moved) == 1 else self._all.get((module, name))
+        moved = [each for each in self._hinted_classes if each.__name__ == name.rpartition(".")[2]]
+        return moved[0] if len(moved) == 1 else self._classes_by_name.get((module, name))
 
     @cached_property
-    def _hinted(self) -> list[type]:
+    def _hinted_classes(self) -> list[type]:
         """The classes that the expected type mentions, directly or in the annotations of its fields."""
         seen: dict[int, Any] = {}
         pending = [self._hint]
@@ -166,7 +166,7 @@ class ClassFinder:
         return [hint for hint in seen.values() if _is_class(hint)]
 
     @cached_property
-    def _all(self) -> dict[tuple[str, str], type]:
+    def _classes_by_name(self) -> dict[tuple[str, str], type]:
         """Every class by name, including those defined in functions. The latest definition of a name wins."""
         classes: list[type] = [object]
         seen: set[int] = set()

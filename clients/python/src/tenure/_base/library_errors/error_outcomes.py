@@ -316,7 +316,7 @@ def _classify(
 ) -> Outcome | None:
     """Classify one error, without regard to earlier tries."""
     if _RESTORED in vars(error):
-        return _restored_outcome(error, True, strict)
+        return _restored_outcome(error, retries_known=True, strict=strict)
     # The callers examine a group's members.
     if isinstance(error, BaseExceptionGroup):
         return None
@@ -327,7 +327,6 @@ def _classify(
         return IN_DOUBT
     classes = _class_names(error)
     functions = _function_names(error)
-    packages = {name.partition(".")[0] for name in classes}
 
     # How far the request has come counts first. Even a failure to connect is a doubt if it follows a redirect.
     if functions & AFTER_RESPONSE_FUNCTIONS:
@@ -337,7 +336,13 @@ def _classify(
     if strict and Mark.STOPPED_A_REQUEST.is_on(error):
         return NOT_DONE
 
-    # These protocols and SDKs have their own codes.
+    return _classify_by_protocol(error, classes, handled, strict, depth)
+
+
+def _classify_by_protocol(
+    error: Exception, classes: set[str], handled: BaseException | None, strict: bool, depth: int
+) -> Outcome | None:
+    """Classify an error by the codes of its protocol or SDK. HTTP is the default."""
     if "grpc.RpcError" in classes:
         return _classify_grpc(error)
     if classes & {"psycopg.Error", "asyncpg.PostgresError"}:
@@ -353,14 +358,20 @@ def _classify(
         if inner is not None and depth and _is_not_done(inner, handled, strict, depth - 1):
             return NOT_DONE
         return IN_DOUBT
+    return _classify_http(error, classes, handled, strict, depth)
 
-    # For any other error, the HTTP status decides.
+
+def _classify_http(
+    error: Exception, classes: set[str], handled: BaseException | None, strict: bool, depth: int
+) -> Outcome | None:
+    """Classify an error by its HTTP status. If no status decides, classify it as an error of the transport."""
     status = _http_status(error, classes)
     # Slack reports its errors in the body of a successful response.
     if status == 200 and "slack_sdk.SlackApiError" in classes:
         return _classify_slack(error)
     if status is not None:
         outcome = _outcome_of_answer(status, error, strict)
+        packages = {name.partition(".")[0] for name in classes}
         # Any other library may have retried unseen, so its status can show a doubt, but cannot prove a rejection.
         if packages & HTTP_CLIENTS or isinstance(error, ErrorResponse):
             return outcome
@@ -368,8 +379,13 @@ def _classify(
             return IN_DOUBT
     elif isinstance(error, ErrorResponse) or _has_unreadable_status(error, classes):
         return IN_DOUBT
+    return _classify_transport(error, classes, handled, strict, depth)
 
-    # No status has decided, which leaves the wrappers of other errors, timeouts and broken connections.
+
+def _classify_transport(
+    error: Exception, classes: set[str], handled: BaseException | None, strict: bool, depth: int
+) -> Outcome | None:
+    """Classify a wrapper of another error, a timeout or a broken connection. Return None for any other error."""
     if classes & WRAPPERS:
         inner = next(_linked_errors(error), None)
         if inner is None or inner is handled or depth == 0:
@@ -479,9 +495,10 @@ def _classify_postgres(error: BaseException, classes: set[str]) -> Outcome | Non
     """Classify by the SQLSTATE. Without one, the server has not answered, and a connection error is a doubt."""
     if sqlstate := _get(error, "sqlstate") or _get(error, "pgcode"):
         return IN_DOUBT if sqlstate.startswith(SQLSTATES_IN_DOUBT) else NOT_DONE
-    # If neither attribute exists, the driver has changed, and nothing shows whether the server has answered.
-    readable = hasattr(error, "sqlstate") or hasattr(error, "pgcode")
-    return IN_DOUBT if not readable or classes & {"psycopg.OperationalError", "psycopg.InterfaceError"} else None
+    has_known_driver = hasattr(error, "sqlstate") or hasattr(error, "pgcode")
+    if not has_known_driver:
+        return IN_DOUBT  # Nothing shows whether the server has answered.
+    return IN_DOUBT if classes & {"psycopg.OperationalError", "psycopg.InterfaceError"} else None
 
 
 def _classify_smtp(error: Any) -> Outcome:
@@ -505,9 +522,13 @@ def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
     if _get(error, "response", "history") or _get(error, "response", "ResponseMetadata", "RetryAttempts"):
         return True
     for earlier in _urllib3_history(error):
-        if earlier.status and _outcome_of_answer(earlier.status, None, strict) == IN_DOUBT:
+        if earlier.status and _outcome_of_answer(earlier.status, error=None, strict=strict) == IN_DOUBT:
             return True
-    # If the library that has raised the error shows no readable count of its tries, assume that it has retried.
+    return _may_library_have_retried(error)
+
+
+def _may_library_have_retried(error: BaseException) -> bool:
+    """Return whether a library has counted an earlier try, or has raised the error without a readable count."""
     # slack_sdk and tenacity count as raisers too, because they pass on the errors of other libraries.
     raisers = {name.partition(".")[0] for name in _class_names(error)} | {"slack_sdk", "tenacity"}
     for library in _libraries(error) | (raisers & {"stripe"}):
@@ -570,8 +591,10 @@ def _slack_may_have_retried(error: Any) -> bool:
 
     The error does not record whether there was a retry. Only rate limits and overload reject one try and not another.
     """
-    if error.response.status_code < 429 and "limited" not in error.response.data["error"]:
+    is_limit_or_overload = error.response.status_code >= 429 or "limited" in error.response.data["error"]
+    if not is_limit_or_overload:
         return False
+    # A retry handler for rate limits repeats only requests that Slack has rejected.
     return any("RateLimit" not in type(handler).__name__ for handler in error.response._client.retry_handlers)
 
 
@@ -583,11 +606,16 @@ def _stripe_may_have_retried(error: Any) -> bool:
     assume one in these three cases, unless retries were disabled.
     """
     status = error.http_status
-    if status < 500 and status not in (409, 429) and error.code != "rate_limit":
+    may_differ_between_tries = status >= 500 or status in (409, 429) or error.code == "rate_limit"
+    if not may_differ_between_tries:
         return False
     if status == 409:  # another request with this idempotency key is in progress
         return True
-    # Read whether retries were enabled: for this request, or else for its client. Assume so if neither is readable.
+    return _are_stripe_retries_enabled(error)
+
+
+def _are_stripe_retries_enabled(error: BaseException) -> bool:
+    """Read the setting of the failed request, or else of its client. Return True if neither is readable."""
     for frame in _frames(error):
         if _frame_module(frame) == "stripe._api_requestor" and "options" in frame.f_locals:
             retries = _get(frame.f_locals["options"], "max_network_retries")

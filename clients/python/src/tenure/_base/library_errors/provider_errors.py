@@ -221,30 +221,40 @@ def _is_network_error(error: BaseException) -> bool:
 
 def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
     """Decide from the facts of a chain of causes, outermost first. The innermost are closest to the provider."""
-    inner_first = chain[::-1]
-    url = next((each.url for each in inner_first if each.url), "")
-    header_names = [name for each in chain for name in each.headers]
-    provider = identify_provider(url, [each.module for each in chain], header_names)
+    provider = _identify_sender(chain)
     permanent = next((each for each in chain if each.is_permanent), None)
     overload = next((each for each in chain if each.overload_status), None)
-    shown = permanent or overload or chain[0]
-    # Name only the host, because the full URL could contain an API key.
-    answer = f"answers {shown.status}" if (shown.status or 0) >= 400 else "reports an error"
-    reason = f"{provider.host or 'the provider'} {answer}: {shown.text[:MESSAGE_MAX]}"
+    reason = _describe(provider, permanent or overload or chain[0])
 
     # A metered client makes up a response with one of these codes for a request that it has not sent.
     for code in (RETRY_WITHHELD, WITHHELD):
         if any(code in each.text or code in each.headers.values() for each in chain):
-            return Verdict(True, None, "the model has not answered recent requests, so this one waits", withheld=code)
+            reason = "the model has not answered recent requests, so this one waits"
+            return Verdict(defer=True, after=None, reason=reason, withheld=code)
 
     # ``failed`` means the model provider's own server error, for which the wait is bounded.
-    failed = has_response and not overload and inner_first[0].is_model_failure
+    failed = has_response and not overload and chain[-1].is_model_failure
     is_temporary = overload or failed
     if permanent or not is_temporary:
         return Verdict(defer=False, after=None, reason=reason, permanent=permanent is not None, provider=provider)
     verdict = Verdict(defer=True, after=None, reason=reason, provider=provider, failed=failed)
     delay = _best_delay(chain)
     return verdict if delay is None else replace(verdict, after=delay.seconds, guessed=delay.guessed)
+
+
+def _identify_sender(chain: Sequence[_Facts]) -> Provider:
+    innermost_url = next((each.url for each in reversed(chain) if each.url), "")
+    header_names = [name for each in chain for name in each.headers]
+    return identify_provider(innermost_url, [each.module for each in chain], header_names)
+
+
+def _describe(provider: Provider, facts: _Facts) -> str:
+    # Name only the host, because the full URL could contain an API key.
+    sender = provider.host or "the provider"
+    message = facts.text[:MESSAGE_MAX]
+    if facts.status is not None and facts.status >= 400:
+        return f"{sender} answers {facts.status}: {message}"
+    return f"{sender} reports an error: {message}"
 
 
 def _best_delay(chain: Sequence[_Facts]) -> Delay | None:
@@ -261,7 +271,7 @@ def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
         chain = [_read_error(each) for each in _causes_of(answer)]
         verdict = classify(answer)
     elif headers_of(answer) is not None:
-        facts = _read(answer, answer)
+        facts = _read(answer, response=answer)
         # Headers alone have no status. Callers pass them after a 429.
         chain = [replace(facts, status=facts.status or 429)]
         verdict = _decide(chain)
@@ -301,21 +311,27 @@ def has_left_limit(error: BaseException) -> bool:
 
 
 def _causes_of(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception and its causes, up to a group or one of Tenure's own exceptions.
-
-    ``__context__`` counts only if a framework caught it. If the application caught it, the later error is unrelated.
-    """
+    """Yield an exception and its causes, up to a group or one of Tenure's own exceptions."""
     for _ in range(ERRORS_MAX):
         if any(each.__module__ in ("tenure", "tenure.errors", "tenure.run") for each in type(error).__mro__):
             return
         yield error
-        cause = first_error(error.__cause__, attribute(error, "original_exception"))
-        # The first frame of a traceback is the one that has caught the error.
-        if cause is None and error.__context__ is not None and _FRAMEWORK.match(_frame_modules(error.__context__)[0]):
-            cause = error.__context__
+        cause = _find_cause(error)
         if isinstance(error, BaseExceptionGroup) or not isinstance(cause, BaseException):
             return
         error = cause
+
+
+def _find_cause(error: BaseException) -> object:
+    """Return an error's stated cause, or else its context if a framework has caught that, or else None.
+
+    A context that the application has caught is unrelated to the later error.
+    """
+    cause = first_error(error.__cause__, attribute(error, "original_exception"))
+    if cause is not None or error.__context__ is None:
+        return cause
+    catching_module = _frame_modules(error.__context__)[0]
+    return error.__context__ if _FRAMEWORK.match(catching_module) else None
 
 
 def _read_error(error: BaseException) -> _Facts:
@@ -330,27 +346,36 @@ def _read_error(error: BaseException) -> _Facts:
 
     # Search the text only in an HTTP error or a framework's error. Any other message could match by chance.
     if facts.status is not None or _FRAMEWORK.match(module):
-        found = _normalize("".join(groups) for groups in _CODE_IN_TEXT.findall(text))
-        # The message of a rejected request may quote that request, so it cannot turn the rejection into a deferral.
-        rejected = 400 <= (facts.status or 0) < 500
-        temporary_codes = () if rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
-        codes |= {code for code in found if _PERMANENT_CODE.search(code) or code in temporary_codes}
+        codes |= _find_codes_in_text(text, facts.status)
+    codes |= _find_library_codes(error, module, text, facts.status)
+    # botocore raises the errors of all AWS services, so only the operation shows that this one is a model's.
+    if attribute(error, "operation_name") in _BEDROCK_OPERATIONS:
+        module = "bedrock"
+    return replace(facts, codes=frozenset(codes), text=text.strip(), module=module)
 
-    # The remaining rules are for single libraries.
+
+def _find_codes_in_text(text: str, status: int | None) -> set[str]:
+    found = _normalize("".join(groups) for groups in _CODE_IN_TEXT.findall(text))
+    # The message of a rejected request may quote that request, so it cannot turn the rejection into a deferral.
+    is_rejected = status is not None and 400 <= status < 500
+    temporary_codes = () if is_rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
+    return {code for code in found if _PERMANENT_CODE.search(code) or code in temporary_codes}
+
+
+def _find_library_codes(error: BaseException, module: str, text: str, status: int | None) -> set[str]:
+    """Return the codes that LiteLLM and gRPC express in their own ways."""
+    codes: set[str] = set()
     class_name = type(error).__name__.lower()
     if module.startswith("litellm") and _PERMANENT_CODE.search(class_name):
         codes.add(class_name)
     # LiteLLM keeps only the message of an error inside an Anthropic stream.
-    if type(error).__name__ == "AnthropicError" and facts.status == 500 and text.startswith("Overloaded"):
+    if type(error).__name__ == "AnthropicError" and status == 500 and text.startswith("Overloaded"):
         codes.add("overloadederror")
     if module.startswith("grpc"):
         get_code = attribute(error, "code")
         if callable(get_code):
             codes |= _normalize([attribute(get_code(), "name")])
-    # botocore raises the errors of all AWS services, so only the operation shows that this one is a model's.
-    if attribute(error, "operation_name") in _BEDROCK_OPERATIONS:
-        module = "bedrock"
-    return replace(facts, codes=frozenset(codes), text=text.strip(), module=module)
+    return codes
 
 
 def _read(answer: object, response: object) -> _Facts:

@@ -53,13 +53,13 @@ def read_delay(status: int | None, headers: Mapping[str, str], text: str) -> Del
 
     A timestamp is compared with the response's ``date`` header, if there is one.
     """
-    now = _moment(headers.get("date", "")) or time.time()
+    now = _parse_date(headers.get("date", "")) or time.time()
     for name, unit in (("retry-after-ms", 1e-3), ("retry-after", 1)):
-        found = _seconds(headers.get(name, ""), now)
+        found = _parse_delay_s(headers.get(name, ""), now)
         if found is not None:
             return Delay(min(found * unit, LONGEST))
     if named := _DELAY_IN_TEXT.search(text):
-        found = _seconds(named[1], now)
+        found = _parse_delay_s(named[1], now)
         if found is not None:
             return Delay(min(found, LONGEST))
     # No delay is stated. The reset time of a rate limit is a useful guess only if such a limit may be the cause.
@@ -70,33 +70,32 @@ def read_delay(status: int | None, headers: Mapping[str, str], text: str) -> Del
 def _exhausted_reset(headers: Mapping[str, str], text: str, now: float) -> float | None:
     """Return the time until the rate limit that rejected the request resets, or None if that limit is unknown."""
     names = [name for name in headers if "ratelimit" in name and "reset" in name]
-    parsed = {name: _seconds(headers[name], now) for name in names}
+    parsed = {name: _parse_delay_s(headers[name], now) for name in names}
     resets = {name: seconds for name, seconds in parsed.items() if seconds is not None}
-    remaining = {name: headers.get(name.replace("reset", "remaining")) for name in resets}
-    hit = [name for name in resets if remaining[name] == "0"]
-    if not hit:
-        # A lack of tokens rarely leaves exactly 0, but the error names the limit.
-        if named := _LIMIT_IN_TEXT.search(text):
-            kind = (named[1] or named[2]).lower().replace(" ", "-")
-            hit = [name for name in resets if kind in name]
-        elif list(remaining.values()) == [None]:  # There is only one limit, and it states no remainder.
-            hit = list(resets)
     # The request can pass only when all exhausted limits have reset.
-    return max((resets[name] for name in hit), default=None)
+    return max((resets[name] for name in _select_exhausted(list(resets), headers, text)), default=None)
 
 
-def _seconds(text: str, now: float) -> float | None:
+def _select_exhausted(reset_names: list[str], headers: Mapping[str, str], text: str) -> list[str]:
+    """Return the names of the reset headers whose limits have rejected the request. ``text`` is the error's."""
+    remaining = {name: headers.get(name.replace("reset", "remaining")) for name in reset_names}
+    if at_zero := [name for name in reset_names if remaining[name] == "0"]:
+        return at_zero
+    # A lack of tokens rarely leaves exactly 0, but the error names the limit.
+    if named := _LIMIT_IN_TEXT.search(text):
+        kind = (named[1] or named[2]).lower().replace(" ", "-")
+        return [name for name in reset_names if kind in name]
+    is_single_limit_without_remainder = list(remaining.values()) == [None]
+    return reset_names if is_single_limit_without_remainder else []
+
+
+def _parse_delay_s(text: str, now: float) -> float | None:
     """Parse a delay from "30", "0.5", "6m0s", "20ms", a date, or a timestamp in seconds or milliseconds since 1970."""
     text = text.strip()
     try:
         number = float(text)
     except ValueError:
-        parts = _PART.findall(text)
-        has_only_numbers_with_units = parts and "".join(map("".join, parts)) == text
-        if has_only_numbers_with_units:
-            return sum(float(number) * _UNITS[unit] for number, unit in parts)
-        moment = _moment(text)
-        return None if moment is None else max(moment - now, 0.0)
+        return _parse_duration_or_date(text, now)
     if not math.isfinite(number) or number < 0:  # some providers send -1 for "unknown"
         return None
     if number > _SECONDS_SINCE_1970:
@@ -105,7 +104,17 @@ def _seconds(text: str, now: float) -> float | None:
     return number
 
 
-def _moment(text: str) -> float | None:
+def _parse_duration_or_date(text: str, now: float) -> float | None:
+    """Return the seconds in a duration such as "6m0s", or until a date. Return None for any other text."""
+    parts = _PART.findall(text)
+    is_duration = parts and "".join(number + unit for number, unit in parts) == text
+    if is_duration:
+        return sum(float(number) * _UNITS[unit] for number, unit in parts)
+    moment = _parse_date(text)
+    return None if moment is None else max(moment - now, 0.0)
+
+
+def _parse_date(text: str) -> float | None:
     """Parse an HTTP or RFC 3339 date into seconds since 1970. Return None if the text is neither."""
     for read in (datetime.fromisoformat, parsedate_to_datetime):
         try:

@@ -154,15 +154,16 @@ def _before_fork() -> None:
     """Let gRPC shut down if all clients are closed. gRPC stops only when its last object is garbage collected."""
     global _used, _grpc_shared
     can_grpc_stop = _used and not clients and not _grpc_shared
-    if can_grpc_stop:
-        gc.collect()
-        are_grpc_objects_collected = not _wire_objects
-        if are_grpc_objects_collected:
-            give_up_at = time.monotonic() + GRPC_EXIT_TIMEOUT_S
-            while _grpc_running() and time.monotonic() < give_up_at:
-                time.sleep(POLL_S)
-            # Threads that still run belong to another library, so later forks do not wait for them again.
-            _used = _grpc_shared = _grpc_running()
+    if not can_grpc_stop:
+        return
+    gc.collect()
+    if _wire_objects:
+        return
+    give_up_at = time.monotonic() + GRPC_EXIT_TIMEOUT_S
+    while _grpc_running() and time.monotonic() < give_up_at:
+        time.sleep(POLL_S)
+    # Threads that still run belong to another library, so later forks do not wait for them again.
+    _used = _grpc_shared = _grpc_running()
 
 
 def _grpc_running() -> bool:

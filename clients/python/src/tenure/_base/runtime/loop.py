@@ -57,28 +57,28 @@ class Deadlines:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._ends: dict[object, tuple[float, Callable[[], object]]] = {}
-        self._next = math.inf
+        self._timer_due_at = math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, what: object, at: float, end: Callable[[], object]) -> None:
         """Call ``end`` at the monotonic time ``at``, unless the key ``what`` is discarded first."""
         self._ends[what] = (at, end)
-        if at < self._next:
-            self._wait(at)
+        if at < self._timer_due_at:
+            self._set_timer(at)
 
     def discard(self, what: object) -> None:
         self._ends.pop(what, None)
 
-    def _wait(self, until: float) -> None:
+    def _set_timer(self, until: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._next = until
+        self._timer_due_at = until
         self._timer = self._loop.call_later(max(until - time.monotonic(), 0.0), self._expire)
 
     def _expire(self) -> None:
         """Call the function of each deadline that has passed, and set the timer for the next one."""
         now = time.monotonic()
-        self._next = math.inf
+        self._timer_due_at = math.inf
         self._timer = None
         expired = [what for what, (at, _) in self._ends.items() if at <= now]
         for what in expired:
@@ -86,8 +86,8 @@ class Deadlines:
             end()
         nearest = min((at for at, _ in self._ends.values()), default=math.inf)
         # One of those functions may have added a deadline, and so have set the timer already.
-        if nearest < self._next:
-            self._wait(nearest)
+        if nearest < self._timer_due_at:
+            self._set_timer(nearest)
 
 
 class _RemoteTask(Generic[T]):
@@ -115,7 +115,10 @@ class _RemoteTask(Generic[T]):
     def abandon(self) -> None:
         """Cancel the task because the caller has stopped waiting. If the task has succeeded, undo its result."""
         self._abandoned = True
-        if self._task is not None and not self._task.cancel():
+        if self._task is None:
+            return
+        was_running = self._task.cancel()
+        if not was_running:
             self._undo_result(self._task)
 
     def _undo_result(self, task: asyncio.Task[T]) -> None:
@@ -186,8 +189,10 @@ class IOThread:
         """
         if self.is_current:
             function(*arguments)
-        elif self.owner.is_current and not self._inbox.post(function, *arguments):
-            raise errors.ClientClosed("the process is ending", reason="CLIENT_CLOSED")
+        elif self.owner.is_current:
+            is_posted = self._inbox.post(function, *arguments)
+            if not is_posted:
+                raise errors.ClientClosed("the process is ending", reason="CLIENT_CLOSED")
 
     def mailbox(self) -> Mailbox:
         """Return the mailbox of the running event loop."""
@@ -204,12 +209,14 @@ class IOThread:
     def watch_for_stalls(self) -> None:
         """Start checking for blocked event loops. Checking stops when no handler or ``with`` block is running."""
         if not self._pinging:
-            self.post(self._ping_loops, True)
+            self.post(self._start_pinging)
 
-    def _ping_loops(self, first: bool = False) -> None:
-        """Ping the event loops that run user code, and repeat while there are any. ``first`` starts such a series."""
-        if first and self._pinging:
-            return
+    def _start_pinging(self) -> None:
+        if not self._pinging:  # Several threads may have asked at once.
+            self._ping_loops()
+
+    def _ping_loops(self) -> None:
+        """Ping the event loops that run user code, and repeat while there are any."""
         # Reset the flag before scanning the loops, so that a handler that starts during the scan restarts the checks.
         self._pinging = False
         active = [each for each in list(self._mailboxes.values()) if each.active_scopes and not each.loop.is_closed()]
@@ -295,13 +302,13 @@ class IOThread:
         """
         if self.owner.is_current:
             with suppress(errors.ClientClosed):
-                self.post(_RemoteTask(remote.close, lambda _: True, None).start)
+                self.post(_RemoteTask(remote.close, deliver=lambda _: True, undo=None).start)
 
     # ---- calls from threads ------------------------------------------------------------------------------------------
 
     def start(self, work: Work[T]) -> concurrent.futures.Future[T]:
         """Start a coroutine on the I/O thread. Pass the returned future to `wait` to get the result."""
-        outcome, _ = self._submit_from_thread(work, None)
+        outcome, _ = self._submit_from_thread(work, undo=None)
         return outcome
 
     def iterate_blocking(self, open_: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
@@ -338,8 +345,8 @@ class IOThread:
         try:
             return wait(outcome)
         except BaseException:
-            # Unless the coroutine itself has failed, the wait was interrupted.
-            if not outcome.done() or outcome.exception() is None:
+            has_coroutine_failed = outcome.done() and outcome.exception() is not None
+            if not has_coroutine_failed:  # The wait was interrupted.
                 self.post(remote.abandon)
             raise
 

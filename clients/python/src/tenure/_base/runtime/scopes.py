@@ -23,8 +23,8 @@ class BlockScope:
         self.task: asyncio.Task[Any] = task
         self.stopped = False
         self.running: bool | None = None  # None until the block starts
-        self._early: str | None = None  # the reason of a `stop` that came before the block started
-        self._cancelling = task.cancelling()
+        self._early_stop_reason: str | None = None  # the reason of a `stop` that came before the block started
+        self._cancellations_before = task.cancelling()
         self._io_thread = loop.current()
         self._mailbox = self._io_thread.mailbox()
 
@@ -32,8 +32,8 @@ class BlockScope:
         self.running = True
         self._mailbox.active_scopes += 1
         self._io_thread.watch_for_stalls()
-        if self._early is not None:
-            self._cancel(self._early)
+        if self._early_stop_reason is not None:
+            self._cancel(self._early_stop_reason)
 
     def stop(self, why: str) -> None:
         """Cancel the block, at most once. Safe to call from any thread.
@@ -44,7 +44,7 @@ class BlockScope:
 
     def _cancel(self, why: str) -> None:
         if self.running is None:
-            self._early = why
+            self._early_stop_reason = why
         elif self.running and not self.stopped:
             self.stopped = True
             self.task.cancel(msg=why)
@@ -54,9 +54,11 @@ class BlockScope:
         if self.running:
             self._mailbox.active_scopes -= 1
         self.running = False
-        # Take back the cancellation of `stop`. If more remain than before the block, someone else has cancelled too.
-        ours = self.stopped and self.task.uncancel() <= self._cancelling
-        return ours and isinstance(error, asyncio.CancelledError)
+        if not self.stopped:
+            return False
+        cancellations_left = self.task.uncancel()  # This takes back the cancellation of `stop`.
+        is_cancelled_by_others = cancellations_left > self._cancellations_before
+        return isinstance(error, asyncio.CancelledError) and not is_cancelled_by_others
 
 
 async def wait_uninterrupted(

@@ -12,7 +12,7 @@ __all__ = ["SentRequest", "describe_request", "note_body", "note_bytes"]
 BODY_BYTES_MAX = 4_000_000
 # The attribute of a connection, or of an aiohttp response, that has what was sent before the response is awaited.
 _SENT = "_tenure_sent"
-_REQUEST_LINE = re.compile(rb"([A-Z]+) (\S+) HTTP/1\.[01]\r\n")
+_REQUEST_LINE = re.compile(rb"(?P<method>[A-Z]+) (?P<target>\S+) HTTP/1\.[01]\r\n")
 
 
 @dataclass(slots=True, repr=False)
@@ -27,12 +27,15 @@ class SentRequest:
 
 def note_bytes(connection: object, data: object) -> None:
     """Note the data that a connection of http.client sends. It keeps neither the URL nor the body itself."""
-    line = _REQUEST_LINE.match(data) if isinstance(data, bytes) else None
-    if line is not None:
-        if line[1] != b"CONNECT":  # The tunnel to a proxy is opened in the middle of a request.
-            vars(connection)[_SENT] = _parse_head(line, line.string)
-        return
-    # Any other data continues the body of the last request.
+    request_line = _REQUEST_LINE.match(data) if isinstance(data, bytes) else None
+    if request_line is None:
+        _extend_body(connection, data)
+    elif request_line["method"] != b"CONNECT":  # The tunnel to a proxy is opened in the middle of a request.
+        vars(connection)[_SENT] = _parse_head(request_line, request_line.string)
+
+
+def _extend_body(connection: object, data: object) -> None:
+    """Append data to the body of the connection's last request."""
     request = vars(connection).get(_SENT)
     if request is None or request.body is None:
         return
@@ -47,10 +50,10 @@ def _parse_head(line: re.Match[bytes], data: bytes) -> SentRequest:
     head, _, body = data.partition(b"\r\n\r\n")
     fields = (each.partition(": ") for each in head.decode("latin-1").split("\r\n")[1:])
     headers = {name.lower(): value for name, _, value in fields}
-    target = line[2].decode("latin-1")
+    target = line["target"].decode("latin-1")
     # A request to a proxy has the whole URL as its target. Any other has only the path.
     url = f"//{headers.get('host', '')}{target}" if target.startswith("/") else target
-    return SentRequest(line[1].decode(), url, headers, bytearray(body))
+    return SentRequest(line["method"].decode(), url, headers, bytearray(body))
 
 
 def note_body(response: object, request: object) -> None:
@@ -60,20 +63,35 @@ def note_body(response: object, request: object) -> None:
 
 
 def describe_request(sender: Any, request: object = None) -> SentRequest:
-    """Describe the request of a method that waits for a response. This never raises, whatever a library changes."""
+    """Describe the request whose response a library waits for. This never raises, whatever a library changes.
+
+    ``sender`` is the ``self`` of the waiting method. ``request`` is its first argument, if it has one.
+    """
     with suppress(Exception):
+        # The requests of http.client and aiohttp were noted while they were sent.
         noted: SentRequest | None = vars(sender).pop(_SENT, None)
-        return noted or _read(getattr(sender, "request_info", request))
-    return SentRequest(str(getattr(sender, "_method", "")))
+        if noted is not None:
+            return noted
+        # An aiohttp response has a summary of its request. httpx and botocore pass the request as the argument.
+        return _read(getattr(sender, "request_info", request))
+    # The request is unreadable, but a connection of http.client still knows the HTTP method.
+    return SentRequest(method=str(getattr(sender, "_method", "")))
 
 
 def _read(request: Any) -> SentRequest:
     headers = {str(name).lower(): str(value) for name, value in request.headers.items()}
+    body = _read_body(request)
+    return SentRequest(request.method.upper(), str(request.url), headers, body)
+
+
+def _read_body(request: Any) -> bytes | bytearray | None:
+    """Return the body of a request, or None if it is streamed or very large."""
     # botocore and aiohttp have `body`. The public attribute of httpx raises for a stream.
     body = (request.body or b"") if hasattr(request, "body") else getattr(request, "_content", None)
     # aiohttp wraps its bytes in a payload object.
     body = getattr(body, "_value", body)
     if isinstance(body, str):
         body = body.encode(errors="replace")
-    is_known = isinstance(body, bytes | bytearray) and len(body) <= BODY_BYTES_MAX
-    return SentRequest(request.method.upper(), str(request.url), headers, body if is_known else None)
+    if isinstance(body, bytes | bytearray) and len(body) <= BODY_BYTES_MAX:
+        return body
+    return None

@@ -70,10 +70,10 @@ class _Signals:
         self._restore()
         self.listeners.clear()
 
-    def uninstall(self, main: bool) -> None:
-        """Restore the handlers. After a signal, exit the process unless `work` ran in the main task (``main``)."""
+    def uninstall(self, *, is_main_task: bool) -> None:
+        """Restore the handlers. After a signal, exit the process unless `work` ran in the main task."""
         self._restore()
-        if self._received and not main:
+        if self._received and not is_main_task:
             asyncio.get_running_loop().call_soon(sys.exit, 128 + self._received[0])
 
 
@@ -89,7 +89,7 @@ def handle_signals(listener: Callable[[int], object], *numbers: int) -> Iterator
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    main = _in_main_task()
+    is_main_task = _in_main_task()
     _signals.listeners.append(listener)
     is_first_listener = len(_signals.listeners) == 1
     if is_first_listener:
@@ -97,11 +97,11 @@ def handle_signals(listener: Callable[[int], object], *numbers: int) -> Iterator
     try:
         yield
     finally:
-        # In a forked child, `reset_after_fork` has already removed it.
+        # In a forked child, `reset_after_fork` has already removed the listener.
         if listener in _signals.listeners:
             _signals.listeners.remove(listener)
             if not _signals.listeners:
-                _signals.uninstall(main)
+                _signals.uninstall(is_main_task=is_main_task)
 
 
 def _has_default_handler(number: int) -> bool:

@@ -92,10 +92,7 @@ class SpawnTracker:
         is_scan_outdated = scanned_at <= since
         if is_scan_outdated:
             scanned_at = time.perf_counter()
-            names = {}
-            for task in asyncio.all_tasks(self._loop):
-                for owner in _owners(task_context(task)):
-                    names.setdefault(id(owner), []).append(task.get_name())
+            names = _scan_tasks(self._loop)
             _last_scans[self._loop] = scanned_at, names
         return names.get(id(self), [])
 
@@ -133,31 +130,40 @@ def runs_alone() -> bool:
     """Return whether the calling task or thread is known to be all that its handler has running."""
     if (tracker := _current.get()) is None:
         return False
-    *_, handler = tracker._with_parents()
+    *_, handler_tracker = tracker._with_parents()
     # The outermost tracker is the handler's. It lists the calling task too, but not a handler's own thread.
     own = [asyncio.current_task()] if asyncio._get_running_loop() is not None else []
-    return not handler.calls() and handler.tasks() == own
+    return not handler_tracker.calls() and handler_tracker.tasks() == own
 
 
 def has_runnable_task() -> bool:
     """Return whether another task of the calling handler can continue by itself."""
     if (tracker := _current.get()) is None:
         return False
-    *_, handler = tracker._with_parents()
+    *_, handler_tracker = tracker._with_parents()
     running = asyncio._get_running_loop()
-    loop = running or handler._loop
+    loop = running or handler_tracker._loop
     if loop is None or loop.is_closed():
         return False
     others = asyncio.all_tasks(loop) - {asyncio.current_task() if running else None}
-    return any(handler in _owners(task_context(task)) and not waits_for_tasks(task) for task in others)
+    return any(handler_tracker in _owners(task_context(task)) and not waits_for_tasks(task) for task in others)
 
 
 def count_running_calls() -> int:
     """Count the calling handler's functions that a pool has started and not finished."""
     if (tracker := _current.get()) is None:
         return 0
-    *_, handler = tracker._with_parents()
-    return sum(call.running() for call in list(handler._calls))
+    *_, handler_tracker = tracker._with_parents()
+    return sum(call.running() for call in list(handler_tracker._calls))
+
+
+def _scan_tasks(loop: asyncio.AbstractEventLoop) -> dict[int, list[str]]:
+    """Return the names of the loop's tasks, keyed by the id of each tracker that they belong to."""
+    names: dict[int, list[str]] = {}
+    for task in asyncio.all_tasks(loop):
+        for owner in _owners(task_context(task)):
+            names.setdefault(id(owner), []).append(task.get_name())
+    return names
 
 
 def _owners(context: Context | None) -> Iterable[SpawnTracker]:

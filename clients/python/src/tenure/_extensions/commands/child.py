@@ -77,10 +77,10 @@ class GuardedChild:
         self._loop = asyncio.get_running_loop()
         self._safe_until = safe_until
         self.sent_deadline = float("nan")  # It equals no deadline, so the first one is always sent.
-        self._keep = keep_background
+        self._keeps_background = keep_background
         self.pid = 0
         self.errno = 0  # Set if the fork or the exec has failed.
-        self._not_started = ""  # The reason, if the guard could not start the program.
+        self._why_not_started = ""
         self._status: asyncio.Future[int] = self._loop.create_future()
         self._over: asyncio.Future[None] = self._loop.create_future()  # See `wait_descendants`.
         self._gone: asyncio.Future[None] = self._loop.create_future()  # See `wait_until_gone`.
@@ -135,8 +135,8 @@ class GuardedChild:
     async def wait(self) -> int:
         """Wait for the program to exit, and return its status as ``subprocess`` would. May raise NotStarted."""
         await asyncio.wait({self._status})
-        if self._not_started:
-            raise NotStarted(self._not_started)
+        if self._why_not_started:
+            raise NotStarted(self._why_not_started)
         return self._status.result()
 
     async def wait_descendants(self) -> None:
@@ -168,7 +168,7 @@ class GuardedChild:
         if not self._over.done():
             if not self.stuck:
                 self.stuck = list(self.left) or ["processes that it started"]
-            self._settle()
+            self._wake_waiters()
 
     async def __aenter__(self) -> GuardedChild:
         return self
@@ -178,7 +178,7 @@ class GuardedChild:
     ) -> None:
         """Kill any remaining processes and wait for them. A cancellation is re-raised only after the wait."""
         if not self._over.done():
-            self.stop(0)
+            self.stop(within_s=0)
         cancelled: asyncio.CancelledError | None = None
         while not self._over.done():
             try:
@@ -209,38 +209,41 @@ class GuardedChild:
         data = os.read(self._reports, 65_536)
         if not data:
             self._loop.remove_reader(self._reports)
-            self._ending = self._loop.create_task(self._guard_ended())
+            self._ending = self._loop.create_task(self._clean_up_after_guard())
             return
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         for line in lines:
-            report, _, rest = line.decode(errors="replace").partition(" ")
-            if report == "started":
-                self.pid = int(rest)
-            elif report == "failed":
-                self._not_started = rest
-                self._all_ended = True
-            elif report == "errno":
-                self.errno = int(rest)
-            elif report == "ended" and not self._status.done():
-                self._status.set_result(int(rest))
-            elif report == "overdue":
-                self.overdue = True
-            elif report == "gone":
-                self._all_ended = True
-            elif report == "left":
-                self.left.append(rest)
-            elif report == "stuck":
-                self.stuck.append(rest)
-                self._settle()
+            self._apply_report(line.decode(errors="replace"))
 
-    def _settle(self) -> None:
+    def _apply_report(self, line: str) -> None:
+        report, _, argument = line.partition(" ")
+        if report == "started":
+            self.pid = int(argument)
+        elif report == "failed":
+            self._why_not_started = argument
+            self._all_ended = True
+        elif report == "errno":
+            self.errno = int(argument)
+        elif report == "ended" and not self._status.done():
+            self._status.set_result(int(argument))
+        elif report == "overdue":
+            self.overdue = True
+        elif report == "gone":
+            self._all_ended = True
+        elif report == "left":
+            self.left.append(argument)
+        elif report == "stuck":
+            self.stuck.append(argument)
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
         """Let `wait` and `wait_descendants` return. A program without a reported status counts as killed."""
         if not self._status.done():
             self._status.set_result(-signal.SIGKILL)
         if not self._over.done():
             self._over.set_result(None)
 
-    async def _guard_ended(self) -> None:
+    async def _clean_up_after_guard(self) -> None:
         """Clean up after the guard has closed its pipe, and kill the processes that it has left behind."""
         self._timer.cancel()
         os.close(self._reports)
@@ -252,7 +255,7 @@ class GuardedChild:
         self._guards.discard(self._guard.pid)
         if not self._all_ended:
             await self._kill_orphans()
-        self._settle()
+        self._wake_waiters()
         # Without a guard, nothing reports the exit of a stuck process, so that never counts as gone.
         if self._all_ended or not self.stuck:
             self._gone.set_result(None)
@@ -268,7 +271,7 @@ class GuardedChild:
             guard.send(-self.pid, signal.SIGKILL)
         give_up_at = time.monotonic() + guard.STUCK_S
         # Descendants outside that group can be found only if this process adopts orphans.
-        while self._adopts and not self._keep:
+        while self._adopts and not self._keeps_background:
             strays = guard.find_descendants(os.getpid(), self._guards)
             guard.kill_processes(strays, os.getpgrp())
             running = {pid: each.command for pid, each in strays.items() if not each.ended}

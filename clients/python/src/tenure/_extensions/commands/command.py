@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import locale
-import math
 import os
 import subprocess
 import threading
@@ -128,7 +127,7 @@ class Command:
             has_run_stopped = isinstance(error, errors.RunEnded) or self.run.cancelled
             if has_run_stopped and not self.run.reporting:
                 # Keep the run from succeeding, even if the handler catches the error.
-                self.run.reject(self._stopped())
+                self.run.reject(self._make_stop_error())
             raise
         finally:
             self._abandoned.set()
@@ -146,13 +145,13 @@ class Command:
             message = f"input must be text with text=True, and bytes otherwise, not {type(self.input).__name__}"
             raise errors.UnsupportedType(message, facts={"field": "input"})
         if isinstance(self.input, str):
-            self.input.encode(locale.getpreferredencoding(False))  # Fail before the command starts.
+            self.input.encode(locale.getpreferredencoding(do_setlocale=False))  # Fail before the command starts.
 
     def _must_stop(self) -> bool:
         run = self.run
         return run.cancelled or run.reporting or run.ended or self._abandoned.is_set()
 
-    def _stopped(self) -> errors.RunEnded:
+    def _make_stop_error(self) -> errors.RunEnded:
         """Return the error that explains why the command was stopped, or was not allowed to start."""
         try:
             self.run.raise_if_cancelled()
@@ -183,7 +182,7 @@ class Command:
         output = subprocess.PIPE if self.capture_output else None
         stdin = subprocess.DEVNULL if self.input is None else subprocess.PIPE
         if not run.valid or run.reporting:
-            raise self._stopped()
+            raise self._make_stop_error()
         try:
             async with RunDeadline(run) as deadline, GuardedChild(
                 [os.fspath(each) for each in self.args], {}, deadline.kill_at, cwd=self.cwd, text=self.text,
@@ -197,9 +196,7 @@ class Command:
                 # A future can be cancelled only while it is unfinished.
                 is_still_running = streams.cancel()
                 if is_still_running:
-                    # If the handler has ended, its report must still be sent before the run times out.
-                    left_s = min(deadline.time_to_stop(), run.remaining() if run.reporting else math.inf)
-                    child.stop(left_s * SIGTERM_SHARE)
+                    child.stop(within_s=self._seconds_until_sigkill(deadline))
                 await child.wait_until_gone()
 
                 if child.errno:
@@ -216,4 +213,10 @@ class Command:
         # The guard acts slightly before the deadline. Let the deadline pass, so that the attempt counts as a timeout.
         if not run.cancelled and run.remaining() <= MARGIN_S:
             await asyncio.sleep(MARGIN_S)
-        raise self._stopped()
+        raise self._make_stop_error()
+
+    def _seconds_until_sigkill(self, deadline: RunDeadline) -> float:
+        left_s = deadline.time_to_stop()
+        if self.run.reporting:  # The handler has ended, and its report must be sent before the run times out.
+            left_s = min(left_s, self.run.remaining())
+        return left_s * SIGTERM_SHARE

@@ -133,10 +133,10 @@ class Guard:
     def __init__(self, commands: int, reports: int, options: Collection[str]) -> None:
         self._commands = commands
         self._reports = reports
-        self._grouped = "group" in options
-        self._keep = "keep" in options
-        self._tree = "tree" in options and adopt_orphans()
-        self._program = 0
+        self._has_own_group = "group" in options
+        self._keeps_background = "keep" in options
+        self._tracks_tree = "tree" in options and adopt_orphans()
+        self._program_pid = 0
         self._owners_group = os.getpgrp()
         self._until = float("inf")  # The owner's latest deadline.
         self._kill_at = float("inf")  # When all remaining processes get SIGKILL.
@@ -148,8 +148,8 @@ class Guard:
         self._childless = False
         self.ownerless = False
         # SIGCHLD writes a byte to this pipe, which wakes up the guard when a child exits.
-        self._ends, end = os.pipe()
-        os.set_blocking(self._ends, False)
+        self._child_exit_pipe, end = os.pipe()
+        os.set_blocking(self._child_exit_pipe, False)
         os.set_blocking(end, False)
         signal.set_wakeup_fd(end, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -161,12 +161,12 @@ class Guard:
             self._report("failed its time was over before it could start")
             return False
         try:
-            self._program = fork_program(program, arguments, self._report, grouped=self._grouped)
+            self._program_pid = fork_program(program, arguments, self._report, grouped=self._has_own_group)
         except OSError as error:
             self._report(f"errno {error.errno}")
             self._report(f"failed {error.strerror}")
             return False
-        self._report(f"started {self._program}")
+        self._report(f"started {self._program_pid}")
         return True
 
     def watch(self) -> None:
@@ -192,7 +192,7 @@ class Guard:
                 pid, status = os.waitpid(-1, os.WNOHANG)
                 if not pid:
                     return
-                if pid == self._program:
+                if pid == self._program_pid:
                     self._status = os.waitstatus_to_exitcode(status)
                     self._report(f"ended {self._status}")
         except ChildProcessError:
@@ -202,20 +202,20 @@ class Guard:
         """Return whether the program has exited, and no descendant is left that the guard must wait for."""
         if self._status is None:
             return False
-        may_leave_descendants = self._keep and not self._stopping and not self.ownerless
+        may_leave_descendants = self._keeps_background and not self._stopping and not self.ownerless
         if may_leave_descendants:
             return True
-        return self._childless if self._tree else not self._find_running()
+        return self._childless if self._tracks_tree else not self._find_running()
 
     def _wait(self) -> None:
         """Sleep until a child exits, a command arrives or the next deadline is due, for at most ``POLL_S``."""
         next_s = min(self._until - MARGIN_S, self._kill_at) - now()
         timeout_s = min(POLL_S, next_s) if next_s > 0 else POLL_S
         # A closed pipe is always readable, and would end every wait at once.
-        pipes = [self._ends] if self.ownerless else [self._ends, self._commands]
+        pipes = [self._child_exit_pipe] if self.ownerless else [self._child_exit_pipe, self._commands]
         readable(timeout_s, *pipes)
         with contextlib.suppress(BlockingIOError):
-            os.read(self._ends, 4_096)
+            os.read(self._child_exit_pipe, 4_096)
 
     def _read_commands(self) -> None:
         """Read and execute all pending commands from the owner."""
@@ -237,9 +237,9 @@ class Guard:
         self._stopping = True
         # The SIGTERM below reaches the program's whole process group. Record the group's members as signalled,
         # so that they do not get a second SIGTERM later.
-        if self._tree and self._grouped and self._status is None:
+        if self._tracks_tree and self._has_own_group and self._status is None:
             descendants = find_descendants(os.getpid())
-            self._signalled |= {pid for pid, each in descendants.items() if each.group == self._program}
+            self._signalled |= {pid for pid, each in descendants.items() if each.group == self._program_pid}
         self._signal(signal.SIGTERM)
         self._kill_at = min(self._kill_at, now() + within_s)
 
@@ -263,23 +263,23 @@ class Guard:
 
     def _terminate_leftovers(self, moment: float) -> None:
         """Send SIGTERM to the descendants that outlived the program."""
-        first = not self._left_reported
+        is_first_scan = not self._left_reported
         self._left_reported = True
-        others = self._find_running()
+        leftovers = self._find_running()
         # The program has exited by itself. After a stop, the time for SIGKILL is already set.
-        if first and not self._stopping:
+        if is_first_scan and not self._stopping:
             self._kill_at = moment + LEFT_S
-            self._report_processes("left", others)
-        targets = self._find_unsignalled(first) if self._tree else others.keys() - self._signalled
+            self._report_processes("left", leftovers)
+        targets = self._find_unsignalled(is_first_scan) if self._tracks_tree else leftovers.keys() - self._signalled
         self._signalled |= targets
         for pid in targets:
             send(pid, signal.SIGTERM)
-        to_resume = (targets | others.keys()) if first else targets
+        to_resume = (targets | leftovers.keys()) if is_first_scan else targets
         for pid in to_resume:
             # Resume the process in case it is suspended, because it cannot handle SIGTERM until it runs.
             send(pid, signal.SIGCONT)
 
-    def _find_unsignalled(self, first_scan: bool) -> set[int]:
+    def _find_unsignalled(self, is_first_scan: bool) -> set[int]:
         """Return the processes that still need SIGTERM.
 
         A process that has received SIGTERM may start child processes to clean up. Those children get no SIGTERM while
@@ -288,30 +288,30 @@ class Guard:
         found = set(find_descendants(os.getpid(), self._signalled))
         # Before the first scan, SIGTERM has gone at most to the program's own process group. Every descendant outside
         # that group still needs it, even if its parent was signalled.
-        if first_scan:
-            found |= {pid for pid, each in find_descendants(os.getpid()).items() if each.group != self._program}
+        if is_first_scan:
+            found |= {pid for pid, each in find_descendants(os.getpid()).items() if each.group != self._program_pid}
         return found
 
     def _kill_all(self, moment: float) -> None:
         """Send SIGKILL to all processes. Report once those that are still alive after ``STUCK_S``."""
         self._signal(signal.SIGKILL)
-        if self._tree:
+        if self._tracks_tree:
             kill_processes(find_descendants(os.getpid()), self._owners_group)
         if moment >= self._kill_at + STUCK_S and not self._stuck_reported:
             self._stuck_reported = True
-            self._report_processes("stuck", self._find_running() or {self._program: "and what it has started"})
+            self._report_processes("stuck", self._find_running() or {self._program_pid: "and what it has started"})
 
     # ---- helpers -------------------------------------------------------------------------------------------------
 
     def _find_running(self) -> dict[int, str]:
         """Return the running descendants by pid. Without ``tree``, one entry stands for the whole process group."""
-        if self._tree:
+        if self._tracks_tree:
             return {pid: each.command for pid, each in find_descendants(os.getpid()).items() if not each.ended}
         # The call fails if the process group no longer exists or contains only zombies.
         with contextlib.suppress(OSError):
-            if self._grouped:
-                os.killpg(self._program, 0)  # Signal 0 only tests whether the group exists.
-                return {-self._program: "its process group"}
+            if self._has_own_group:
+                os.killpg(self._program_pid, 0)  # Signal 0 only tests whether the group exists.
+                return {-self._program_pid: "its process group"}
         return {}
 
     def _signal(self, number: int) -> None:
@@ -319,11 +319,11 @@ class Guard:
 
         Never signal the pid of a program that has exited, because another process may have reused the pid.
         """
-        if not self._program:
+        if not self._program_pid:
             return
-        tracks_only_group = self._grouped and not self._tree
+        tracks_only_group = self._has_own_group and not self._tracks_tree
         if self._status is None or tracks_only_group:
-            send(-self._program if self._grouped else self._program, number)
+            send(-self._program_pid if self._has_own_group else self._program_pid, number)
 
     def _report_processes(self, report: str, processes: dict[int, str]) -> None:
         for pid, command in list(processes.items())[:REPORTED_MAX]:
@@ -350,8 +350,8 @@ def send(pid: int, number: int) -> None:
 
 def fork_program(program: str, arguments: list[str], report: Callable[[str], None], *, grouped: bool) -> int:
     """Start the program in a child process and return its pid. On Linux, the program dies if the guard does."""
-    guard = os.getpid()
-    early = signal.sigpending()
+    guard_pid = os.getpid()
+    early_signals = signal.sigpending()
     pid = os.fork()
     if pid:
         if grouped:
@@ -367,17 +367,12 @@ def fork_program(program: str, arguments: list[str], report: Callable[[str], Non
         if sys.platform == "linux":
             ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         # If the guard died before the prctl call, the kernel will never send the SIGKILL, so exit now.
-        if os.getppid() != guard:
+        if os.getppid() != guard_pid:
             os._exit(status)
-        # Python ignores these two signals. Restore their defaults, or the program would ignore them too.
-        for number in (signal.SIGPIPE, signal.SIGXFSZ):
-            signal.signal(number, signal.SIG_DFL)
-        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED_SIGNALS)
+        restore_default_signals()
         # A signal that the terminal sent before the fork, such as Ctrl-C, did not reach this process. Deliver it now.
         if not grouped:
-            for number in early:
+            for number in early_signals:
                 os.kill(os.getpid(), number)
         execute(program, arguments)
     except OSError as error:
@@ -386,6 +381,16 @@ def fork_program(program: str, arguments: list[str], report: Callable[[str], Non
         status = NOT_FOUND if error.errno == errno.ENOENT else NOT_EXECUTABLE
     finally:
         os._exit(status)
+
+
+def restore_default_signals() -> None:
+    """Undo how Python and the guard treat signals, so that the program does not inherit those settings."""
+    ignored_by_python = (signal.SIGPIPE, signal.SIGXFSZ)
+    for number in ignored_by_python:
+        signal.signal(number, signal.SIG_DFL)
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED_SIGNALS)
 
 
 def execute(program: str, arguments: list[str]) -> None:

@@ -141,7 +141,8 @@ class Loop:
         depth = sum(each.is_tool for each in self._call.with_parents())
         roots = list(self._roots)
         for name, value in (state or {}).items():
-            if all(each.value is not value for each in roots):
+            is_new = all(each.value is not value for each in roots)
+            if is_new:
                 roots.append(Root(f"{depth}:{name}", value, self._run.changes.identity, is_counter=is_counter))
         # ``first`` has a root's mutable objects. A root without any needs no watching.
         return tuple(each for each in roots if each.first)
@@ -164,11 +165,17 @@ class Loop:
         stop = find_stop(error)
         if isinstance(stop, Exception | Suspension):
             self._stop = first_error(self._stop, stop)
-            with self._run.replay.lock:  # The handler gets the stop in place of the error that the journal has.
-                raised = self._run.replay.raised
-                raised.setdefault(identify_error(stop), list(raised.get(identify_error(error), ())))
+            self._link_stop_to_calls(stop, error)
         if self._place is not None:
             self._place.is_taken = False  # If the handler tries the loop again, it replays this one.
+
+    def _link_stop_to_calls(self, stop: BaseException, error: BaseException) -> None:
+        """Attribute ``stop`` to the calls that have raised ``error``, because the handler gets only the stop."""
+        with self._run.replay.lock:
+            entries_by_error = self._run.replay.raised
+            stop_id = identify_error(stop)
+            failed_entries = list(entries_by_error.get(identify_error(error), ()))
+            entries_by_error.setdefault(stop_id, failed_entries)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -211,10 +218,7 @@ class Loop:
                 return run.unstored_results[call.key]
             await self._hold_if_lost(driver, call, step.lost_ms)
             response = await call_either(ask)
-            entry = run.calls.current()
-            with suppress(Exception):  # A model need not state its usage.
-                uncounted = 0 if entry.message.cost.tokens else max(tokens(response), 0)
-                entry.charge(0, uncounted)
+            self._show_unmetered_tokens(response, tokens)
             return [run.token, response]
 
         await self._enter(driver, Prompt(prompt, built, is_agent_new))
@@ -229,21 +233,36 @@ class Loop:
                 step = await self._make_step(driver, call, ask_model)
                 recorded = await step.run(driver)
                 self._branch, response = recorded
-                if not is_pending(response):
-                    self._pending = None
+                is_usable = await self._track_pending(driver, call, is_pending=is_pending(response))
+                if is_usable:
                     break
-                if self._pending is not None:  # This turn has only polled the response.
-                    break
-                self._pending = call
-                if not await self._was_discarded(driver, call):
-                    break
-                self._pending = None
                 # The recorded background response has failed, so ask again on a new branch.
                 self._branch = int(call_id(call.key), 16)  # Any number that no run has as its token will do.
         if step.is_dropped:  # The handler may try the loop again in this attempt.
             run.unstored_results[call.key] = recorded
         self._turn += 1
         return response
+
+    def _show_unmetered_tokens(self, response: object, count_tokens: Callable[[Any], int]) -> None:
+        entry = self._run.calls.current()
+        with suppress(Exception):  # A model need not state its usage.
+            is_metered = bool(entry.message.cost.tokens)
+            if not is_metered:
+                entry.charge(usd_micros=0, tokens=max(count_tokens(response), 0))
+
+    async def _track_pending(self, driver: Driver, turn: Call, *, is_pending: bool) -> bool:
+        """Remember which turn has started a background response. Return False if that response was discarded."""
+        if not is_pending:
+            self._pending = None
+            return True
+        if self._pending is not None:  # This turn has only polled the response.
+            return True
+
+        self._pending = turn
+        if await self._was_discarded(driver, turn):
+            self._pending = None
+            return False
+        return True
 
     async def _make_step(self, driver: Driver, call: Call, ask_model: Callable[[], Any]) -> Step:
         """Return the step of a model turn, once it has entered the journal."""

@@ -29,6 +29,8 @@ from tenure._replay.steps import MISSING, Step
 
 __all__ = ["Numbering", "Place"]
 
+LOAD_POLL_S = 1.0
+
 
 @dataclasses.dataclass
 class Place:
@@ -52,7 +54,8 @@ class Place:
 
     def has_changed(self, prompt: Prompt) -> bool:
         """Return whether a loop that continues here has another date or other input than was recorded."""
-        if self.token and prompt.digest_parts().dates != self.digests.dates:
+        has_stored_digests = bool(self.token)
+        if has_stored_digests and prompt.digest_parts().dates != self.digests.dates:
             return True
         return prompt.digest_for_key() != self.prompt and not self.has_same_input(prompt)
 
@@ -107,7 +110,7 @@ class Numbering:
         The end is stored only for number 0: just a sole loop may continue with other input, and only until it ends.
         """
         if place.number == 0 and place.token and not place.is_finished:
-            await self._fact(run, place, "end", True).run(driver)
+            await self._fact(run, place, "end", value=True).run(driver)
         place.is_finished = True
 
     async def list_free(self, run: RunState, driver: Driver) -> list[Place]:
@@ -136,7 +139,8 @@ class Numbering:
         if self._find_continued(own_digest, prompt, is_alone):
             # A concurrent loop that starts a little later may have exactly the recorded prompt.
             self._waiting.add(own_digest)
-            await driver.wait(Future(), run.connection.replay_quiet_s[0])  # a sleep, since the future never ends
+            short_quiet_s, _ = run.connection.replay_quiet_s
+            await driver.wait(Future(), short_quiet_s)  # a sleep, since the future never ends
         with self._lock:
             continued = self._find_continued(own_digest, prompt, is_alone)
             self._prompts.setdefault(own_digest, own_digest if continued is None else continued.prompt)
@@ -152,18 +156,9 @@ class Numbering:
         if not unclaimed or any(each.prompt == own_digest for each in unclaimed):
             return None
 
-        # The candidates follow, the most certain first. The best one differs only in times.
         is_only_prompt = {own_digest, *self._prompts, *self._waiting} == {own_digest}
-        alike = [each for each in unclaimed if each.has_same_input(prompt)]
-        whole = prompt.digest_parts().whole
-        at_other_time = [each for each in alike if whole and each.digests.whole == whole]
-        if at_other_time:
-            return at_other_time[0]
-
-        # Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
-        is_unambiguous = len({each.prompt for each in alike}) == 1
-        if is_unambiguous and (is_only_prompt or prompt.built):
-            return alike[0]
+        if same_input := _find_same_input(prompt, unclaimed, is_only_prompt=is_only_prompt):
+            return same_input
 
         # A person has confirmed that it is the same work.
         if confirmed := self._find_confirmed(own_digest, unclaimed):
@@ -207,7 +202,7 @@ class Numbering:
                     break
             if other.done():
                 return
-            await driver.wait(other, 1.0)
+            await driver.wait(other, LOAD_POLL_S)
         try:
             await run.replay.load(driver)
             # Places are numbered without gaps, so the length of the list is the next number.
@@ -258,3 +253,18 @@ class Numbering:
         step = Step(run, Call(key, self._agent, "start"), functools.partial(lambda: value))
         step.kind = None
         return step
+
+
+def _find_same_input(prompt: Prompt, places: list[Place], *, is_only_prompt: bool) -> Place | None:
+    """Return the place whose prompt differs only in times, or else only in its constant part."""
+    alike = [each for each in places if each.has_same_input(prompt)]
+    timeless_digest = prompt.digest_parts().whole
+    for place in alike:
+        if timeless_digest and place.digests.whole == timeless_digest:
+            return place
+
+    # If the constant part alone tells two agents apart, neither can be recognized.
+    is_unambiguous = len({each.prompt for each in alike}) == 1
+    if is_unambiguous and (is_only_prompt or prompt.built):
+        return alike[0]
+    return None

@@ -25,13 +25,17 @@ def identify_data(run: RunState, data: object) -> object:
         run.changes.first_values[id(data)] = (data, values)
         return values
     _, first = run.changes.first_values.get(id(data), (data, values))
-    assigned = _list_assigned(run, parent, root)
+    return _merge_assigned(first, values, _list_assigned(run, parent, root))
+
+
+def _merge_assigned(first: object, present: object, assigned: set[str]) -> object:
+    """Return the present values of the assigned fields, and the first values of all other fields."""
+    if isinstance(first, dict | None) and isinstance(present, dict | None):
+        kept = {name: each for name, each in (first or {}).items() if name not in assigned}
+        own = {name: each for name, each in (present or {}).items() if name in assigned}
+        return (kept | own) or None
     # Data without named fields counts as a whole.
-    if not (isinstance(first, dict | None) and isinstance(values, dict | None)):
-        return values if assigned else first
-    kept = {name: each for name, each in (first or {}).items() if name not in assigned}
-    own = {name: each for name, each in (values or {}).items() if name in assigned}
-    return (kept | own) or None
+    return present if assigned else first
 
 
 def _list_assigned(run: RunState, call: Call, root: Root) -> set[str]:

@@ -54,6 +54,15 @@ class Kind(Enum):
     REPEATABLE = auto()  # an effect on the process's own memory, which is tried again if it is in doubt
     DECORATED = auto()  # Its own decorator stores its result.
 
+    @property
+    def is_effect(self) -> bool:
+        return self in (Kind.EFFECT, Kind.REPEATABLE)
+
+    @property
+    def is_wrapper(self) -> bool:
+        """True if the call's step leaves the result to the effect or the decorated function inside that step."""
+        return self in (Kind.EFFECT, Kind.REPEATABLE, Kind.DECORATED)
+
 
 @dataclass(frozen=True, slots=True)
 class Told:
@@ -85,7 +94,7 @@ def find_stop(error: BaseException) -> BaseException | None:
 
 def may_repeat(error: BaseException) -> bool:
     """Return whether a framework may run the present effect's tool again, because ``error`` shows it has not acted."""
-    return TOOL_OPTIONS.failure(error, None, current_call.get()).retryable
+    return TOOL_OPTIONS.failure(error, handled=None, call=current_call.get()).retryable
 
 
 def reraise(error: Exception) -> None:
@@ -121,50 +130,51 @@ class ToolCall:
         self._has_only_read = False
 
     async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None], since: float) -> Any:
-        """Make the call. ``since`` is when its loop has started."""
+        """Make the call inside a step, whatever its kind. ``since`` is when the call's loop has started."""
         if kind is Kind.STEP and await self._was_effect(driver):
             kind = Kind.EFFECT
-        is_effect = kind in (Kind.EFFECT, Kind.REPEATABLE)
-        # Every call runs in a step. A wrapper leaves the result to the effect or decorated function inside it.
-        is_wrapper = kind not in (Kind.STEP, Kind.HOOK)
+        self._call.is_wrapper = kind.is_wrapper
 
-        def keeps(value: object) -> bool:
-            """Return whether the step stores this result."""
-            if kind is Kind.HOOK:
-                return step.turn is not None and step.turn.changes.has_changes
-            return kind is Kind.STEP or _is_told(value)
+        # A `Turn` is the call's entry in the journal, and not a turn of the model.
+        turn = await Turn(self._state, self._call.key).enter(driver)
+        turn.records_errors = kind is not Kind.DECORATED  # A decorator records its own errors.
+        turn.timed_since = since
 
-        async def answer() -> Any:
-            """Run the tool and return the reply for the model, or raise the error that stops the loop."""
-            self._state.calls.current().is_wrapper = is_wrapper
-            try:
-                if is_effect:
-                    value = await self._run_effect(driver, kind)
-                else:
-                    value = _pack(await call_either(self._invoke))
-            except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
-                value = await self._explain(error)
-            finally:  # A framework may cancel a tool after a timeout, and continue.
-                stop = self._find_stop()
-                if stop is not None:
-                    on_stop(stop)
-            if stop is not None:
-                raise stop
-            if is_wrapper and self._call.has_settled_effect and _is_empty(value):
-                return SETTLED
-            return value
-
-        step = Step(self._state, self._call, bind_work(driver, answer), keeps)
-        step.kind = job_pb2.CALL_KIND_EFFECT if is_effect else job_pb2.CALL_KIND_STEP
-        step.arguments = self._arguments
-        self._call.is_wrapper = is_wrapper
-
-        # A `Turn` is the call's entry in the journal, and not a turn of the model. A decorator records its own errors.
-        step.turn = await Turn(self._state, self._call.key).enter(driver)
-        step.turn.records_errors = kind is not Kind.DECORATED
-        step.turn.timed_since = since
-        value = await step.run(driver)
+        value = await self._make_step(driver, kind, turn, on_stop).run(driver)
         return Told(value[TOLD]) if _is_told(value) else value
+
+    def _make_step(self, driver: Driver, kind: Kind, turn: Turn, on_stop: Callable[[BaseException], None]) -> Step:
+        # A step would watch the arguments of a partial for changes, so this is a closure.
+        async def answer() -> Any:
+            return await self._answer(driver, kind, on_stop)
+
+        keeps = functools.partial(_must_store, kind, turn)
+        step = Step(self._state, self._call, bind_work(driver, answer), keeps)
+        step.kind = job_pb2.CALL_KIND_EFFECT if kind.is_effect else job_pb2.CALL_KIND_STEP
+        step.arguments = self._arguments
+        step.turn = turn
+        return step
+
+    async def _answer(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:
+        """Run the tool and return the reply for the model, or raise the error that stops the loop."""
+        self._state.calls.current().is_wrapper = kind.is_wrapper
+        try:
+            if kind.is_effect:
+                value = await self._run_effect(driver, kind)
+            else:
+                value = _pack(await call_either(self._invoke))
+        except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
+            value = await self._explain(error)
+        finally:  # A framework may cancel a tool after a timeout, and continue.
+            stop = self._find_stop()
+            if stop is not None:
+                on_stop(stop)
+
+        if stop is not None:
+            raise stop
+        if kind.is_wrapper and self._call.has_settled_effect and _is_empty(value):
+            return SETTLED
+        return value
 
     async def _was_effect(self, driver: Driver) -> bool:
         """Return whether an earlier attempt, whose release did not know the tool as a step, has begun its effect."""
@@ -172,7 +182,8 @@ class ToolCall:
         if not run.message.has_effects:
             return False
         effect = Call(run.key(f"{self._call.name}/{self._which}"))
-        return not await run.path.is_new(driver, effect) or run.facts.effects.get(effect.key) is not None
+        may_have_happened = not await run.path.is_new(driver, effect)
+        return may_have_happened or run.facts.effects.get(effect.key) is not None
 
     async def _run_effect(self, driver: Driver, kind: Kind) -> Any:
         """Run the tool as an effect. An exception that is meant as a reply to the model becomes its result."""
@@ -196,7 +207,7 @@ class ToolCall:
                 return await self._explain(error)
 
         options = replace(TOOL_OPTIONS, owner_loss="retry") if kind is Kind.REPEATABLE else TOOL_OPTIONS
-        return await Effect(run, effect, Caller(None), options, bind_work(driver, act), None).run(driver)
+        return await Effect(run, effect, Caller(None), options, bind_work(driver, act), lookup=None).run(driver)
 
     async def _explain(self, error: Exception) -> Any:
         """Return the reply that the model gets for a tool's error, in stored form. Raise if the loop must stop."""
@@ -228,6 +239,15 @@ class ToolCall:
         stop = errors.RecordUnknown(message, reason="RECORD_UNKNOWN")
         stop.__cause__ = error
         return stop
+
+
+def _must_store(kind: Kind, turn: Turn, value: object) -> bool:
+    """Return whether the step around a tool call stores this result."""
+    if kind is Kind.STEP:
+        return True
+    if kind is Kind.HOOK:
+        return turn.changes.has_changes
+    return _is_told(value)  # The inner effect or decorated function has stored any other result.
 
 
 def _is_refusal(error: BaseException) -> bool:

@@ -69,7 +69,7 @@ class Account:
         self._run = run
         self._lock = threading.Lock()
         self._asking = asyncio.Lock()
-        self._allowance = _bounds(run.share)
+        self._allowance = _allowance_of(run.share)
         self._granted = run.share
         self._confirmed_version = 0  # the last version of the allowance that a report has confirmed
         # The amounts that are spent, and those of the open reservations.
@@ -78,8 +78,8 @@ class Account:
         self._open_usd = 0
         self._open_tokens = 0
         # Whether the handler has ever stated an amount in each unit, even 0.
-        self._usd_named = False
-        self._tokens_named = False
+        self._has_stated_usd = False
+        self._has_stated_tokens = False
         self._closed = False
         self._reporting = False  # whether the reporting task has been started
         self._urgent = False  # whether that task has been woken
@@ -97,7 +97,7 @@ class Account:
         self.requests = RunRequests()
         self.has_replayed = False  # whether a step or an effect has returned its stored result
         self.has_performed = False  # whether the function of one has been called
-        self._closing: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
+        self._closing_callbacks: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
         # The run's budgets have already changed, so the cluster waits for a confirmation of this version.
         if run.share.version:
             self._schedule_report()
@@ -129,8 +129,8 @@ class Account:
     def before_close(self, callback: Callable[[Account], None]) -> None:
         """Call ``callback`` once before the final cost is read, or at once if that has happened."""
         with self._lock:
-            if self._closing is not None:
-                self._closing.add(callback)
+            if self._closing_callbacks is not None:
+                self._closing_callbacks.add(callback)
                 return
         callback(self)
 
@@ -167,9 +167,9 @@ class Account:
             if self._closed:
                 raise errors.RunEnded(f"run {self._run.run_id} of {self._run.job} has ended", reason="RUN_NOT_FOUND")
             if usd is not None:
-                self._usd_named = True
+                self._has_stated_usd = True
             if tokens is not None:
-                self._tokens_named = True
+                self._has_stated_tokens = True
             open_usd = self._open_usd + (usd or 0)
             open_tokens = self._open_tokens + (tokens or 0)
             if self._usd + open_usd > self._allowance.usd or self._tokens + open_tokens > self._allowance.tokens:
@@ -180,9 +180,9 @@ class Account:
 
     def charge(
         self,
-        usd: int | None,
+        usd_micros: int | None,
         tokens: int | None,
-        freed_usd: int = 0,
+        freed_usd_micros: int = 0,
         freed_tokens: int = 0,
         *,
         in_doubt: bool = False,
@@ -193,19 +193,20 @@ class Account:
         ``failed`` means that the call got no usable response.
         """
         with self._lock:
-            if usd is not None:
-                self._usd = self._usd + usd
-                self._usd_named = True
+            if usd_micros is not None:
+                self._usd = self._usd + usd_micros
+                self._has_stated_usd = True
             if tokens is not None:
                 self._tokens = self._tokens + tokens
-                self._tokens_named = True
-            self._open_usd -= freed_usd
+                self._has_stated_tokens = True
+            self._open_usd -= freed_usd_micros
             self._open_tokens -= freed_tokens
+            cost = Cost(usd_micros or 0, tokens or 0)
             if in_doubt:
-                self._in_doubt = Cost(self._in_doubt.usd_micros + (usd or 0), self._in_doubt.tokens + (tokens or 0))
+                self._in_doubt = Cost(self._in_doubt.usd_micros + cost.usd_micros, self._in_doubt.tokens + cost.tokens)
             if not failed:
-                self._answered = Cost(self._answered.usd_micros + (usd or 0), self._answered.tokens + (tokens or 0))
-        if usd or tokens:
+                self._answered = Cost(self._answered.usd_micros + cost.usd_micros, self._answered.tokens + cost.tokens)
+        if usd_micros or tokens:
             self._schedule_report()
 
     def count_cause(self, code: str) -> None:
@@ -228,10 +229,10 @@ class Account:
         with self._lock:
             if share.version < self._granted.version:
                 return
-            changed = share.version > self._granted.version
-            self._allowance = _bounds(share)
+            is_new_version = share.version > self._granted.version
+            self._allowance = _allowance_of(share)
             self._granted = share
-        if changed:
+        if is_new_version:
             self._rejection = None  # the budget that was exhausted may be gone
             self._schedule_report()
 
@@ -242,43 +243,43 @@ class Account:
         """State the allowance's version and the amount in use. A unit that was never reported keeps its estimate."""
         if self._granted.version:
             kept = self._granted.reserved
-            usd = self._usd + self._open_usd if self._usd_named else kept.usd_micros
-            tokens = self._tokens + self._open_tokens if self._tokens_named else kept.tokens
+            usd = self._usd + self._open_usd if self._has_stated_usd else kept.usd_micros
+            tokens = self._tokens + self._open_tokens if self._has_stated_tokens else kept.tokens
             request.share_version = self._granted.version
-            request.in_use.CopyFrom(_message(usd, tokens))
+            request.in_use.CopyFrom(_cost_message(usd, tokens))
 
     def _schedule_report(self) -> None:
         """Start the reporting task if the cluster needs a report. Call this without holding the lock."""
         with self._lock:
-            urgent = self._overdrawn() or self._must_confirm_version()
-            start = not self._reporting and self._needs_report()
-            wake = urgent and not self._urgent
-            if start:
+            is_urgent = self._is_overdrawn() or self._must_confirm_version()
+            must_start = not self._reporting and self._needs_report()
+            must_wake = is_urgent and not self._urgent
+            if must_start:
                 self._reporting = True
-            if wake:
+            if must_wake:
                 self._urgent = True
         # A cost that was already paid must be recorded without an error, even while the process exits.
         with suppress(errors.ClientClosed):
-            if wake:
+            if must_wake:
                 self.connection.io_thread.post(self._wake.set)
-            if start:
+            if must_start:
                 self.connection.io_thread.post(self._start_reporting)
 
     def _needs_report(self) -> bool:
         if self._closed:
             return False
-        return self._overdrawn() or self._must_confirm_version() or self.spent != self._reported
+        return self._is_overdrawn() or self._must_confirm_version() or self.spent != self._reported
 
-    def _overdrawn(self) -> bool:
+    def _is_overdrawn(self) -> bool:
         if self._closed:
             return False
         usd, tokens = self._allowance
         return self._usd + self._open_usd > usd or self._tokens + self._open_tokens > tokens
 
-    def _total(self, usd: int = 0, tokens: int = 0) -> Cost:
+    def _total(self, usd_micros: int = 0, tokens: int = 0) -> Cost:
         """Return the sum of the spending, the open reservations and the given amount."""
         with self._lock:
-            return Cost(self._usd + self._open_usd + usd, self._tokens + self._open_tokens + tokens)
+            return Cost(self._usd + self._open_usd + usd_micros, self._tokens + self._open_tokens + tokens)
 
     def _over_budget(self, answer: budget_pb2.ExtendShareResponse, needed: Cost) -> errors.OverBudget:
         """Return the error for a rejected request.
@@ -310,7 +311,7 @@ class Account:
         the budget, first retry for up to ``wait`` seconds.
         """
         until = self._session.clock() + wait
-        pause = BACKOFF_FIRST_S
+        pause_s = BACKOFF_FIRST_S
         async with self._asking:
             while not self.take(usd, tokens):
                 has_open_reservations = self._open_usd or self._open_tokens
@@ -318,22 +319,22 @@ class Account:
                 answer = await self._ask(needed, extend=True)
                 if answer.refused_by:
                     may_be_freed = has_open_reservations or answer.held_by_others
-                    if not may_be_freed or self._session.clock() + pause > until:
+                    if not may_be_freed or self._session.clock() + pause_s > until:
                         raise self._over_budget(answer, needed)
-                    await asyncio.sleep(pause)
-                    pause = min(2 * pause, BACKOFF_MAX_S)
+                    await asyncio.sleep(pause_s)
+                    pause_s = min(2 * pause_s, BACKOFF_MAX_S)
 
     async def _ask(self, needed: Cost, *, extend: bool) -> budget_pb2.ExtendShareResponse:
         """Report the total, and state the ``needed`` allowance. With ``extend``, also ask for a spare amount."""
         request = budget_pb2.ExtendShareRequest(
             run_id=self._run.run_id,
             token=self._run.token,
-            needed=_message(*needed),
-            wanted=_message(2 * needed.usd_micros, 2 * needed.tokens) if extend else None,
+            needed=_cost_message(*needed),
+            wanted=_cost_message(2 * needed.usd_micros, 2 * needed.tokens) if extend else None,
         )
         with self._lock:
             spent = self.spent
-            self._write(request, spent, self._in_doubt)
+            self._write_total(request, spent, self._in_doubt)
             self._confirm_allowance(request)
         answer: budget_pb2.ExtendShareResponse
         while True:
@@ -361,7 +362,7 @@ class Account:
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_INTERVAL_S):
                 await self._wake.wait()
-        warned = False
+        has_warned = False
         while True:
             with self._lock:
                 if not self._needs_report():
@@ -369,24 +370,27 @@ class Account:
                     self._urgent = False
                     self._wake.clear()
                     return
-            pause = REPORT_INTERVAL_S
+            pause_s = REPORT_INTERVAL_S
             # After a failure, the next iteration or the run's final report sends the total again.
             try:
                 await self._report_once()
             except (errors.RunEnded, errors.SessionLost, errors.ClientClosed):
                 return  # `_reporting` stays set, because the cluster would reject every further report
             except (errors.Unavailable, errors.Indefinite, errors.Overloaded) as error:
-                if self._overdrawn() and not warned:
-                    warned = True
-                    text = (
-                        "run %s of %s has spent more than its allowance, and cannot report that: %s. It may exceed a "
-                        "budget, and the cost counts in the window in which the report arrives. Use run.reserve"
-                    )
-                    log.warning(text, self._run.run_id, self._run.job, error)
+                if self._is_overdrawn() and not has_warned:
+                    has_warned = True
+                    self._warn_unreported_excess(error)
             except errors.TenureError as error:
                 log.info("the cost report of run %s of %s was rejected: %s", self._run.run_id, self._run.job, error)
-                pause = REJECTED_PAUSE_S
-            await asyncio.sleep(pause)
+                pause_s = REJECTED_PAUSE_S
+            await asyncio.sleep(pause_s)
+
+    def _warn_unreported_excess(self, error: errors.TenureError) -> None:
+        text = (
+            "run %s of %s has spent more than its allowance, and cannot report that: %s. It may exceed a "
+            "budget, and the cost counts in the window in which the report arrives. Use run.reserve"
+        )
+        log.warning(text, self._run.run_id, self._run.job, error)
 
     async def _report_once(self) -> None:
         """Send one report.
@@ -398,7 +402,7 @@ class Account:
         async with self._asking:
             if not self._needs_report():
                 return
-            overdrawn = self._overdrawn()
+            overdrawn = self._is_overdrawn()
             total = self._total()
             needed = total
             if overdrawn:
@@ -409,12 +413,12 @@ class Account:
             # A budget is not exhausted if only the reservations of other runs block it.
             self._rejection = None if answer.held_by_others else answer
 
-    def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
+    def _write_total(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
         """Put the total into a report. Add the unconfirmed part and its causes, if the cluster accepts them."""
-        request.spent.CopyFrom(_message(*spent))
+        request.spent.CopyFrom(_cost_message(*spent))
         request.ClearField("in_doubt")
         if any(in_doubt) and self._sends_doubt:
-            request.in_doubt.CopyFrom(_message(*in_doubt))
+            request.in_doubt.CopyFrom(_cost_message(*in_doubt))
             if Feature.COST_CAUSES.is_in(self._run):
                 for code, count in self._causes.most_common(CAUSES_MAX):
                     request.in_doubt.causes.add(code=code, count=count)
@@ -427,42 +431,55 @@ class Account:
 
     def close(self, request: Any) -> bool:
         """Close the account, and write the final cost into ``request``. Return False if the cost is unknown."""
+        self._run_closing_callbacks()
         with self._lock:
-            callbacks = self._closing
-            self._closing = None
-        # The callbacks may still charge the account, so they run first, and without the lock.
-        for callback in callbacks or ():
-            callback(self)
-        with self._lock:
-            first = not self._closed  # A repeated call must not count the causes or warn again.
+            is_first_close = not self._closed  # A repeated call must not count the causes or warn again.
             self._closed = True
-            # Both lists are [dollars, model tokens]. An open reservation counts as spent, but unconfirmed.
-            total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
-            in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
+            # An open reservation counts as spent, but unconfirmed.
+            total = Cost(self._usd + self._open_usd, self._tokens + self._open_tokens)
+            in_doubt = Cost(self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens)
             if self._open_usd or self._open_tokens:
-                self._causes["unsettled"] += 1 if first else 0
-            named = (self._usd_named, self._tokens_named)
-            estimates = self._estimate_unreported()
+                self._causes["unsettled"] += 1 if is_first_close else 0
+            has_stated_usd = self._has_stated_usd
+            has_stated_tokens = self._has_stated_tokens
+            estimated_usd_micros, estimated_tokens = self._estimate_unreported()
 
         # If the handler has reported only one unit, the other's estimate counts as an unconfirmed cost.
-        for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
-            is_unreported = any(total) and not named[unit]
-            if is_unreported and 0 < estimates[unit] < math.inf:
-                total[unit] = int(estimates[unit])
-                in_doubt[unit] = total[unit]
-                if first:
-                    self.count_cause("unreported")
-                    text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
-                    log.warning(text, self._run.job, what, remedy)
+        has_cost = any(total)
+        if has_cost and not has_stated_usd and 0 < estimated_usd_micros < math.inf:
+            total = total._replace(usd_micros=int(estimated_usd_micros))
+            in_doubt = in_doubt._replace(usd_micros=total.usd_micros)
+            if is_first_close:
+                self._note_unreported(unit="money", remedy="usd= or price=")
+        if has_cost and not has_stated_tokens and 0 < estimated_tokens < math.inf:
+            total = total._replace(tokens=int(estimated_tokens))
+            in_doubt = in_doubt._replace(tokens=total.tokens)
+            if is_first_close:
+                self._note_unreported(unit="tokens", remedy="tokens= or the usage")
 
-        # A mere replay costs nothing. After a success, the cluster decides whether to charge an estimate.
-        only_replayed = self.has_replayed and not self.has_performed
-        is_free = only_replayed and not isinstance(request, job_pb2.CompleteRunRequest)
-        is_known = any(named) or is_free
+        is_known = has_stated_usd or has_stated_tokens or self._is_free_replay(request)
         if is_known:
             with self._lock:
-                self._write(request, Cost(*total), Cost(*in_doubt))
+                self._write_total(request, total, in_doubt)
         return is_known
+
+    def _run_closing_callbacks(self) -> None:
+        with self._lock:
+            callbacks = self._closing_callbacks
+            self._closing_callbacks = None
+        # The callbacks may still charge the account, so they run without the lock.
+        for callback in callbacks or ():
+            callback(self)
+
+    def _note_unreported(self, *, unit: str, remedy: str) -> None:
+        self.count_cause("unreported")
+        text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
+        log.warning(text, self._run.job, unit, remedy)
+
+    def _is_free_replay(self, final_report: object) -> bool:
+        """Return whether the run has only replayed, without success. After a success, the cluster decides the cost."""
+        has_only_replayed = self.has_replayed and not self.has_performed
+        return has_only_replayed and not isinstance(final_report, job_pb2.CompleteRunRequest)
 
     def _estimate_unreported(self) -> tuple[float, float]:
         """Return the dollars and the model tokens that stand in for a unit that the handler has not reported."""
@@ -474,8 +491,9 @@ class Account:
     def settle_lost(self) -> None:
         """Report the real cost of a lost run in the background. Otherwise its whole allowance counts as spent."""
         run = self._run
-        if self.has_replayed and not (self._usd_named or self._tokens_named):
-            self.charge(0, 0)  # Like a hand-over, the loss only splits the work, and must not add another estimate.
+        if self.has_replayed and not (self._has_stated_usd or self._has_stated_tokens):
+            # Like a hand-over, the loss only splits the work, and must not add another estimate.
+            self.charge(usd_micros=0, tokens=0)
         request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
         if not self.close(request):
             return
@@ -486,12 +504,14 @@ class Account:
     async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:
         """Send the cost of a lost run, with one try after each pause of ``SETTLE_AFTER_S``."""
         run = self._run
-        time = self.connection.options.timeout
-        for pause in SETTLE_AFTER_S:
-            await asyncio.sleep(pause)
+        timeout_s = self.connection.options.timeout
+        for pause_s in SETTLE_AFTER_S:
+            await asyncio.sleep(pause_s)
             request.request_id = uuid.uuid4().hex
             try:
-                await call_unary(self.connection, budget_pb2_grpc.BudgetServiceStub, request, time, read_only=False)
+                await call_unary(
+                    self.connection, budget_pb2_grpc.BudgetServiceStub, request, timeout_s, read_only=False
+                )
                 return
             except errors.TenureError as error:
                 self.fall_back(request, error)
@@ -504,11 +524,11 @@ def account_of(run: RunState) -> Account:
     return run.observer
 
 
-def _bounds(share: job_pb2.Share) -> _Allowance:
+def _allowance_of(share: job_pb2.Share) -> _Allowance:
     usd = share.usd_micros if share.HasField("usd_micros") else math.inf
     tokens = share.tokens if share.HasField("tokens") else math.inf
     return _Allowance(usd, tokens)
 
 
-def _message(usd: int, tokens: int) -> job_pb2.Cost:
-    return job_pb2.Cost(usd_micros=min(usd, AMOUNT_MAX), tokens=min(tokens, AMOUNT_MAX))
+def _cost_message(usd_micros: int, tokens: int) -> job_pb2.Cost:
+    return job_pb2.Cost(usd_micros=min(usd_micros, AMOUNT_MAX), tokens=min(tokens, AMOUNT_MAX))

@@ -46,18 +46,22 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
         known = _responses.get(key)
         if isinstance(known, Call):  # The reservation of the request that started it is still open.
             known.finish(answer, complete=True)
-        elif known is State.COUNTED or (known is None and not meter.may_be_background(answer)):
+            _store(key, State.COUNTED)
             return
-        elif run is None or run.ended:
+        if known is State.COUNTED:
+            return
+        if known is None and not meter.may_be_background(answer):
+            return
+        if run is None or run.ended:
             warn_once("a background response was fetched outside a run, so its cost counts toward no budget")
             return
-        else:
-            if known is None:
-                warn_once(
-                    "a fetched response is unknown to this process, so its cost counts now. If another process has "
-                    "counted it, it counts twice. To prevent that, fetch it inside a step"
-                )
-            meter.charge(run, answer, url)
+
+        if known is None:
+            warn_once(
+                "a fetched response is unknown to this process, so its cost counts now. If another process has "
+                "counted it, it counts twice. To prevent that, fetch it inside a step"
+            )
+        meter.charge(run, answer, url)
         _store(key, State.COUNTED)
 
 

@@ -38,9 +38,8 @@ class Try:
         self._limit = limit_of(run.connection, limit_name(url, model))
         self._model = model_of(run.connection, self._limit.name)
         self._request = hash((run.message.idempotency_key, url, content))
-        # The numbers of answers before this try.
-        self._model_answers = self._model.answers
-        self._run_answers = self._requests.answers
+        self._model_answers_before = self._model.answers
+        self._run_answers_before = self._requests.answers
         # The backoffs that this try probes. None if it is withheld, or has had its outcome.
         self._probed = self._model.admit(self._request, run.session.clock())
 
@@ -88,7 +87,8 @@ class Try:
 
     def cancel(self) -> None:
         """Take a cancellation for a timeout, unless the run was stopped or has got its answer from another request."""
-        if self._run.interrupt_cause in (None, causes.TIMEOUT) and self._requests.answers == self._run_answers:
+        may_be_timeout = self._run.interrupt_cause in (None, causes.TIMEOUT)
+        if may_be_timeout and self._requests.answers == self._run_answers_before:
             self.fail(is_free=False)
         self.skip()
 
@@ -102,14 +102,15 @@ class Try:
             self.skip()
             return
         self._probed = None
-        if pause := self._model.note_unconfirmed(self._request, self._model_answers, self._run.session.clock()):
+        pause_s = self._model.note_unconfirmed(self._request, self._model_answers_before, self._run.session.clock())
+        if pause_s:
             with suppress(errors.ClientClosed):
-                self._run.connection.io_thread.post(self._share, pause)
+                self._run.connection.io_thread.post(self._share_pause, pause_s)
 
-    def _share(self, pause: float) -> None:
+    def _share_pause(self, pause_s: float) -> None:
         """Hold the model's shared limit, so that other replicas pause too. Runs on the I/O thread."""
         if not self._run.connection.closed:
-            self._run.connection.spawn(try_hold(self._limit, pause, REASON))
+            self._run.connection.spawn(try_hold(self._limit, pause_s, REASON))
 
 
 def limit_name(url: str, model: str) -> str:

@@ -28,6 +28,9 @@ DEPTH_MAX = 6
 MODALITIES = ("audio", "image", "video")
 # xAI reports its charge in ticks, ten billion to the dollar.
 TICKS_PER_MICRO = 10_000
+MICROS_PER_USD = 1e6
+# LangChain lists cache writes by their retention among the details of the input.
+LANGCHAIN_WRITES = ("ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens")
 # The fields of a provider's usage that LangChain's own format leaves out.
 LANGCHAIN_DROPS = (
     "iterations",
@@ -95,7 +98,7 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
     # A result or a response that contains a usage.
     if callable(get("new_messages")):
         return _pydantic_ai_result(get, depth)
-    if (inner := _inner(get)) is not None:
+    if (inner := _find_inner_usage(get)) is not None:
         calls = read_calls(inner, depth + 1)
         hidden = getattr(value, "_hidden_params", None) if type(value).__name__ == "ModelResponse" else None
         if isinstance(hidden, dict):
@@ -105,8 +108,8 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
     # A usage that has only a total, or only a cost.
     total = get("total_tokens")
     if total is not None and get("output_tokens") is None:
-        return [_reconcile(Call(reported=_reported(get)), total)]
-    if reported := _reported(get):
+        return [_reconcile(Call(reported=_reported_micros(get)), total)]
+    if reported := _reported_micros(get):
         return [Call(reported=reported)]
     raise UnreadableUsage("has no usage")
 
@@ -114,7 +117,7 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
 # ---- responses and events ----------------------------------------------------------------------------------------
 
 
-def _inner(get: Fields) -> object:
+def _find_inner_usage(get: Fields) -> object:
     """Return the part of a response, event or result that holds the usage."""
     for name in ("usage", "usage_metadata", "usageMetadata", "amazon-bedrock-invocationMetrics", "context_wrapper"):
         if (inner := get(name)) is not None:
@@ -124,6 +127,11 @@ def _inner(get: Fields) -> object:
         return get("response")
     if kind == "message_stop":
         return get("message")
+    return _find_bedrock_usage(get)
+
+
+def _find_bedrock_usage(get: Fields) -> object:
+    """Return the part of a boto3 response or event that holds the usage, or None."""
     payload = _get_nested(get, "chunk", "bytes")
     if isinstance(payload, bytes):  # Bedrock's InvokeModelWithResponseStream
         return json.loads(payload)
@@ -163,9 +171,9 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     if is_grok_as_openai and ".x.ai" not in str(get("provider_url")):
         _add_grok_reasoning(first, _fields(get("usage")))
     if first.reported is None:
-        first.reported = _reported(metadata)
+        first.reported = _reported_micros(metadata)
     for response in (get, *_entries(get("raw_responses"))):
-        calls += _hosted_tools(first, response)
+        calls += _read_hosted_tools(first, response)
     return calls
 
 
@@ -191,7 +199,7 @@ def _check_anthropic_stream(call: Call, get: Fields, metadata: Fields) -> None:
         warn_once("the end of an Anthropic stream omits one-hour cache writes, so they count as five-minute ones")
 
 
-def _hosted_tools(call: Call, get: Fields) -> list[Call]:
+def _read_hosted_tools(call: Call, get: Fields) -> list[Call]:
     """Return the usage of the image tool, which runs another model. Note the tools that cannot be priced."""
     items = list(_entries(get("output") or get("content")))
     for item in items:
@@ -201,6 +209,11 @@ def _hosted_tools(call: Call, get: Fields) -> list[Call]:
     if any(item("svg_usage") for item in items):
         call.unpriced += ("the counter svg_usage",)
 
+    return _read_image_tool(call, get, items)
+
+
+def _read_image_tool(call: Call, get: Fields, items: list[Fields]) -> list[Call]:
+    """Return the image tool's usage, if any. Note on ``call`` if the tool has run without reporting a usage."""
     usage = _fields(_get_nested(get, "tool_usage", "image_gen"))
     image = Call(_count(usage("input_tokens")), _count(usage("output_tokens")), is_part=True)
     if not image.tokens:
@@ -273,8 +286,15 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
     for message in get("new_messages")():
         if _count(_get_nested(_fields(message), "usage", "total_tokens")):
             calls += read_calls(message, depth + 1)
+    rest = _subtract_responses(whole, calls)
+    if rest.tokens:
+        calls.append(_reconcile(rest, reported_total=None))
+    return calls or [whole]
+
+
+def _subtract_responses(whole: Call, calls: list[Call]) -> Call:
+    """Return the usage beyond a run's own responses: that of sub-agents, and of tries that a fallback replaced."""
     own = [call for call in calls if call.advisor is None and call.image_model is None]
-    # The rest was used by agents that tools have called, and by attempts that a fallback model replaced.
     names = ("input", "output", "cache_read", "cache_write", "long_write")
     rest = Call()
     for name in names:
@@ -282,14 +302,13 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
         setattr(rest, name, max(0, getattr(whole, name) - counted))
     if rest.tokens:
         own_cost = sum(call.estimated or 0 for call in own)
-        # Its models are unknown. Use what remains of pydantic-ai's estimate, or else the price of the last model.
+        # The models are unknown. Use what remains of pydantic-ai's estimate, or else the price of the last model.
         if whole.estimated and whole.estimated > own_cost:
             rest.billed = whole.estimated - own_cost
         elif own:
             rest.model = own[-1].model
             rest.provider = own[-1].provider
-        calls.append(_reconcile(rest, None))
-    return calls or [whole]
+    return rest
 
 
 # ---- usage objects -----------------------------------------------------------------------------------------------
@@ -315,16 +334,7 @@ def _messages(get: Fields) -> list[Call]:
     _add_details(call, get, inputs, get("output_tokens_details") or get("output_token_details"))
     _reconcile(call, get("total_tokens"))
     if iterations := get("iterations"):
-        # The outer counts include the iterations in ``inside``. Those in ``beside`` are billed on top.
-        inside = list[Call]()
-        beside = list[Call]()
-        for entry in _entries(iterations):
-            if entry("type") in ("message", "fallback_message"):
-                inside.append(_iteration(entry))
-            else:
-                beside.append(_iteration(entry))
-        _fill_missing(beside, tier=call.tier, speed=call.speed, region=call.region)
-        return _split(call, inside) + beside
+        return _split_iterations(call, iterations)
     if get("requests") and not call.tokens:  # the OpenAI Agents SDK fills in zeros
         raise UnreadableUsage("has requests without usage")
     if requests := get("request_usage_entries"):
@@ -332,16 +342,29 @@ def _messages(get: Fields) -> list[Call]:
     return [call]
 
 
+def _split_iterations(whole: Call, iterations: object) -> list[Call]:
+    """Return the model calls within one request to Anthropic. The counts of ``whole`` include only the messages."""
+    included: list[Call] = []
+    billed_on_top: list[Call] = []
+    for entry in _entries(iterations):
+        if entry("type") in ("message", "fallback_message"):
+            included.append(_iteration(entry))
+        else:
+            billed_on_top.append(_iteration(entry))
+    _fill_missing(billed_on_top, tier=whole.tier, speed=whole.speed, region=whole.region)
+    return _split(whole, included) + billed_on_top
+
+
 def _iteration(get: Fields) -> Call:
     """Read one of Anthropic's iterations: a model call that the provider has made within a single request."""
     call = Call(_count(get("input_tokens")), _count(get("output_tokens")), is_part=True)
-    _add_details(call, get, None, None)
+    _add_details(call, get, input_details=None, output_details=None)
     model = _text(get("model"))
     if get("type") == "advisor_message":
         call.advisor = model or ""
     else:
         call.model = model
-    return _reconcile(call, None)
+    return _reconcile(call, reported_total=None)
 
 
 def _split(whole: Call, parts: list[Call]) -> list[Call]:
@@ -369,8 +392,8 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
 
     Providers and frameworks name each of them differently, so several fields are tried in turn.
     """
-    read = _count(get("cache_read_input_tokens"))
-    written = _count(get("cache_creation_input_tokens"))
+    call.cache_read = _count(get("cache_read_input_tokens"))
+    call.cache_write = _count(get("cache_creation_input_tokens"))
     retention = get("cache_creation")
     searches = _get_nested(get, "server_tool_use", "web_search_requests")
     call.tier = _tier(get("service_tier"))
@@ -378,28 +401,22 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     # The input side: cache use and modalities.
     prefix = ""
     if input_details is None:
-        call.input += read + written  # Anthropic's input count leaves the cache out
-        read = read or _first(get, "cached_tokens", "prompt_cache_hit_tokens", "cached_prompt_text_tokens")
+        call.input += call.cache_read + call.cache_write  # Anthropic's input count leaves the cache out
+        if not call.cache_read:
+            call.cache_read = _first(get, "cached_tokens", "prompt_cache_hit_tokens", "cached_prompt_text_tokens")
     else:
         inputs = _fields(input_details)
-        for tier in ("priority", "flex"):  # LangChain puts the service tier into the names
-            if inputs(tier) is not None:
-                call.tier = tier
-                prefix = f"{tier}_"
-        read = _first(inputs, "cached_tokens", f"{prefix}cache_read") or read
-        written = _first(inputs, "cache_write_tokens", "cache_creation_tokens", f"{prefix}cache_creation") or written
+        prefix = _add_langchain_tier(call, inputs)
+        _add_cache_counts(call, inputs, prefix)
         retention = retention or inputs("cache_write_tokens_details") or inputs("cache_creation_token_details")
-        if not retention and _first(inputs, "ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens"):
-            retention = input_details  # LangChain
-            written = written or _sum(inputs, "ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens")
+        if not retention and _first(inputs, *LANGCHAIN_WRITES):
+            retention = input_details
+            call.cache_write = call.cache_write or _sum(inputs, *LANGCHAIN_WRITES)
         searches = searches or inputs("web_search_requests")
         _add_modalities(call, "input_{}_tokens", inputs)
         _add_modalities(call, "cache_{}_read_tokens", _fields(inputs("cached_tokens_details")))
-    call.cache_read = read
-    call.cache_write = written
     if retention:
-        long = _sum(_fields(retention), "ephemeral_1h_input_tokens", "ephemeral_12h_input_tokens", "ttl_12h_tokens")
-        call.long_write = min(long, written)  # Long writes are a part of all writes.
+        _add_long_writes(call, _fields(retention))
 
     # The output side: reasoning and modalities.
     if output_details is not None:
@@ -412,24 +429,46 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     call.speed = _text(get("speed"))
     region = _name(get("inference_geo"))
     call.region = None if region in ("", "global", "not_available") else region
-    call.reported = _reported(get)
+    call.reported = _reported_micros(get)
 
 
-def _reported(get: Fields) -> float | None:
+def _add_langchain_tier(call: Call, inputs: Fields) -> str:
+    """Set the service tier that LangChain has put into the names of its fields. Return their prefix, or ""."""
+    prefix = ""
+    for tier in ("priority", "flex"):
+        if inputs(tier) is not None:
+            call.tier = tier
+            prefix = f"{tier}_"
+    return prefix
+
+
+def _add_cache_counts(call: Call, inputs: Fields, tier_prefix: str) -> None:
+    if read := _first(inputs, "cached_tokens", f"{tier_prefix}cache_read"):
+        call.cache_read = read
+    if written := _first(inputs, "cache_write_tokens", "cache_creation_tokens", f"{tier_prefix}cache_creation"):
+        call.cache_write = written
+
+
+def _add_long_writes(call: Call, retention: Fields) -> None:
+    tokens = _sum(retention, "ephemeral_1h_input_tokens", "ephemeral_12h_input_tokens", "ttl_12h_tokens")
+    call.long_write = min(tokens, call.cache_write)  # Long writes are a part of all writes.
+
+
+def _reported_micros(get: Fields) -> float | None:
     """Return the cost that xAI, Perplexity, OpenRouter or another gateway reports in a usage."""
     cost = get("cost")
-    money = _money(get("cost_in_usd_ticks"), 1 / TICKS_PER_MICRO) or _money(cost, 1e6)
-    money = money or _money(_fields(cost)("total_cost"), 1e6)
+    charged_micros = _to_micros(get("cost_in_usd_ticks"), 1 / TICKS_PER_MICRO) or _to_micros(cost, MICROS_PER_USD)
+    charged_micros = charged_micros or _to_micros(_fields(cost)("total_cost"), MICROS_PER_USD)
     # With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
     upstream = _get_nested(get, "cost_details", "upstream_inference_cost") or get("upstream_inference_cost")
     if get("is_byok") is False:  # "bring your own key"
-        return 0.0 if cost == 0 else money
-    if (paid_upstream := _money(upstream, 1e6)) is None:
-        return money
-    fee = money or 0
+        return 0.0 if cost == 0 else charged_micros
+    if (upstream_micros := _to_micros(upstream, MICROS_PER_USD)) is None:
+        return charged_micros
+    fee_micros = charged_micros or 0
     # Even without the flag, a cost below the upstream cost can only be the fee.
-    has_own_key = get("is_byok") or paid_upstream > fee
-    return fee + paid_upstream if has_own_key else money
+    has_own_key = get("is_byok") or upstream_micros > fee_micros
+    return fee_micros + upstream_micros if has_own_key else charged_micros
 
 
 def _add_modalities(call: Call, key: str, details: Fields) -> None:
@@ -460,10 +499,10 @@ def _pydantic_ai(get: Fields) -> list[Call]:
             _add_unit(call, key, get(key))
     _add_unit(call, "web_searches", get("web_searches") or details("web_search_requests"))
     _add_unit(call, "storage_searches", get("storage_searches"))
-    call.estimated = _money(get("cost"), 1e6)
+    call.estimated = _to_micros(get("cost"), MICROS_PER_USD)
     if _count(get("requests")) > 1:
         call.billed = call.estimated  # pydantic-ai has priced each request by its own model and size
-    calls = [_reconcile(call, None)]
+    calls = [_reconcile(call, reported_total=None)]
     if details("advisor_iterations"):
         # Present the details named "advisor_..." as one of Anthropic's iterations.
         calls.append(_iteration(lambda name: "advisor_message" if name == "type" else details(f"advisor_{name}")))
@@ -648,7 +687,7 @@ def _add_unit(call: Call, key: str, count: object) -> None:
         call.units[key] = call.units.get(key, 0) + _count(count)
 
 
-def _money(value: object, micros_per_unit: float) -> float | None:
+def _to_micros(value: object, micros_per_unit: float) -> float | None:
     """Convert a reported cost to millionths of a dollar. Ignore zero, which gateways report for unknown models."""
     if isinstance(value, str) and re.fullmatch(r"\d{1,20}(\.\d+)?([eE]-\d+)?", value):
         value = float(value)

@@ -117,28 +117,28 @@ class Meter:
 
     def fee_of(self, kind: int) -> int:
         """Return the amount to reserve for this kind of request in addition to its tokens."""
-        fee, seen = self._fees.get(kind, (0, 0.0))
-        return fee if time.monotonic() - seen < FEE_AGE_S else 0
+        fee_micros, seen_at = self._fees.get(kind, (0, 0.0))
+        return fee_micros if time.monotonic() - seen_at < FEE_AGE_S else 0
 
-    def learn_fee(self, kind: int, fee: int) -> None:
-        """Note that a request has cost ``fee`` more than its tokens' bound. The highest recent fee is kept."""
+    def learn_fee(self, kind: int, fee_micros: int) -> None:
+        """Note that a request has cost ``fee_micros`` more than its tokens' bound. The highest recent fee is kept."""
         with self._lock:
-            if fee > 0 and fee >= self.fee_of(kind):
-                self._fees[kind] = fee, time.monotonic()
+            if fee_micros > 0 and fee_micros >= self.fee_of(kind):
+                self._fees[kind] = fee_micros, time.monotonic()
                 if len(self._fees) > FEES_MAX:
                     self._fees.popitem(last=False)
 
     def provider_of(self, url: str, mapped: str | None) -> str | None:
         """Return the provider whose prices apply. A mapping may use the maker's name for a resold model."""
         provider = self._provider or url
-        if mapped and prices.find(None, mapped, provider, None) is None:
+        if mapped and prices.find(answered=None, requested=mapped, provider=provider, hint=None) is None:
             return None
         return provider
 
     def read(
         self, answer: dict[str, Any], url: str, account: Account, request: ModelRequest | None = None
     ) -> tuple[int | None, int]:
-        """Return the dollars and the model tokens of a response. Warn about the fees that they leave out."""
+        """Return a response's millionths of a dollar and model tokens. Warn about the fees that they leave out."""
         answered = answer.get("model")
         unpriced = list[str]()
         # ``mapped`` is the model behind an alias. It replaces the response's model only if that is the alias itself.
@@ -151,16 +151,13 @@ class Meter:
             mapped = model if request.alias else None
             names_alias = answered == request.alias
             unpriced = list(request.unpriced)
-            # Add the request's hosted tools, whose settings decide their price. A response may omit them.
-            tools = answer.get("tools")
-            stated_tools = tools if isinstance(tools, list) else []
-            answer = {**answer, "tools": [*stated_tools, *request.hosted]}
+            answer = _with_hosted_tools(answer, request)
             if request.tier and self.price is None and not _names_tier(answer):
                 unpriced.append(f"the service tier {request.tier}")
         if mapped and names_alias:
             answer = {**answer, "model": mapped}
         try:
-            usd, tokens = read_usage(
+            usd_micros, tokens = read_usage(
                 answer,
                 self.price,
                 model=model,
@@ -170,9 +167,9 @@ class Meter:
         except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
             self.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
             return None, 0
-        if usd is not None:
-            usd = min(usd, AMOUNT_MAX)
-        return usd, min(tokens, AMOUNT_MAX)
+        if usd_micros is not None:
+            usd_micros = min(usd_micros, AMOUNT_MAX)
+        return usd_micros, min(tokens, AMOUNT_MAX)
 
     def may_be_background(self, answer: dict[str, Any]) -> bool:
         """Return whether a fetched response may have run in the background. Gemini does not say so."""
@@ -184,11 +181,11 @@ class Meter:
 
     def charge(self, run: RunState, answer: dict[str, Any], url: str) -> None:
         """Charge a response that has no reservation."""
-        usd, tokens = self.read(answer, url, account_of(run))
+        usd_micros, tokens = self.read(answer, url, account_of(run))
         self.remember(answer, tokens)
         account_of(run).has_metered = True
-        account_of(run).charge(usd, tokens)
-        run.calls.current().charge(usd, tokens)
+        account_of(run).charge(usd_micros, tokens)
+        run.calls.current().charge(usd_micros, tokens)
 
     def stop_asking_for_usage(self, url: str) -> None:
         """Note that an endpoint rejects `stream_options`, unless too many such endpoints are known."""
@@ -207,10 +204,12 @@ class Call:
         self._url = url
 
         provider = meter.provider_of(url, request.model if request.alias else None)
-        self._bound = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
+        self._bound_micros = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
         self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
-        self._usd = None if self._bound is None else min(self._bound + meter.fee_of(self._kind), AMOUNT_MAX)
-        self._tokens = min(request.input + request.output, AMOUNT_MAX)
+        self._reserved_micros: int | None = None  # None if the model's price is unknown
+        if self._bound_micros is not None:
+            self._reserved_micros = min(self._bound_micros + meter.fee_of(self._kind), AMOUNT_MAX)
+        self._reserved_tokens = min(request.input + request.output, AMOUNT_MAX)
 
         # A request directly inside a loop's turn is shown as that turn.
         self._entry = run.calls.current()
@@ -223,16 +222,19 @@ class Call:
             self._entry = run.calls.start(job_pb2.CALL_KIND_MODEL, model)
 
         with self._entry.entered():
-            self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
+            self._reservation = Reservation(
+                run, _dollars(self._reserved_micros), self._reserved_tokens, None, meter.wait
+            )
         account_of(run).has_metered = True
         self._ended = threading.Lock()  # acquired by the call that ends the request, and never released
         self.cause = "no_usage"  # why the cost is unconfirmed, if it ends that way
-        self._limit: Limit | None = None
-        if meter.limit is not None:
-            name, wait, priority = meter.limit
-            # The wait must end before the run times out, because a timeout would use up an attempt.
-            wait = min(seconds(wait, "wait"), run.remaining() / 2)
-            self._limit = limit_of(run.connection, name, request.typical, wait, priority)
+        self._limit = None if meter.limit is None else self._make_limit(meter.limit)
+
+    def _make_limit(self, use: LimitUse) -> Limit:
+        name, wait, priority = use
+        # The wait must end before the run times out, because a timeout would use up an attempt.
+        wait_s = min(seconds(wait, "wait"), self.run.remaining() / 2)
+        return limit_of(self.run.connection, name, self.request.typical, wait_s, priority)
 
     @property
     def is_open(self) -> bool:
@@ -260,7 +262,7 @@ class Call:
 
     def _require_price(self) -> None:
         """Reject a request that a cap in dollars could not bound. Only an admitted run knows which units are capped."""
-        if self._usd is None and account_of(self.run).caps_dollars:
+        if self._reserved_micros is None and account_of(self.run).caps_dollars:
             self.free()
             raise errors.InvalidArgument(
                 f"job {self.run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
@@ -306,26 +308,26 @@ class Call:
             account_of(self.run).warn_unpriced(self.request.unpriced)
             leave_unconfirmed(self._reservation, self.cause)
             return
-        usd, tokens = self._meter.read(answer, self._url, account_of(self.run), self.request)
-        if usd is not None and self._bound is not None:
-            self._meter.learn_fee(self._kind, usd - self._bound)
+        usd_micros, tokens = self._meter.read(answer, self._url, account_of(self.run), self.request)
+        if usd_micros is not None and self._bound_micros is not None:
+            self._meter.learn_fee(self._kind, usd_micros - self._bound_micros)
 
-        is_confirmed = complete and (tokens or usd)
+        is_confirmed = complete and (tokens or usd_micros)
         if is_confirmed:
             self._meter.remember(answer, tokens)
-            self._reservation.settle(usd=_dollars(usd), tokens=tokens or None)
+            self._reservation.settle(usd=_dollars(usd_micros), tokens=tokens or None)
             return
         leave_unconfirmed(self._reservation, self.cause)
-        self._charge_excess(usd, tokens)
+        self._charge_excess(usd_micros, tokens)
 
-    def _charge_excess(self, usd: int | None, tokens: int) -> None:
+    def _charge_excess(self, usd_micros: int | None, tokens: int) -> None:
         """Charge the part of an incomplete usage that exceeds the reservation."""
-        reserved_usd = self._usd or 0
-        more_usd = None if usd is None else max(usd - reserved_usd, 0)
-        more_tokens = max(tokens - self._tokens, 0)
-        if more_usd or more_tokens:
-            account_of(self.run).charge(more_usd, more_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
-            self._entry.charge(more_usd, more_tokens)
+        reserved_micros = self._reserved_micros or 0
+        excess_micros = None if usd_micros is None else max(usd_micros - reserved_micros, 0)
+        excess_tokens = max(tokens - self._reserved_tokens, 0)
+        if excess_micros or excess_tokens:
+            account_of(self.run).charge(excess_micros, excess_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
+            self._entry.charge(excess_micros, excess_tokens)
 
     def abandon(self, answer: dict[str, Any] | None, *, complete: bool) -> None:
         """Finish the call on the I/O thread. A finalizer can run while its own thread holds the account's lock."""
@@ -341,6 +343,13 @@ def notice_websocket(path: str) -> None:
         return
     if found := MODEL_SOCKETS.search(path.partition("?")[0]):
         account_of(run).warn_unpriced([f"the WebSocket to {found[0].rstrip('/')}"])
+
+
+def _with_hosted_tools(answer: dict[str, Any], request: ModelRequest) -> dict[str, Any]:
+    """Add the request's hosted tools, whose settings decide their price. A response may omit them."""
+    tools = answer.get("tools")
+    stated_tools = tools if isinstance(tools, list) else []
+    return {**answer, "tools": [*stated_tools, *request.hosted]}
 
 
 def _names_tier(answer: dict[str, Any]) -> bool:

@@ -23,8 +23,10 @@ def not_now(error: BaseException) -> NotNow | None:
         return error if isinstance(error, NotNow) else None
     verdict = classify(error)
     # A request to slow down always defers. For a failure, the run's other requests decide.
-    if verdict is not None and verdict.defer and not (verdict.failed or verdict.withheld):
-        return NotNow(verdict.reason, after=error)
+    if verdict is not None and verdict.defer:
+        is_outage = verdict.failed or verdict.withheld
+        if not is_outage:
+            return NotNow(verdict.reason, after=error)
 
     # Rule out what waiting cannot cure. ``failed`` maps each failed metered request to whether it is at fault.
     run = current_run()

@@ -26,6 +26,8 @@ REGION_FACTORS = {"us": 1.1}
 # The price of the image tool if its model is not named or not listed.
 IMAGE_MODEL = "gpt-image-2"
 SEARCHES = ("web_searches", "storage_searches")
+# Converts dollars per 1,000 uses to millionths of a dollar per use.
+KCOUNT_TO_MICROS = 1_000
 # Bedrock's model IDs start with a region or a vendor and a dot, as in us.anthropic.claude-sonnet-4-5-20250929-v1:0.
 BEDROCK_ID = re.compile(r"(^|[/:])[a-z-]+\.[a-z]")
 # Frameworks name models as provider/model or provider:model.
@@ -57,9 +59,9 @@ def cost_of(call: Call, model: str | None, provider: str | None) -> float | None
 
 def image_cost(call: Call) -> float | None:
     """Return the cost of the image tool's tokens, or None if there is no price list."""
-    listing = find(call.image_model, None, None, None)
+    listing = find(call.image_model, requested=None, provider=None, hint=None)
     if listing is None:
-        listing = find(IMAGE_MODEL, None, None, None)
+        listing = find(IMAGE_MODEL, requested=None, provider=None, hint=None)
         if listing is None:
             return None
         text = "the tool image_generation uses %s, whose price is unknown, so the price of %s counts"
@@ -83,25 +85,25 @@ def listed_cost(call: Call, listing: Listing) -> float:
     }
     dearest_input, dearest_output = _dearest(prices, call.input)
     try:
-        money = float(prices.calc_price(counts)["total_price"] * 10**6)
+        micros = float(prices.calc_price(counts)["total_price"] * 10**6)
     except ValueError:
         warn_once("the counts in a usage of %s contradict each other, so the highest prices apply", listing.model.id)
-        money = call.input * dearest_input + call.output * dearest_output
+        micros = call.input * dearest_input + call.output * dearest_output
     else:
         if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
             # The list has priced long-lived cache writes as short-lived ones, so add the difference.
-            money += call.long_write * (_long_write(prices, call.input) - _rate(prices.cache_write_mtok, call.input))
+            micros += call.long_write * (_long_write(prices, call.input) - _rate(prices.cache_write_mtok, call.input))
 
     # Tokens that only the usage's total contains may be input or output.
     highest = max(_rate(prices.input_mtok, call.input), _rate(prices.output_mtok, call.input))
-    money += call.unexplained * highest
-    money *= REGION_FACTORS.get(call.region or "", 1)
-    return money + search_fees(call, listing)
+    micros += call.unexplained * highest
+    micros *= REGION_FACTORS.get(call.region or "", 1)
+    return micros + search_fees(call, listing)
 
 
 def search_fees(call: Call, listing: Listing | None) -> float:
     """Return the cost of a call's searches. An unknown fee counts as 0."""
-    money = 0.0
+    micros = 0.0
     for key in SEARCHES:
         if count := call.units.get(key):
             fee = None if listing is None else getattr(listing.model.get_prices(datetime.now(UTC)), f"{key}_kcount")
@@ -110,8 +112,8 @@ def search_fees(call: Call, listing: Listing | None) -> float:
                 warn_once(text, listing.model.id if listing else call.model)
             elif call.is_grounded and listing and listing.model.id.startswith(("gemini-1", "gemini-2")):
                 count = 1  # before Gemini 3, Google bills each grounded prompt instead of each query
-            money += count * _rate(fee, call.input) * 1000  # The fee is in dollars for 1,000 searches.
-    return money
+            micros += count * _rate(fee, call.input) * KCOUNT_TO_MICROS
+    return micros
 
 
 def highest_rates(model: str | None, provider: str | None, input_tokens: int) -> tuple[float, float, float] | None:
@@ -119,7 +121,7 @@ def highest_rates(model: str | None, provider: str | None, input_tokens: int) ->
 
     Every service tier is considered, because an account's settings can choose one that the request does not name.
     """
-    listing = find(None, model, provider, None)
+    listing = find(answered=None, requested=model, provider=provider, hint=None)
     if listing is None:
         if model and model.endswith(":free") and VARIANT.fullmatch(model):
             return 0, 0, 0
@@ -130,7 +132,9 @@ def highest_rates(model: str | None, provider: str | None, input_tokens: int) ->
     for moment in (now, now + timedelta(hours=1)):  # a discount may end before the response arrives
         for context in (None, *(variant.when for variant in listing.variants())):
             prices = listing.model.get_prices(moment, context)
-            rates.append((*_dearest(prices, input_tokens), _rate(prices.requests_kcount, input_tokens) * 1000))
+            input_rate, output_rate = _dearest(prices, input_tokens)
+            request_fee = _rate(prices.requests_kcount, input_tokens) * KCOUNT_TO_MICROS
+            rates.append((input_rate, output_rate, request_fee))
     inputs, outputs, fees = zip(*rates, strict=True)
     return max(inputs), max(outputs), max(fees)
 
@@ -177,7 +181,7 @@ def _dearest(prices: Any, input_tokens: int) -> tuple[float, float]:
         if key.endswith("_mtok"):
             rates = outputs if key.startswith("output") else inputs
             # The real prompt may be shorter, and so fall into the lowest tier.
-            rates.append(max(_rate(price, 0), _rate(price, input_tokens)))
+            rates.append(max(_rate(price, input_tokens=0), _rate(price, input_tokens)))
     if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
         inputs.append(_long_write(prices, input_tokens))
     return max(inputs), max(outputs)
@@ -208,7 +212,8 @@ def find(answered: str | None, requested: str | None, provider: str | None, hint
 def is_listed(model: str) -> bool:
     """Return whether any provider has a price for a model."""
     sellers = () if library() is None else library().get_snapshot().providers
-    return any(find(None, model, seller, None) for seller in (None, *(each.id for each in sellers)))
+    seller_ids = [None, *(each.id for each in sellers)]  # With None, the model's name selects the provider.
+    return any(find(answered=None, requested=model, provider=each, hint=None) for each in seller_ids)
 
 
 @lru_cache(maxsize=1024)
@@ -216,6 +221,19 @@ def _find(
     answered: str | None, requested: str | None, provider: str | None, hint: str | None, _: datetime
 ) -> Listing | None:
     """Do the lookup of `find`. The last argument only keys the cache."""
+    names = _list_model_names(answered, requested)
+    providers = library().get_snapshot().providers
+    for seller, name in _candidates(names, _provider(provider) or _provider(hint)):
+        model = None if seller is None else seller.find_model(name, all_providers=providers)
+        if model is not None:
+            prices = model.get_prices(datetime.now(UTC))
+            # An entry without token prices is billed by another unit, or only has a free trial.
+            return Listing(seller, model) if any(key.endswith("_mtok") for key in vars(prices)) else None
+    return None
+
+
+def _list_model_names(answered: str | None, requested: str | None) -> list[str]:
+    """Return the names under which a model may be listed, the most likely first."""
     names = [name.lower() for name in (answered, requested) if name]
     # Bedrock relays Anthropic's name for a model, but bills by its own ID.
     names.sort(key=lambda name: BEDROCK_ID.search(name) is None)
@@ -225,14 +243,7 @@ def _find(
             base_model, options = variant.groups()
             if ":free" not in options:
                 names.append(base_model)
-    providers = library().get_snapshot().providers
-    for seller, name in _candidates(names, _provider(provider) or _provider(hint)):
-        model = None if seller is None else seller.find_model(name, all_providers=providers)
-        if model is not None:
-            prices = model.get_prices(datetime.now(UTC))
-            # An entry without token prices is billed by another unit, or only has a free trial.
-            return Listing(seller, model) if any(key.endswith("_mtok") for key in vars(prices)) else None
-    return None
+    return names
 
 
 def _candidates(names: list[str], seller: Any) -> Iterator[tuple[Any, str]]:

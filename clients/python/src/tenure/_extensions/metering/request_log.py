@@ -58,17 +58,20 @@ def _record_request(sent: SentRequest) -> OnRequestEnd | None:
         log.billable.add(request)
 
     def finish(result: object) -> None:
-        if isinstance(result, BaseException):
-            rejected = outcome_of(result, retries_known=True) == NOT_DONE or bool(rejection_in(result))
-        elif status_of(result) == 500 and is_model_request(sent.url.partition("?")[0]):
-            rejected = is_own_error(500, headers_of(result) or {})
-        else:
-            rejected = outcome_of_response(result, strict=False) == NOT_DONE
-        if rejected:
+        if _is_rejection(sent, result):
             for log in logs:
                 log.billable.discard(request)
 
     return finish if logs else None
+
+
+def _is_rejection(sent: SentRequest, result: object) -> bool:
+    """Return whether a request's response or exception shows that the request was not billed."""
+    if isinstance(result, BaseException):
+        return outcome_of(result, retries_known=True) == NOT_DONE or bool(rejection_in(result))
+    if status_of(result) == 500 and is_model_request(sent.url.partition("?")[0]):
+        return is_own_error(500, headers_of(result) or {})
+    return outcome_of_response(result, strict=False) == NOT_DONE
 
 
 def cause_of(error: BaseException | str | None) -> str:

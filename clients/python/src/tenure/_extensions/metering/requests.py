@@ -138,26 +138,18 @@ def read_request(
     if any(map(body.get, ("tools", "functions", "toolConfig"))):
         most += TOOLS_TOKENS
 
-    # Bound the output. With ``best_of``, a provider generates and bills more answers than it returns.
-    config = _object(body, *CONFIG_KEYS)
     choices = count_choices(body)
-    generated = min(max(choices, _number(body, "best_of") * _prompts(body)), NUMBER_MAX)
-    stated = _number(body, "max_completion_tokens", "max_output_tokens", "max_tokens")
-    stated = stated or _number(config, "maxOutputTokens", "max_output_tokens", "maxTokens")
-    # Gemini can think beyond the maximum output. Rejected tokens of a predicted output are billed as output.
-    extra = _number(_object(config, "thinkingConfig", "thinking_config"), "thinkingBudget", "thinking_budget")
-    extra += sum(len(each.encode(errors="replace")) for each in _strings(body.get("prediction")))
-    output = generated * ((stated or assumed.output) + extra)
+    output_max, stated_output = _measure_output(body, choices, assumed)
     tier = str(body.get("service_tier") or body.get("serviceTier")).lower()
     return ModelRequest(
         model,
         input=most,
-        output=output,
-        typical=typical + generated * stated,
+        output=output_max,
+        typical=typical + stated_output,
         choices=choices,
         body_with_usage=_ask_for_usage(path, body),
         alias=alias,
-        hosted=tuple(map(_summarize_tool, _hosted(body))),
+        hosted=tuple(map(_summarize_tool, _list_hosted_tools(body))),
         unpriced=tuple(unpriced_in_request(path, body)),
         tier=None if PLAIN_TIERS.search(tier) else tier,
         background=body.get("background") is True,
@@ -179,37 +171,52 @@ def _find_model(path: str, body: dict[str, Any], models: Mapping[str, str]) -> t
 
 
 def _measure_input(
-    body: dict[str, Any], size: int, model: str, assumed: Assumptions, size_of: Callable[[str], int | None]
+    body: dict[str, Any], size_bytes: int, model: str, assumed: Assumptions, size_of: Callable[[str], int | None]
 ) -> tuple[int, int]:
-    """Return the highest and the typical number of input tokens for a body of ``size`` bytes."""
+    """Return the highest and the typical number of input tokens for a body of this size."""
     images = 0
-    stored = 0  # the tokens of earlier responses whose size is known
+    stored_tokens = 0  # the tokens of earlier responses whose size is known
     # The assumed tokens of content that the request only refers to.
-    unseen = assumed.input if _has_unseen_context(body) else 0
+    unseen_tokens = assumed.input if _has_unseen_context(body) else 0
     for kind, part in _attachments(body):
         if kind == "item":  # the output of an earlier response
             if known := size_of(str(part.get("id"))):
-                stored += known
+                stored_tokens += known
             else:
-                unseen += assumed.output
+                unseen_tokens += assumed.output
             continue
         # Images and files are not billed by their bytes, so a fixed number of tokens replaces their size.
-        size -= sum(len(each) for each in _strings(part))
+        size_bytes -= sum(len(each) for each in _strings(part))
         if kind == "image":
             images += 1
         else:
-            unseen += assumed.input
+            unseen_tokens += assumed.input
     previous = body.get("previous_response_id") or body.get("previous_interaction_id")
     if isinstance(previous, str):
         if known := size_of(previous):
-            stored += known
+            stored_tokens += known
         else:
-            unseen += assumed.input
-    size = max(size, 0)
+            unseen_tokens += assumed.input
+    size_bytes = max(size_bytes, 0)
     tokens_per_image = MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS
-    most = size + stored + unseen + images * tokens_per_image
-    typical = size // TYPICAL_BYTES_PER_TOKEN + stored + images * TYPICAL_IMAGE_TOKENS
+    most = size_bytes + stored_tokens + unseen_tokens + images * tokens_per_image
+    typical = size_bytes // TYPICAL_BYTES_PER_TOKEN + stored_tokens + images * TYPICAL_IMAGE_TOKENS
     return most, typical
+
+
+def _measure_output(body: dict[str, Any], choices: int, assumed: Assumptions) -> tuple[int, int]:
+    """Return the highest number of output tokens, and the maximum that the request states, or 0 without one."""
+    config = _object(body, *CONFIG_KEYS)
+    # With ``best_of``, a provider generates and bills more answers than it returns.
+    answers = min(max(choices, _number(body, "best_of") * _count_prompts(body)), NUMBER_MAX)
+    stated = _number(body, "max_completion_tokens", "max_output_tokens", "max_tokens")
+    stated = stated or _number(config, "maxOutputTokens", "max_output_tokens", "maxTokens")
+
+    # Gemini can think beyond the maximum output. Rejected tokens of a predicted output are billed as output.
+    thinking = _number(_object(config, "thinkingConfig", "thinking_config"), "thinkingBudget", "thinking_budget")
+    predicted = sum(len(each.encode(errors="replace")) for each in _strings(body.get("prediction")))
+    per_answer = (stated or assumed.output) + thinking + predicted
+    return answers * per_answer, answers * stated
 
 
 def _summarize_tool(tool: dict[str, Any]) -> dict[str, str]:
@@ -219,7 +226,7 @@ def _summarize_tool(tool: dict[str, Any]) -> dict[str, str]:
 def count_choices(body: dict[str, Any]) -> int:
     """Return the number of answers that a request asks for, over all its prompts."""
     candidates = _number(_object(body, *CONFIG_KEYS), "candidateCount", "candidate_count")
-    return (_number(body, "n") or candidates or 1) * _prompts(body)
+    return (_number(body, "n") or candidates or 1) * _count_prompts(body)
 
 
 def parse_json(content: bytes | bytearray) -> Any:
@@ -245,7 +252,7 @@ def _number(holder: dict[str, Any], *names: str) -> int:
     return int(min(max(values, default=0), NUMBER_MAX))
 
 
-def _prompts(body: dict[str, Any]) -> int:
+def _count_prompts(body: dict[str, Any]) -> int:
     """Return the number of prompts of a text completion. A list of numbers is one prompt, given as tokens."""
     prompt = body.get("prompt")
     has_several = isinstance(prompt, list) and prompt and not isinstance(prompt[0], int)
@@ -255,13 +262,13 @@ def _prompts(body: dict[str, Any]) -> int:
 def _has_unseen_context(body: dict[str, Any]) -> bool:
     """Return whether the provider may add input that the request does not contain."""
     stored_prompt = isinstance(body.get("prompt"), dict)
-    hosted = bool(_hosted(body))
+    hosted = bool(_list_hosted_tools(body))
     # A compaction is a further model call, whose summary is billed as output and then as input.
     compacts = any(each.startswith("compact") for each in _strings(body.get("context_management")))
     return stored_prompt or hosted or compacts or any(body.get(key) is not None for key in CONTEXT_KEYS)
 
 
-def _hosted(body: dict[str, Any]) -> list[dict[str, Any]]:
+def _list_hosted_tools(body: dict[str, Any]) -> list[dict[str, Any]]:
     tools = body.get("tools")
     if not isinstance(tools, list):
         return []
@@ -274,7 +281,8 @@ def _is_hosted(tool: dict[str, Any]) -> bool:
     if isinstance(kind, str):
         return not CALLER_TOOLS.match(kind)
     # Without a type, the caller's functions have a name (Anthropic) or only declarations (Gemini).
-    return "name" not in tool and not tool.keys() <= FUNCTION_KEYS
+    is_callers_function = "name" in tool or tool.keys() <= FUNCTION_KEYS
+    return not is_callers_function
 
 
 def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -292,7 +300,8 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
             if media:
                 mime = str(media.get("mimeType") or media.get("mime_type"))
                 # Inline text is already bounded by the size of the body.
-                if not (mime.startswith("text/") and "data" in media):
+                is_inline_text = mime.startswith("text/") and "data" in media
+                if not is_inline_text:
                     yield ("image" if mime.startswith("image/") else "file"), media
             elif "source" in bedrock_media:
                 yield ("image" if "image" in value else "file"), bedrock_media
@@ -320,6 +329,7 @@ def _strings(value: object) -> Iterator[str]:
 def _ask_for_usage(path: str, body: dict[str, Any]) -> bytes | None:
     """Return a body that makes a completion stream report its usage, or None if no change is needed."""
     options = _object(body, "stream_options")
-    if not path.endswith("/completions") or body.get("stream") is not True or options.get("include_usage"):
+    is_completion_stream = path.endswith("/completions") and body.get("stream") is True
+    if not is_completion_stream or options.get("include_usage"):
         return None
     return json.dumps({**body, "stream_options": {**options, "include_usage": True}}, separators=(",", ":")).encode()

@@ -43,24 +43,24 @@ class Document:
 
     def __init__(self) -> None:
         self._text = bytearray()
-        self._pruning = False  # True once the document is too large to keep whole
+        self._is_pruning = False  # True once the document is too large to keep whole
         self._broken = False  # True if it is too large even without its long strings and arrays
         self._escaped = False  # True after a backslash in a string
         # The offsets of the open string and of the outermost open array, and whether each has grown too long.
-        self._string: int | None = None
-        self._array = 0
-        self._depth = 0
-        self._long_string = False
-        self._long_array = False
+        self._string_start: int | None = None
+        self._array_start = 0
+        self._array_depth = 0
+        self._is_string_too_long = False
+        self._is_array_too_long = False
 
     def add(self, data: bytes) -> None:
-        if not self._pruning:
+        if not self._is_pruning:
             if len(self._text) + len(data) <= DOCUMENT_BYTES_MAX:
                 self._text += data
                 return
             earlier = bytes(self._text)
             self._text = bytearray()
-            self._pruning = True
+            self._is_pruning = True
             self._prune(earlier)
         self._prune(data)
 
@@ -82,50 +82,50 @@ class Document:
                 self._escaped = False
                 at = at + 1
                 continue
-            signs = STRUCTURE if self._string is None else IN_STRING
+            signs = STRUCTURE if self._string_start is None else IN_STRING
             found = signs.search(data, at)
             end = len(data) if found is None else found.end()
             # Copy at most one byte above the limit, which is enough for `_keep` to notice the excess.
             self._keep(data[at : min(end, at + DOCUMENT_BYTES_MAX + 1)])
             at = end
             if found is not None:
-                self._mark(found[0])
+                self._track_sign(found[0])
 
     def _keep(self, data: bytes) -> None:
         """Append data, unless the open string, the open array or the whole document would be too long."""
         size = len(self._text) + len(data)
-        if self._long_string or self._long_array:
+        if self._is_string_too_long or self._is_array_too_long:
             return
-        if self._string is not None and size - self._string > STRING_BYTES_MAX:
-            self._long_string = True
-        elif self._depth and size - self._array > ARRAY_BYTES_MAX:
-            self._long_array = True
+        if self._string_start is not None and size - self._string_start > STRING_BYTES_MAX:
+            self._is_string_too_long = True
+        elif self._array_depth and size - self._array_start > ARRAY_BYTES_MAX:
+            self._is_array_too_long = True
         elif size > DOCUMENT_BYTES_MAX:
             self._broken = True
         else:
             self._text += data
 
-    def _mark(self, sign: bytes) -> None:
+    def _track_sign(self, sign: bytes) -> None:
         """Track a backslash, a bracket or a quote. Empty a string or an array that closes and was too long."""
         if sign == b"\\":
             self._escaped = True
         elif sign == b"[":
-            if not self._depth:
-                self._array = len(self._text)
-            self._depth += 1
+            if not self._array_depth:
+                self._array_start = len(self._text)
+            self._array_depth += 1
         elif sign == b"]":
-            self._depth = max(self._depth - 1, 0)
-            if self._long_array and not self._depth:
-                self._text[self._array :] = b"]"
-                self._long_array = False
-        elif self._string is None:  # an opening quote
-            self._string = len(self._text)
+            self._array_depth = max(self._array_depth - 1, 0)
+            if self._is_array_too_long and not self._array_depth:
+                self._text[self._array_start :] = b"]"
+                self._is_array_too_long = False
+        elif self._string_start is None:  # an opening quote
+            self._string_start = len(self._text)
         else:
             # This is a closing quote.
-            if self._long_string:
-                self._text[self._string :] = b'"'
-                self._long_string = False
-            self._string = None
+            if self._is_string_too_long:
+                self._text[self._string_start :] = b'"'
+                self._is_string_too_long = False
+            self._string_start = None
 
 
 class ResponseReader:
@@ -150,14 +150,14 @@ class ResponseReader:
         # The ID under which the provider stores the response, and whether it has said that it works in the background.
         self.id: str | None = None
         self.background = False
-        self._unfinished = choices  # the answers that have no finish reason yet
+        self._unfinished_choices = choices  # the answers that have no finish reason yet
         self._hide_usage = hide_usage
         self._cost = cost
         # The first byte shows whether the body has events, because not every server sends the right content type.
-        self._events: bool | None = None
+        self._has_events: bool | None = None
         self._frames: EventStream | None = None
         self._document = Document()
-        self._field = b""  # the first bytes of the current line
+        self._line_start = b""  # the first bytes of the current line
         self._after_cr = False
         self._is_usage_only = False  # True if the last event only reports usage
         self._is_oversized = False  # True while an event passes that is too large to withhold
@@ -165,8 +165,8 @@ class ResponseReader:
 
     def feed(self, chunk: bytes) -> bytes:
         """Read a chunk of the body. Return the bytes for the caller, which include every event that has ended."""
-        if self._events is None and chunk.startswith(b"\0"):  # the size of a frame
-            self._events = True
+        if self._has_events is None and chunk.startswith(b"\0"):  # the size of a frame
+            self._has_events = True
             self._frames = EventStream()
         if self._frames is not None:
             for event in self._frames.feed(chunk):
@@ -174,13 +174,13 @@ class ResponseReader:
             return chunk
 
         # The format is still unknown. The first byte after the padding tells JSON from server-sent events.
-        if self._events is None:
+        if self._has_events is None:
             rest = chunk.lstrip(PADDING)
             if not rest:
                 return chunk
-            self._events = not rest.startswith((b"{", b"["))
+            self._has_events = not rest.startswith((b"{", b"["))
             return chunk[: -len(rest)] + self.feed(rest)
-        if not self._events:
+        if not self._has_events:
             self._document.add(chunk)
             return chunk
         return self._feed_events(chunk)
@@ -193,22 +193,22 @@ class ResponseReader:
         passed = bytearray()
         for line in LINE.findall(chunk):
             # A chunk can end between the two bytes of a line break.
-            rest_of_break = self._after_cr and line == b"\n"
+            is_rest_of_break = self._after_cr and line == b"\n"
             self._after_cr = line.endswith(b"\r")
-            ended = not rest_of_break and self._read_line(line)
+            ends_event = not is_rest_of_break and self._read_line(line)
             if not self._hide_usage:
                 continue
 
             self._withheld += line
             # The late "\n" of an event's blank line is passed or dropped like that event.
-            completes_blank_line = rest_of_break and len(self._withheld) == 1 and not self._is_oversized
-            between_events = ended or completes_blank_line
-            if between_events or self._is_oversized or len(self._withheld) > WITHHELD_BYTES_MAX:
-                is_dropped = between_events and self._is_usage_only and not self._is_oversized
+            completes_blank_line = is_rest_of_break and len(self._withheld) == 1 and not self._is_oversized
+            is_between_events = ends_event or completes_blank_line
+            if is_between_events or self._is_oversized or len(self._withheld) > WITHHELD_BYTES_MAX:
+                is_dropped = is_between_events and self._is_usage_only and not self._is_oversized
                 if not is_dropped:
                     passed += self._withheld
                 self._withheld.clear()
-                self._is_oversized = not between_events
+                self._is_oversized = not is_between_events
         return bytes(passed) if self._hide_usage else chunk
 
     def end(self) -> bytes:
@@ -218,17 +218,17 @@ class ResponseReader:
         """
         self._is_usage_only = False
         value = self._document.parse()
-        if self._events:
+        if self._has_events:
             self._read_event(value)
         elif isinstance(value, list):  # Gemini's stream without `alt=sse`
             for event in value:
                 self._read_event(event)
         elif isinstance(value, dict):
-            self._identify(value, UNFINISHED)
+            self._note_id_and_status(value, waiting=UNFINISHED)
             self._note_failed_choice(value.get("choices"))
             self.failed = bool(value.get("error"))
             self.ended = True
-            self.complete = self._take(value) and value.get("status") not in UNFINISHED
+            self.complete = self._keep_if_usage(value) and value.get("status") not in UNFINISHED
         self._document = Document()
         # The last event may lack its blank line, and then it is still withheld.
         return b"" if self._is_usage_only else bytes(self._withheld)
@@ -237,14 +237,14 @@ class ResponseReader:
         """Read a line or a part of one. Return whether it ends an event."""
         text = line.rstrip(b"\r\n")
         # A chunk can end inside "data:", so the first bytes of a line are collected across calls.
-        missing = len(DATA) - len(self._field)
-        self._field += text[:missing]
-        if self._field == DATA:
+        missing = len(DATA) - len(self._line_start)
+        self._line_start += text[:missing]
+        if self._line_start == DATA:
             self._document.add(line[missing:])
         if len(text) == len(line):  # The line continues in the next chunk.
             return False
-        is_blank = not self._field
-        self._field = b""
+        is_blank = not self._line_start
+        self._line_start = b""
         if is_blank:
             document = self._document
             self._document = Document()
@@ -253,13 +253,13 @@ class ResponseReader:
 
     def _read_frame(self, event: dict[str, Any]) -> None:
         """Read an event of Bedrock. The last one has the usage."""
-        if "metrics" in event and self._take(event):  # Converse
+        if "metrics" in event and self._keep_if_usage(event):  # Converse
             self.complete = True
             self.final = True
             return
         self._read_event(event)
         # The model's own usage is preferred, because only that shows the retention of cache writes.
-        if not self.complete and self._take({"usage": event.get(BEDROCK_METRICS)}):
+        if not self.complete and self._keep_if_usage({"usage": event.get(BEDROCK_METRICS)}):
             self.complete = True
             self.final = True
 
@@ -267,11 +267,7 @@ class ResponseReader:
         """Update the usage and the state of the stream from one parsed event of any provider."""
         self._is_usage_only = False
         if event == "[DONE]":
-            self.ended = True
-            self.closed = True
-            has_failed_early = self.failed and not self.complete
-            self.complete = self.answer is not None and not has_failed_early
-            self.final = self.complete
+            self._read_done()
         if not isinstance(event, dict):
             return
 
@@ -284,22 +280,33 @@ class ResponseReader:
             self.ended = True
             self.closed = True
         if kind == "message_start" and isinstance(event.get("message"), dict):  # Anthropic
-            self._take(event["message"])
+            self._keep_if_usage(event["message"])
         elif kind == "message_delta" and isinstance(event.get("usage"), dict):
-            # Anthropic sends the input count at the start, and the final counts here, so merge the two.
-            answer = self.answer or {}
-            counts = {name: value for name, value in event["usage"].items() if value is not None}
-            usage = {**as_object(answer.get("usage")), **counts}
-            self.complete = self._take({**answer, "usage": usage}) and "input_tokens" in usage
+            self._merge_anthropic_usage(event["usage"])
         elif kind == "message_stop":
             self.final = self.complete
         elif isinstance(inner, dict):  # OpenAI's responses
-            self._identify(inner, ("queued",))
-            if inner.get("status") not in UNFINISHED and self._take(inner):
+            self._note_id_and_status(inner, waiting=("queued",))
+            if inner.get("status") not in UNFINISHED and self._keep_if_usage(inner):
                 self.complete = True
                 self.final = True
         else:
             self._read_chunk(event)
+
+    def _read_done(self) -> None:
+        """Close the stream. The last usage is final, unless an error came before that usage was complete."""
+        self.ended = True
+        self.closed = True
+        has_failed_early = self.failed and not self.complete
+        self.complete = self.answer is not None and not has_failed_early
+        self.final = self.complete
+
+    def _merge_anthropic_usage(self, final_counts: dict[str, Any]) -> None:
+        """Add the counts at the end of a stream to the input count, which Anthropic has sent at the start."""
+        answer = self.answer or {}
+        stated_counts = {name: value for name, value in final_counts.items() if value is not None}
+        usage = {**as_object(answer.get("usage")), **stated_counts}
+        self.complete = self._keep_if_usage({**answer, "usage": usage}) and "input_tokens" in usage
 
     def _read_chunk(self, event: dict[str, Any]) -> None:
         """Read a chunk of OpenAI's chat or of Gemini. Some servers report a running total in each one."""
@@ -308,22 +315,22 @@ class ResponseReader:
         if isinstance(choices, list):
             for choice in choices:
                 if isinstance(choice, dict) and (choice.get("finish_reason") or choice.get("finishReason")):
-                    self._unfinished -= 1
+                    self._unfinished_choices -= 1
         feedback = event.get("promptFeedback")
         if isinstance(feedback, dict) and feedback.get("blockReason"):
-            self._unfinished = 0  # Gemini has blocked the prompt, so no answer follows.
-        if self._unfinished <= 0:
+            self._unfinished_choices = 0  # Gemini has blocked the prompt, so no answer follows.
+        if self._unfinished_choices <= 0:
             self.ended = True
-        if self._take(event):
+        if self._keep_if_usage(event):
             self._is_usage_only = "usage" in event and not choices and not event.get("error")
             # OpenAI sends the final usage in a chunk with an empty list of choices.
-            self.complete = self._unfinished <= 0 or (self._is_usage_only and "choices" in event)
+            self.complete = self._unfinished_choices <= 0 or (self._is_usage_only and "choices" in event)
 
     def _note_failed_choice(self, choices: object) -> None:
         if isinstance(choices, list) and any(as_object(each).get("finish_reason") == "error" for each in choices):
             self.status = "failed"
 
-    def _identify(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
+    def _note_id_and_status(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
         """Note a response's ID and status. A status in ``waiting`` shows that it runs in the background."""
         name = response.get("id")
         if isinstance(name, str) and len(name) <= ID_LENGTH_MAX:
@@ -332,7 +339,7 @@ class ResponseReader:
         if response.get("background") is True or self.status in waiting:
             self.background = True
 
-    def _take(self, answer: dict[str, Any]) -> bool:
+    def _keep_if_usage(self, answer: dict[str, Any]) -> bool:
         """Keep an object as the latest answer if it has a usage. Return whether it has one."""
         if not any(isinstance(answer.get(key), dict) and answer[key] for key in USAGE_KEYS):
             return False

@@ -60,7 +60,7 @@ class Exchange:
         self._reader: ResponseReader | None = None
         self._call: Call | None = None
         self._run = current_run()
-        self._stored: background.Key | None = None  # set if the response's cost may arrive with another request
+        self._background_key: background.Key | None = None  # set if the response's cost may arrive with another request
 
     def prepare(self, content: bytes) -> Call | None:
         self._call = self._meter.prepare(self._url, self._request.url.path, content)
@@ -119,28 +119,37 @@ class Exchange:
             cost = response.headers.get(COST_HEADER)
             self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage, cost=cost)
             return False
+        self._end_with_error_status(call, response)
+        may_ask_for_pause = self._meter.limit is not None and status >= 429
+        return self._may_reject_usage_option(status) or may_ask_for_pause
+
+    def _end_with_error_status(self, call: Call, response: Any) -> None:
+        status = response.status_code
         call.report(f"HTTP {status} {response.reason_phrase}")
         # The provider's own 500 is not billed. Behind a gateway's error, the model may have worked.
-        is_own = is_own_error(status, response.headers)
-        outcome = NOT_DONE if is_own else outcome_of_status(status)
+        is_providers_own = is_own_error(status, response.headers)
+        outcome = NOT_DONE if is_providers_own else outcome_of_status(status)
         _end(call, outcome)
+
         # A failure counts toward the model's backoff. A rejection, such as a 400 or a 429, does not.
-        if is_own or outcome != NOT_DONE:
-            self._try.fail(is_free=is_own)
-        else:
+        is_rejection = outcome == NOT_DONE and not is_providers_own
+        if is_rejection:
             self._try.skip()
-        may_reject_usage = self._asked_for_usage and status in (400, 422)
-        may_ask_for_pause = self._meter.limit is not None and status >= 429
-        return may_reject_usage or may_ask_for_pause
+        else:
+            self._try.fail(is_free=is_providers_own)
+
+    def _may_reject_usage_option(self, status: int) -> bool:
+        return self._asked_for_usage and status in (400, 422)
 
     def watch(self, stored_id: str) -> None:
         """Read a stored response that the caller has fetched, in case it has finished in the background."""
         self._reader = ResponseReader()
-        self._stored = (self._request.url.netloc.decode(), stored_id)
+        self._background_key = (self._request.url.netloc.decode(), stored_id)
 
     def must_resend(self, status: int, body: bytes) -> bool:
         """Return whether the server has rejected only the field that was added to the caller's request."""
-        if not (self._asked_for_usage and status in (400, 422) and REJECTS_USAGE.search(body)):
+        is_option_rejected = self._may_reject_usage_option(status) and REJECTS_USAGE.search(body)
+        if not is_option_rejected:
             return False
         self._meter.stop_asking_for_usage(self._url)
         # The set is bounded. If the URL did not fit, the next try would add the field again.
@@ -173,7 +182,7 @@ class Exchange:
             return b""
         rest = reader.end()
         self._notice_background()
-        if reader.answer is None and self._stored is None:
+        if reader.answer is None and self._background_key is None:
             self._meter.warn_once(f"a response of {self._url} reported no usage, so its cost is unconfirmed")
         is_cut = not (reader.complete or reader.ended or reader.failed)
         self.finish(ConnectionResetError("the response was cut off") if is_cut else None)
@@ -183,12 +192,12 @@ class Exchange:
         """Once a response turns out to run in the background, leave its reservation to background.py."""
         call = self._call
         reader = self._reader
-        if call is None or reader is None or self._stored:
+        if call is None or reader is None or self._background_key:
             return
         is_background = call.request.background or reader.background
         if is_background and reader.id:
-            self._stored = (self._request.url.netloc.decode(), reader.id)
-            background.expect(self._stored, call)
+            self._background_key = (self._request.url.netloc.decode(), reader.id)
+            background.expect(self._background_key, call)
 
     def finish(self, error: BaseException | None = None) -> None:
         """Report the outcome, and charge the usage that has been read.
@@ -201,25 +210,32 @@ class Exchange:
         if reader is None:
             return
         if call is not None:
-            self._note_end(reader, error)
-            if error is not None:
-                call.report(error)
-            elif reader.failed:
-                call.report("the response is an error")
-            elif self._stored is not None:  # The request has ended, although its reservation stays open.
-                call.report()
+            self._update_backoff(reader, error)
+            self._report_end(call, reader, error)
 
-        # A background response is charged once, by whichever request first sees its final usage.
-        if self._stored is not None:
-            if call is None and self._run is not None and reader.background:
-                account_of(self._run).charge(0, 0)  # a run that only polls has reported its cost, so no estimate counts
-            if reader.complete and reader.answer is not None:
-                background.count(self._stored, reader.answer, self._meter, self._run, self._url)
+        if self._background_key is not None:
+            self._charge_background(self._background_key, reader)
         elif call is not None:
             call.finish(reader.answer, complete=reader.complete)
 
-    def _note_end(self, reader: ResponseReader, error: BaseException | None) -> None:
-        """Pass the outcome to the model's backoff."""
+    def _report_end(self, call: Call, reader: ResponseReader, error: BaseException | None) -> None:
+        if error is not None:
+            call.report(error)
+        elif reader.failed:
+            call.report("the response is an error")
+        elif self._background_key is not None:  # The request has ended, although its reservation stays open.
+            call.report()
+
+    def _charge_background(self, key: background.Key, reader: ResponseReader) -> None:
+        """Charge a background response, if this is the first request to see its final usage."""
+        is_poll = self._call is None and reader.background
+        if is_poll and self._run is not None:
+            # A run that reports no cost would be charged an estimate.
+            account_of(self._run).charge(usd_micros=0, tokens=0)
+        if reader.complete and reader.answer is not None:
+            background.count(key, reader.answer, self._meter, self._run, self._url)
+
+    def _update_backoff(self, reader: ResponseReader, error: BaseException | None) -> None:
         if reader.failed:
             self._try.fail(is_free=False)
         elif error is not None:
@@ -229,7 +245,7 @@ class Exchange:
 
     def __del__(self) -> None:
         """Charge a response that the caller has dropped without closing it."""
-        if self._reader is not None and self._call is not None and self._stored is None:
+        if self._reader is not None and self._call is not None and self._background_key is None:
             self._call.abandon(self._reader.answer, complete=self._reader.complete)
 
 

@@ -117,22 +117,30 @@ class Model:
 
     def note_unconfirmed(self, request: int, answers_before: int, now: float) -> float:
         """Note that a counted failure may have been billed. Return the pause to share with other replicas, or 0."""
-        own_pause = 0.0
         with _lock:
-            if (failed := self._failed.get(request)) is not None:
-                failed.unconfirmed += 1
-                if failed.backoff or failed.unconfirmed >= FAILURES_MAX:
-                    failed.backoff = failed.backoff or _Backoff(now)
-                    own_pause = failed.backoff.pause(now)
+            own_pause_s = self._back_off_request(request, now)
+
             # Next comes the backoff of the whole model. A request can time out long after the model has recovered.
             if self.answers > answers_before:
                 return 0.0
             if self._backoff is None:
                 self._unanswered.add(request)
                 if len(self._unanswered) < FAILURES_MAX:
-                    return own_pause
+                    return own_pause_s
                 self._backoff = _Backoff(now)
             return self._backoff.pause(now)
+
+    def _back_off_request(self, request: int, now: float) -> float:
+        """Count an unconfirmed failure of one request. Return the seconds for which that request pauses, or 0."""
+        failed = self._failed.get(request)
+        if failed is None:
+            return 0.0
+        failed.unconfirmed += 1
+        if failed.backoff is None:
+            if failed.unconfirmed < FAILURES_MAX:
+                return 0.0
+            failed.backoff = _Backoff(now)
+        return failed.backoff.pause(now)
 
 
 def model_of(connection: object, name: str) -> Model:

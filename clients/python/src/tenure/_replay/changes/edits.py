@@ -130,12 +130,16 @@ def _count_same(before: Iterable[object], now: Iterable[object]) -> int:
 
 def _compare_lists(before: list[Any], now: list[Any]) -> Iterator[Found]:
     """Yield one edit: a splice between the common prefix and suffix, or an append if the list has only grown."""
-    start = _count_same(before, now)
-    if start < len(before):
-        tail = _count_same(reversed(before[start:]), reversed(now[start:]))
-        yield "splice", (start, len(before) - tail, len(before)), now[start : len(now) - tail]
-    elif not all(map(is_client, now[start:])):
-        yield "append", start, now[start:]
+    prefix_length = _count_same(before, now)
+    old_rest = before[prefix_length:]
+    new_rest = now[prefix_length:]
+    if old_rest:
+        suffix_length = _count_same(reversed(old_rest), reversed(new_rest))
+        old_end = len(before) - suffix_length
+        new_end = len(now) - suffix_length
+        yield "splice", (prefix_length, old_end, len(before)), now[prefix_length:new_end]
+    elif not all(map(is_client, new_rest)):
+        yield "append", prefix_length, new_rest
 
 
 def _compare_fields(

@@ -226,9 +226,9 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
             if (parts := read(value)) is None:
                 continue
             if len(found) >= limit:
-                return Walk(found, False)
+                return Walk(found, is_complete=False)
             path = () if parent_path is None else (*parent_path, key)
             found[id(value)] = (value, path, parts)
             if type(parts) in (list, dict):
                 heapq.heappush(pending, (fan_out * len(parts), next(order), path, parts))
-    return Walk(found, True)
+    return Walk(found, is_complete=True)

@@ -15,7 +15,7 @@ from typing import Any
 from tenure._base.codec import codec
 from tenure._replay.changes.edits import Edit, Footprint
 from tenure._replay.changes.objects import Path
-from tenure._replay.changes.tracker import Watch
+from tenure._replay.changes.tracker import Change, Root, Watch
 
 __all__ = ["Stored", "StoredChange", "attach", "detach", "list_changes"]
 
@@ -72,14 +72,10 @@ def list_changes(watch: Watch) -> list[StoredChange]:
         root = watch.find_root(change)
         assert root is not None
         is_own = watch.changes[change]
-        stored = StoredChange(change.label, change.number, root.name, change.edits[root], change.links[root])
-        if not root.is_counter:
-            stored.others = [_list_keys(each, watch) for each in change.owners if not watch.encloses(each)]
         # The first owner to be stored keeps the values of a shared change. The other calls only refer to it.
         if is_own and change.keeper is None:
             change.keeper = watch
-        is_keeper = change.keeper is not None and watch.encloses(change.keeper)
-        stored.values = change.values if is_keeper or not stored.others else None
+        stored = _to_stored(change, root, watch)
 
         footprint = later.setdefault(root.name, Footprint())
         stored.is_needed = is_own or any(map(footprint.meets, stored.edits))
@@ -89,6 +85,16 @@ def list_changes(watch: Watch) -> list[StoredChange]:
         if stored.is_needed or len(stored.values or "") <= COPIED_BYTES_MAX:
             listed.append(stored)
     return listed[::-1]
+
+
+def _to_stored(change: Change, root: Root, watch: Watch) -> StoredChange:
+    """Return a change as the call of ``watch`` stores it, without the values if another call keeps them."""
+    stored = StoredChange(change.label, change.number, root.name, change.edits[root], change.links[root])
+    if not root.is_counter:
+        stored.others = [_list_keys(each, watch) for each in change.owners if not watch.encloses(each)]
+    is_keeper = change.keeper is not None and watch.encloses(change.keeper)
+    stored.values = change.values if is_keeper or not stored.others else None
+    return stored
 
 
 def _list_keys(owner: Watch, watch: Watch) -> list[str]:

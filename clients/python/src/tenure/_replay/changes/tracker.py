@@ -297,27 +297,19 @@ class Tracker:
 
     def collect(self, watch: Watch) -> None:
         """Give the changes in a call's state to their owners."""
-        self._collect(watch, itertools.chain.from_iterable(each.paths for each in watch.roots), "")
+        self._collect(watch, itertools.chain.from_iterable(each.paths for each in watch.roots), restored_label="")
 
     def note_restored(self, watch: Watch, label: str, root: Root, targets: list[object]) -> None:
         """Give a replayed call the change that it has just repeated in these objects."""
         self.mark(label, [root], targets)
         self._collect(watch, (id(each) for each in targets if self.is_watching(each)), label)
 
-    def _collect(self, watch: Watch, ids: Iterable[int], restored: str) -> None:
+    def _collect(self, watch: Watch, ids: Iterable[int], restored_label: str) -> None:
         """Compare the objects with these ids, and give each change to its owners.
 
-        ``restored`` is the label of a change that a replay of ``watch`` has just made, or "".
+        ``restored_label`` is the label of a change that a replay of ``watch`` has just made, or "".
         """
-        before: dict[int, Any] = {}  # the old parts of the changed objects, by their ids
-        groups: dict[frozenset[Root], list[_Node]] = {}  # the changed objects, by their roots
-        for object_id in dict.fromkeys(ids):
-            node = self._nodes[object_id]
-            parts = read_parts(node.value)
-            if parts is not None and not has_same_parts(node.parts, parts):
-                before[object_id] = node.parts
-                node.parts = parts
-                groups.setdefault(frozenset(node.roots), []).append(node)
+        before, groups = self._refresh_nodes(ids)
 
         # Edits refer to the paths from before the change, which the next walk replaces.
         old_paths = {root: root.paths for roots in groups for root in roots}
@@ -328,23 +320,33 @@ class Tracker:
         for roots in sorted(groups, key=len, reverse=True):
             watches = list({each: None for root in roots for each in root.watches})
             is_counter = all(each.is_counter for each in roots)
-            owners = [watch] if restored else _find_owners(watches, is_counter=is_counter)
+            owners = [watch] if restored_label else _find_owners(watches, is_counter=is_counter)
             # Plain code has made the change, and makes it again in a replay.
             if not owners:
                 continue
             change = self._describe(groups[roots], before, {root: old_paths[root] for root in roots}, owners)
             if change is None:
                 continue
-            if restored:
-                change.label = restored
+            if restored_label:
+                change.label = restored_label
                 change.is_restored = True
                 # A stored result is final, so its change needs no owner. A failed call may still run again.
                 change.owners = [watch] if watch.has_failed else []
             self.mark(change.label, list(roots), [each.value for each in groups[roots]])
-            for owner in owners:
-                if owner.find_root(change):
-                    _note_changes_beside(owner, watches)
-                    owner.changes[change] = True
+            _give_to_owners(change, owners, watches)
+
+    def _refresh_nodes(self, ids: Iterable[int]) -> tuple[dict[int, Any], dict[frozenset[Root], list[_Node]]]:
+        """Read these objects again. For the changed ones, return the old parts by id, and the nodes by their roots."""
+        old_parts: dict[int, Any] = {}
+        nodes_by_roots: dict[frozenset[Root], list[_Node]] = {}
+        for object_id in dict.fromkeys(ids):
+            node = self._nodes[object_id]
+            parts = read_parts(node.value)
+            if parts is not None and not has_same_parts(node.parts, parts):
+                old_parts[object_id] = node.parts
+                node.parts = parts
+                nodes_by_roots.setdefault(frozenset(node.roots), []).append(node)
+        return old_parts, nodes_by_roots
 
     def _describe(
         self, nodes: list[_Node], before: dict[int, Any], paths: dict[Root, dict[int, Path]], owners: list[Watch]
@@ -427,6 +429,14 @@ def _may_own_count(watch: Watch) -> bool:
 def _rank_as_owner(watch: Watch) -> tuple[bool, bool]:
     """Return a sort key. A call that only waits for an inner one comes second."""
     return watch.is_wrapper, watch.open_children > 0
+
+
+def _give_to_owners(change: Change, owners: list[Watch], watches: list[Watch]) -> None:
+    """List a change as their own in ``owners``, together with what the other ``watches`` have changed so far."""
+    for owner in owners:
+        if owner.find_root(change):
+            _note_changes_beside(owner, watches)
+            owner.changes[change] = True
 
 
 def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:

@@ -73,7 +73,7 @@ def describe_arguments(arguments: object) -> str:
             arguments = _arguments_of(arguments)
         # Try less and less detail until the text fits.
         for depth, length in _DETAIL_LEVELS:
-            text = json.dumps(_summary(arguments, depth, length, "..."), ensure_ascii=False)
+            text = json.dumps(_summary(arguments, depth, length, more="..."), ensure_ascii=False)
             if len(text.encode(errors="replace")) <= ARGUMENTS_BYTES_MAX:
                 break
     return shorten(text, ARGUMENTS_BYTES_MAX)
@@ -108,10 +108,14 @@ def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str 
     if isinstance(value, (list, tuple)) and depth:
         rest = [more] if more and len(value) > ITEMS_SHOWN_MAX else []
         return [_summary(each, depth - 1, length, more) for each in value[:ITEMS_SHOWN_MAX]] + rest
+    return _summarize_as_text(value, length)
+
+
+def _summarize_as_text(value: object, length: int) -> str:
     # Show only the type name of a non-standard object, because its `str()` may contain credentials.
-    standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
+    is_standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
     # The margin lets a credential that spans the cut be recognized and masked.
-    text = mask_text(str(value)[: length + MASK_MARGIN]) if standard else f"<{type(value).__name__}>"
+    text = mask_text(str(value)[: length + MASK_MARGIN]) if is_standard else f"<{type(value).__name__}>"
     return text if len(text) <= length else f"{text[:length]}..."
 
 

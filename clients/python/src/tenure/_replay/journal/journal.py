@@ -108,9 +108,9 @@ class Journal:
                 _mark_for_retry(entry)
             self._unsaved[entry] = None
 
-        # Index the entries in their final form. `_find_left_out` needs the index of children.
+        # Index the entries in their final form. `_collect_left_out` needs the index of children.
         self._index_entries()
-        self._find_left_out()
+        self._collect_left_out()
 
     def _index_entries(self) -> None:
         for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
@@ -119,7 +119,7 @@ class Journal:
         for tied in self._by_place.values():
             tied.sort(key=lambda entry: [int(part) for part in entry.label.split(".")])
 
-    def _find_left_out(self) -> None:
+    def _collect_left_out(self) -> None:
         """Fill `left_out` with the owed calls whose enclosing call has succeeded in a later attempt without them."""
         successes = (each for each in self.entries.values() if each.outcome == Outcome.RESULT)
         for parent in successes:
@@ -138,15 +138,10 @@ class Journal:
 
     def _bind_recorded(self, pages: list[Page], happened: dict[str, int]) -> None:
         """Bind the errors that an effect has followed. A page is saved before that effect's outcome is known."""
-        # Only the last attempt's errors can still lack the flag. That attempt has bound the earlier ones when it
-        # loaded.
+        # Only the last attempt's errors can still lack the flag. That attempt has decided it for the earlier errors.
         last_writer_token = self.last_page.token
-        reached_at: dict[str, int] = {}
-        for page in pages:
-            if page.token == last_writer_token:
-                reached_at.update(page.effects)
-        effects = sorted((at, call) for call, at in reached_at.items() if call in happened)
-        latest = effects[-2:]  # Two are enough, because an error is compared with all effects but its own doubt.
+        # Two effects are enough, because an error is compared with all effects but its own doubt.
+        latest = _list_effects_of_attempt(pages, last_writer_token, happened)[-2:]
         for entry in self.entries.values():
             if not entry.has_failed:
                 continue
@@ -155,8 +150,8 @@ class Journal:
             elif happened.get(entry.call, 0) > last_writer_token and not entry.doubt:
                 entry.bound = False  # A worker that keeps no journal has tried it again.
             elif entry.token == last_writer_token:
-                others = [at for at, call in latest if not (entry.doubt and call == entry.call)]
-                entry.bound |= any(at > entry.ended for at in others)
+                own_doubt = entry.call if entry.doubt else None
+                entry.bound |= any(at > entry.ended for at, call in latest if call != own_doubt)
 
     def _keep_replaced_doubts(self, happened: dict[str, int]) -> None:
         """Treat a doubt that did not happen like a rejection, if its `except` block has made an effect in its place."""
@@ -247,7 +242,10 @@ class Journal:
             if entry is not None:
                 return entry
 
-        # Otherwise take any entry of the group that no other call is likely to come for.
+        return self._choose_spare(unclaimed, group, trail, site)
+
+    def _choose_spare(self, unclaimed: Iterable[Entry], group: str, trail: Trail, site: str) -> Entry | None:
+        """Return an unclaimed entry of the group that no other call is likely to come for, if there is one."""
         free = [each for each in unclaimed if not self._is_owed_to_another_line(each, site)]
         if group in self._shared:
             free = [each for each in free if not self._is_for_a_later_call(each, trail)]
@@ -256,22 +254,24 @@ class Journal:
         return max(free, key=lambda each: (each.task == trail.task, each.predecessor == predecessor), default=None)
 
     def _is_for_a_later_call(self, entry: Entry, trail: Trail) -> bool:
-        """Return whether a call is new work after a released error, which must not take the result of a later item."""
-        # Only an owed entry has followed a released error. A retried task also leaves those of parallel tasks alone.
+        """Return whether ``entry`` is kept for a later item, because the call at ``trail`` is new work of a retry."""
+        # A retried task also leaves the entries of parallel tasks alone.
         owed_min = Owed.BESIDE if trail.is_retry else Owed.CALL
-        if entry.owed < owed_min:
+        has_followed_released_error = entry.owed >= owed_min
+        if not has_followed_released_error:
             return False
+
         before = self._find_before_fallback(entry)
-        if before is not None:
-            is_before_reached = before.token == self.token
-            has_followed_fallback = before.label != entry.predecessor
-            # A successful retry skips the fallback, so the entry is due once the call before that is reached.
-            if has_followed_fallback and entry.task == trail.task:
-                return not is_before_reached
-            if is_before_reached and not trail.is_retry:
-                return False  # Another worker has taken the next item, while the first one tries its call again.
-        # The calls after a retry are the new work. Any other call may take the entry only after the same predecessor.
-        return trail.is_retry or entry.predecessor != trail.predecessor
+        is_before_reached = before is not None and before.token == self.token
+        has_followed_fallback = before is not None and before.label != entry.predecessor
+        if has_followed_fallback and entry.task == trail.task:
+            # A successful retry skips the fallback, so the entry is due once the call before the fallback is reached.
+            return not is_before_reached
+        if trail.is_retry:
+            return True  # The calls after a retry are the new work.
+        if is_before_reached:
+            return False  # Another worker has taken the next item, while the first one tries its call again.
+        return entry.predecessor != trail.predecessor
 
     def _find_before_fallback(self, entry: Entry) -> Entry | None:
         """Return the call before an entry, apart from those of `except` blocks that have ended in between."""
@@ -449,6 +449,15 @@ class Journal:
         self._unsaved_effects = {}
         self.needs_saving = False
         return page
+
+
+def _list_effects_of_attempt(pages: list[Page], token: int, happened: Container[str]) -> list[tuple[int, str]]:
+    """Return the effects in one attempt's pages that may have happened, in order, as (count of events, id)."""
+    reached_at: dict[str, int] = {}
+    for page in pages:
+        if page.token == token:
+            reached_at.update(page.effects)
+    return sorted((at, call) for call, at in reached_at.items() if call in happened)
 
 
 def _mark_for_retry(entry: Entry) -> None:

@@ -71,12 +71,12 @@ current_trail: ContextVar[Trail | None] = ContextVar("tenure_trail", default=Non
 def start_trail() -> None:
     """Make the calling task or thread the first one of a handler."""
     task = _current_task()
-    current_trail.set(Trail("", "", None if task is None else ref(task)))
+    current_trail.set(Trail(place="", task="", owner=None if task is None else ref(task)))
 
 
 def find_trail() -> Trail:
     """Return the trail of the calling task. A new task has inherited that of its parent, and gets its own here."""
-    trail = current_trail.get() or Trail("", "", None)
+    trail = current_trail.get() or Trail(place="", task="", owner=None)
     task = _current_task()
     if task is not None and (trail.owner is None or trail.owner() is not task):
         trail = trail.branch(_digest(task_arguments(task)), ref(task))
@@ -97,7 +97,7 @@ def _branch_for_pool(trail: Trail, arguments: Sequence[object]) -> Trail:
     if trail.submitted is None:
         trail.submitted = Counter()
     trail.submitted[name] += 1
-    branch = trail.branch(f"{name}-{trail.submitted[name]}", None)
+    branch = trail.branch(f"{name}-{trail.submitted[name]}", owner=None)
     # A plain thread probably waits for this result, so order.py has to know it. An event loop's thread does not.
     if asyncio._get_running_loop() is None:
         branch.submitters = (*trail.submitters, threading.get_ident())

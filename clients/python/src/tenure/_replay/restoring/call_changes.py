@@ -64,7 +64,7 @@ class CallChanges:
             return
         # A model call has no changes. It only shows that the enclosing call waits.
         roots = () if call.is_model else call.loop.roots
-        self._watch = Watch(call.key, roots, parent, call.is_wrapper, call.ended_tools, call.key)
+        self._watch = Watch(call.key, roots, parent, call.is_wrapper, call.ended_tools, stored_as=call.key)
         call.watch = self._watch
         with self._tracker.lock:
             if parent is not None and call.is_model:
@@ -102,7 +102,7 @@ class CallChanges:
     def depends_on_order(self) -> bool:
         return self.has_changes and self._watch is not None and self._watch.has_overlapped
 
-    def _notice(self, text: str = "") -> None:
+    def _show_not_restored(self, text: str = "") -> None:
         """Show that a replay does not restore a change of this call. ``text`` replaces the usual wording."""
         call = self._call
         self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, call.detail, call.key, text)
@@ -111,7 +111,9 @@ class CallChanges:
         """Report that the changes are unknown: the result is from a person, a lookup or another occurrence."""
         if self.has_state:
             self._is_unknown = True
-            self._notice("has its result from elsewhere, so a replay does not restore what it may have changed")
+            self._show_not_restored(
+                "has its result from elsewhere, so a replay does not restore what it may have changed"
+            )
 
     # ---- recording -----------------------------------------------------------------------------------------------
 
@@ -127,7 +129,7 @@ class CallChanges:
         if not (self.has_changes or self._is_unknown):
             return result
         with self._tracker.lock:
-            self._tracker.mark(self._call.key, list(self._roots.values()), [])
+            self._tracker.mark(self._call.key, list(self._roots.values()), targets=[])
         bytes_left = RESULT_BYTES_MAX - len(attach(result, ""))
         return attach(result, self._encode(bytes_left))
 
@@ -148,11 +150,11 @@ class CallChanges:
             text = stored.encode()
             # The text is compressed, and the limit applies to the uncompressed values too.
             size = max(len(text), sum(len(each.values or "") for each in changes))
-            why = f"it has {size:,} bytes, and {max(limit, 0):,} are left" if size > limit else ""
+            why_lost = f"it has {size:,} bytes, and {max(limit, 0):,} are left" if size > limit else ""
         except (TypeError, ValueError):
-            why = "one of its keys is no plain data"
-        if why:
-            stored.changes = _as_lost(changes, why)
+            why_lost = "one of its keys is no plain data"
+        if why_lost:
+            stored.changes = _as_lost(changes, why_lost)
             text = stored.encode()
         self._warn_if_lost(stored)
         return text
@@ -175,7 +177,7 @@ class CallChanges:
         self.is_lost = True
         self.note_failure()
         if self._call.has_begun:
-            self._notice("has changed data that a replay does not restore, because it cannot be stored")
+            self._show_not_restored("has changed data that a replay does not restore, because it cannot be stored")
 
     # ---- replaying -----------------------------------------------------------------------------------------------
 
@@ -183,7 +185,9 @@ class CallChanges:
         """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
         self._restorable = []
         if self.has_state and not all(each.is_complete for each in self._roots.values()):
-            self._notice("may have changed data that a replay does not restore, because the state is too large")
+            self._show_not_restored(
+                "may have changed data that a replay does not restore, because the state is too large"
+            )
         is_in_loop = self._call.loop.stand_in is not None
         if stored is None or not is_in_loop:
             return ""
@@ -205,7 +209,7 @@ class CallChanges:
     async def hold(self, driver: Driver, why: str) -> None:
         """Hold the occurrence for changes that are not restored. Return if the run may continue without them."""
         run = self._run
-        self._notice()
+        self._show_not_restored()
         # This attempt has made the changes itself, or an operator has accepted a new path.
         if self._token == run.token or run.facts.is_cleared(self._token):
             return
@@ -224,7 +228,7 @@ class CallChanges:
         if root.is_counter or self._has_been_made(self._call.key, root):
             return False
         if self._tracker.is_shared(follow(root.value, edit.path)):
-            self._notice()
+            self._show_not_restored()
             return False
         return True
 
@@ -237,7 +241,7 @@ class CallChanges:
         changes = self._restorable
         self._restorable = []
         if any(each.root not in self._roots for each in changes):
-            self._notice()
+            self._show_not_restored()
         if not changes or self._watch is None:
             return ""
         with self._tracker.lock:
@@ -280,22 +284,24 @@ class CallChanges:
         # A complete trail has the root, and one more object for each key of the path.
         exists = len(trail) > len(edit.path)
         if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):
-            if root.is_counter:
-                return
-            if not exists or not is_present(target, edit, value):
-                self._notice()
-        elif not exists:
+            is_harmless = root.is_counter or (exists and is_present(target, edit, value))
+            if not is_harmless:
+                self._show_not_restored()
+            return
+
+        if not exists:
             raise LookupError("it is missing")
-        elif beside.meets(edit) and not root.is_counter:
+        if beside.meets(edit) and not root.is_counter:
             raise ValueError("a parallel call has changed it first")
-        elif not _was_there_at_first(root, target, edit, value):
+        if not _was_there_at_first(root, target, edit, value):
             apply(target, edit, value)
 
 
 def _find(root: Root, path: Path) -> object:
     trail = follow(root.value, path)
-    if len(trail) <= len(path):
-        raise LookupError(f"{path[len(trail) - 1]!r} is missing")
+    keys_followed = len(trail) - 1  # The trail starts with the root.
+    if keys_followed < len(path):
+        raise LookupError(f"{path[keys_followed]!r} is missing")
     return trail[-1]
 
 
@@ -314,7 +320,8 @@ def _was_there_at_first(root: Root, target: object, edit: Edit, value: Any) -> b
     if edit.operation != "append" or id(target) not in root.first:
         return False
     *_, first_items = root.first[id(target)]
-    return len(first_items) > edit.key and is_present(target, edit, value)
+    length_before_append: int = edit.key
+    return len(first_items) > length_before_append and is_present(target, edit, value)
 
 
 def _as_lost(changes: list[StoredChange], why: str) -> list[StoredChange]:

@@ -146,7 +146,8 @@ def _parse(text: str) -> Address:
         return Address(f"unix:{text}")
     host, _, port = text.rpartition(":")
     is_number = port.isascii() and port.isdigit()
-    if not host or not is_number or not 0 < int(port) < 65536:
+    is_valid = host and is_number and 0 < int(port) < 65536
+    if not is_valid:
         raise ValueError(f"address {text!r}: use unix:/path/of/the.sock or host:port")
     return Address(text)
 
@@ -164,19 +165,20 @@ def open_channel(address: Address, credentials: grpc.ChannelCredentials | None) 
         # gRPC dials the IP address that the probe has found, but requests must still name the host.
         options.append(("grpc.default_authority", address.target))
     if token := os.environ.get(TOKEN_VARIABLE, ""):
-        # gRPC refuses to send an access token over an insecure channel. Without TLS, use its credentials for local
-        # connections.
-        kind = grpc.LocalConnectionType.LOCAL_TCP if address.path is None else grpc.LocalConnectionType.UDS
-        call_credentials = grpc.access_token_call_credentials(token)
-        credentials = grpc.composite_channel_credentials(
-            credentials or grpc.local_channel_credentials(kind), call_credentials
-        )
+        credentials = _add_access_token(credentials, address, token)
     if credentials is None:
         return grpc.aio.insecure_channel(found_at or target, options=options)
     if found_at and address.path is None:
         # The certificate is checked against the host name, and not against that IP address.
         options.append(("grpc.ssl_target_name_override", address.host))
     return grpc.aio.secure_channel(found_at or target, credentials, options=options)
+
+
+def _add_access_token(tls: grpc.ChannelCredentials | None, address: Address, token: str) -> grpc.ChannelCredentials:
+    # gRPC refuses to send an access token over an insecure channel. Without TLS, use its local credentials.
+    kind = grpc.LocalConnectionType.LOCAL_TCP if address.path is None else grpc.LocalConnectionType.UDS
+    call_credentials = grpc.access_token_call_credentials(token)
+    return grpc.composite_channel_credentials(tls or grpc.local_channel_credentials(kind), call_credentials)
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,13 +269,14 @@ async def _resolve(address: Address) -> _Candidates:
     if lookup is None or lookup.loop is not asyncio.get_running_loop():
         lookup = _lookups[address] = _Lookup(address)
     cached = _cache.get(address)
-    await asyncio.wait({lookup.candidates}, timeout=LOOKUP_TIMEOUT if cached is None else LOOKUP_KNOWN)
-    # A failed lookup raises its error here only if there is no cached result to fall back to.
-    if lookup.candidates.done() and (cached is None or lookup.candidates.exception() is None):
-        return lookup.candidates.result()
-    if cached is None:
+    if cached is not None:
+        await asyncio.wait({lookup.candidates}, timeout=LOOKUP_KNOWN)
+        has_succeeded = lookup.candidates.done() and lookup.candidates.exception() is None
+        return lookup.candidates.result() if has_succeeded else cached
+    await asyncio.wait({lookup.candidates}, timeout=LOOKUP_TIMEOUT)
+    if not lookup.candidates.done():
         raise OSError(errno.ETIMEDOUT, f"no name server has answered for {address.host} within {LOOKUP_TIMEOUT:g} s")
-    return cached
+    return lookup.candidates.result()
 
 
 async def _connect_first(address: Address, candidates: _Candidates) -> str:

@@ -79,6 +79,9 @@ TAKEN_OVER = "SESSION_TAKEN_OVER"
 RETIRED_MAX = 16
 # How often a call whose wait is over checks that a sidecar can still answer it.
 REACHABLE_POLL_S = 0.1
+# Event loop timers stop while the machine is suspended, but leases keep expiring, so a long timer could fire too late.
+TICK_INTERVAL_MAX_S = 1.0
+GRACE_DEFAULT_MS = 1_000
 
 
 def is_task_cancelled() -> bool:
@@ -205,6 +208,11 @@ class Connection:
         # Calls are rejected from here on, so this comes after the call that closes the session.
         self._closed = True
         self.session.end(causes.CLIENT_CLOSED)
+        await self._stop_tasks_and_channels()
+        self._finished = True
+        forks.clients.discard(self)
+
+    async def _stop_tasks_and_channels(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         tasks = [task for task in self._background if task is not asyncio.current_task()]
@@ -222,8 +230,6 @@ class Connection:
         # would keep gRPC running, and a forked child could then not use gRPC.
         self._unary = None
         self._supervisor = None
-        self._finished = True
-        forks.clients.discard(self)
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a background task that is cancelled when the connection closes."""
@@ -266,13 +272,11 @@ class Connection:
 
     def check_usable(self) -> None:
         self.owner.check()
-        if self._closed or self._failed:
-            raise errors.ClientClosed(
-                "the client has failed; the cause was passed to the event loop's exception handler"
-                if self._failed
-                else "the client has been closed",
-                reason="CLIENT_CLOSED",
-            )
+        if self._failed:
+            message = "the client has failed; the cause was passed to the event loop's exception handler"
+            raise errors.ClientClosed(message, reason="CLIENT_CLOSED")
+        if self._closed:
+            raise errors.ClientClosed("the client has been closed", reason="CLIENT_CLOSED")
 
     async def flush_late_reports(self) -> None:
         if self.late_reports:
@@ -302,7 +306,7 @@ class Connection:
             ended=self._on_session_end,
             feed=self._feed,
         )
-        grace_ms = 1_000 if options.grace_ms is None else options.grace_ms
+        grace_ms = GRACE_DEFAULT_MS if options.grace_ms is None else options.grace_ms
         return Session(options.timing, options.clock, hooks, grace_ms=grace_ms, in_flight_max=options.in_flight_max)
 
     def _on_granted(self, session: Session, name: str, token: int) -> None:
@@ -367,9 +371,7 @@ class Connection:
         # Wake the supervisor, which dials a second stream.
         if session.ended is None and session.stalled:
             self._wakeup.set()
-        # Check the deadlines at least every second. Event loop timers stop while the machine is suspended, but leases
-        # keep expiring, so a long timer could fire far too late.
-        self._schedule_tick(min(delay, 1.0))
+        self._schedule_tick(min(delay, TICK_INTERVAL_MAX_S))
 
     async def _retire(self) -> None:
         """Close the sessions that have ended locally, so that the cluster releases what they hold."""
@@ -452,13 +454,13 @@ class Connection:
         session = self.session
         has_one_address = len(self.options.addresses) == 1
         # Leave the stalled address only once. After that, each failed dial moves on by itself.
-        rotated = has_one_address
+        must_leave_address = not has_one_address
         while session.ended is None and not stream.ended.is_set():
             if session.stalled:
-                if not rotated:
+                if must_leave_address:
                     # Dial the next address, which is more likely to answer than the address of the stalled stream.
                     self._dials += 1
-                    rotated = True
+                    must_leave_address = False
                 # The timeout only serves to move on to another address.
                 timeout = None if has_one_address else self._dial_timeout()
                 replacement = await self._attempt_replacement(stream, session, timeout)
@@ -505,17 +507,21 @@ class Connection:
         if stream is self._stream and session is self.session and session.ended is None:
             self._carried = None
             self.last_error = stream.error
-            if isinstance(stream.error, errors.SessionLost):
-                session.end(causes.SESSION_ENDED)
-            elif stream.error is not None and stream.error.reason == TAKEN_OVER:
-                if not self._replacing:
-                    # A dial that this client gave up has taken the session. Its end may start the grace period.
-                    self._mark_disconnected(None, session)
-            elif stream.keeps_ttl:
-                session.on_disconnect(self.options.clock(), shortened=False)
-            else:
-                self._mark_disconnected(stream.address if stream.direct else None, session)
+            self._apply_stream_end(stream, session)
         self._wakeup.set()
+
+    def _apply_stream_end(self, stream: Stream, session: Session) -> None:
+        """End the session, start its grace period or keep its TTL, depending on how its stream has ended."""
+        if isinstance(stream.error, errors.SessionLost):
+            session.end(causes.SESSION_ENDED)
+        elif stream.error is not None and stream.error.reason == TAKEN_OVER:
+            if not self._replacing:
+                # An abandoned dial has taken the session, and the end of that dial may start the grace period.
+                self._mark_disconnected(address=None, session=session)
+        elif stream.keeps_ttl:
+            session.on_disconnect(self.options.clock(), shortened=False)
+        else:
+            self._mark_disconnected(stream.address if stream.direct else None, session)
 
     def _mark_disconnected(self, address: addresses.Address | None, session: Session) -> None:
         """Start the disconnect grace period. Pass ``address`` only if a refusal there would explain the disconnect."""
@@ -541,11 +547,15 @@ class Connection:
                 self._log_lost(session, error)
             if error is not None and self._is_fatal(error):
                 raise error
-            # Jitter only shortens the backoff and only lengthens the sidecar's delay, so that both bounds hold.
-            backoff = negative_jitter(min(BACKOFF_FIRST * 2 ** min(failures, 10), BACKOFF_MAX))
-            retry_delay = error.retry_delay if error is not None else 0.0
             self._wakeup.clear()
-            await self._wait_for_wakeup(max(backoff, positive_jitter(retry_delay)))
+            await self._wait_for_wakeup(self._redial_delay_s(error, failures))
+
+    @staticmethod
+    def _redial_delay_s(error: errors.TenureError | None, failures: int) -> float:
+        # Jitter only shortens the backoff and only lengthens the sidecar's delay, so that both bounds hold.
+        backoff = negative_jitter(min(BACKOFF_FIRST * 2 ** min(failures, 10), BACKOFF_MAX))
+        retry_delay = error.retry_delay if error is not None else 0.0
+        return max(backoff, positive_jitter(retry_delay))
 
     def _log_lost(self, session: Session, error: errors.TenureError) -> None:
         if self._ever_attached and self._lost_at is None:
@@ -555,8 +565,8 @@ class Connection:
 
     def _is_fatal(self, error: errors.TenureError) -> bool:
         """Return whether to stop dialing: the rejection is permanent, and the client has never been attached."""
-        wrong = (errors.InvalidArgument, errors.PermissionDenied, errors.NotFound)
-        return isinstance(error, wrong) and not self._ever_attached
+        permanent_errors = (errors.InvalidArgument, errors.PermissionDenied, errors.NotFound)
+        return isinstance(error, permanent_errors) and not self._ever_attached
 
     async def _wait_for_wakeup(self, timeout: float | None) -> None:
         with suppress(TimeoutError):
@@ -564,8 +574,8 @@ class Connection:
                 await self._wakeup.wait()
 
     def _dial_timeout(self) -> float:
-        """Return a third of the TTL in seconds, within bounds."""
-        return min(DIAL_TIMEOUT, max(self.options.timing.ttl_ms / 3000, 1.0))
+        third_of_ttl_s = self.options.timing.ttl_ms / 3000
+        return min(DIAL_TIMEOUT, max(third_of_ttl_s, 1.0))
 
     async def _attempt(self, session: Session, timeout: float | None) -> Stream | None:
         """Try once to attach ``session``. On failure, return None and store the reason in ``last_error``."""
@@ -782,15 +792,7 @@ class Connection:
     async def _try_unary(self, call: Callable[[grpc.aio.Channel], Awaitable[T]], read_only: bool) -> T:
         needs_lookup = self._unary is None and self._unary_address.named
         if needs_lookup or not read_only:
-            # Probe the address before gRPC connects, for two reasons. First, only the text of a gRPC error shows
-            # whether the connection failed to open or broke later. Second, gRPC would resolve the host name again for
-            # each connection.
-            dials = self._unary_dials
-            found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
-            if not found.listening:
-                self._leave_address(dials)  # for the next call too, if this one has no time to retry
-                raise errors.ConnectError(found.problem, reason="NO_SIDECAR")
-            self._unary_found_at = found.found_at
+            await self._probe_unary_address()
         channel = self.channel()
         try:
             return await call(channel)
@@ -806,6 +808,19 @@ class Connection:
             if read_only:
                 raise errors.ClientClosed(message, reason="CLIENT_CLOSED") from None
             raise errors.Indefinite(f"{message}; it may have happened", reason="CLIENT_CLOSED") from None
+
+    async def _probe_unary_address(self) -> None:
+        """Resolve the address for unary calls, and raise ConnectError if nothing listens there.
+
+        gRPC would resolve the host name again for each connection. Also, only the text of its error would show whether
+        the connection failed to open or broke later.
+        """
+        dials = self._unary_dials
+        found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
+        if not found.listening:
+            self._leave_address(dials)  # for the next call too, if this one has no time to retry
+            raise errors.ConnectError(found.problem, reason="NO_SIDECAR")
+        self._unary_found_at = found.found_at
 
     async def _explain(self, error: errors.TenureError) -> errors.TenureError:
         """Return a ConnectError with advice if no sidecar is listening. Otherwise return ``error``."""
@@ -927,7 +942,7 @@ class _Try(Operation[Response]):
             self._mailbox.post(self._complete, value, error)
 
     def _on_timeout(self) -> None:
-        self._give_up(self._connection.timed_out(self.kind, self.sent > 0, self._timeout))
+        self._give_up(self._connection.timed_out(self.kind, sent=self.sent > 0, timeout=self._timeout))
 
     def _give_up(self, error: errors.TenureError) -> None:
         self.given_up = True

@@ -50,6 +50,11 @@ KEEPALIVES_UNANSWERED_MAX = 16
 UNDO_TIMEOUT_MS = 10_000
 REPEAT_DELAY = 0.1
 LOSSES_REMEMBERED_MAX = 256
+TICK_DELAY_MIN_S = 0.001
+# An ended session has no deadline, so any long delay will do.
+ENDED_TICK_DELAY_S = 3600.0
+# Stands for the current holder's fencing token if a lease is lost without a notice that names it.
+UNKNOWN_TOKEN = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,19 +328,20 @@ class Session:
         return message
 
     def _compute_acknowledged_id(self) -> int:
-        # Ids increase, so the first pending operation has the lowest id.
-        return next(iter(self._pending), self._last_id + 1) - 1
+        """Return the id up to which no operation is pending. ``_pending`` is in the order of its ids."""
+        lowest_open_id = next(iter(self._pending), self._last_id + 1)
+        return lowest_open_id - 1
 
     def _record_keep_alive(self) -> int:
         """Note that a keepalive is being sent, and return its id."""
-        alive = self._keep_alives
-        alive.due = False
-        number = alive.next_id
-        alive.next_id += 1
+        keep_alives = self._keep_alives
+        keep_alives.due = False
+        number = keep_alives.next_id
+        keep_alives.next_id += 1
         # The renewed TTL is counted from the send time, so read the clock before the message is built and sent.
-        alive.sent_at[number] = self.clock()
-        while len(alive.sent_at) > KEEPALIVES_UNANSWERED_MAX:
-            alive.sent_at.popitem(last=False)
+        keep_alives.sent_at[number] = self.clock()
+        while len(keep_alives.sent_at) > KEEPALIVES_UNANSWERED_MAX:
+            keep_alives.sent_at.popitem(last=False)
         return number
 
     # ---- receiving ---------------------------------------------------------------------------------------------
@@ -364,7 +370,7 @@ class Session:
             # its slot. If such a switch is active, report the missing leases as "killed".
             killed = any(_kills_leases(switch) for switch in attached.switches.switches)
             for key in [key for key in self.leases if key not in held]:
-                self.leases.pop(key).lose(causes.KILLED if killed else causes.LOST, 0)
+                self.leases.pop(key).lose(causes.KILLED if killed else causes.LOST, UNKNOWN_TOKEN)
         for lease in attached.held:
             if (lease.name, lease.token) not in self.leases:
                 self.hooks.granted(self, lease.name, lease.token)
@@ -383,12 +389,14 @@ class Session:
 
     def sidecar_gone(self, at: float) -> None:
         """Record that the stream broke at ``at`` because the sidecar process died."""
-        if self.validity.cut:
-            self.validity.sidecar_gone(at)
-            # Rearm only if the deadline has moved. A tick ends the backoff of a stalled session, so a tick for every
-            # refused dial would make the client dial in a busy loop.
-            if not self.validity.cut:
-                self.hooks.rearm()
+        was_shortened = self.validity.cut
+        if not was_shortened:
+            return
+        self.validity.sidecar_gone(at)
+        has_full_ttl_again = not self.validity.cut
+        # A tick ends the backoff of a stalled session, so a tick for every refused dial would cause a busy loop.
+        if has_full_ttl_again:
+            self.hooks.rearm()
 
     def on_message(self, message: session_pb2.ConnectResponse) -> None:
         if self.ended is not None:
@@ -429,15 +437,7 @@ class Session:
 
     def _on_error(self, operation: Operation[Any], rejection: error_pb2.OperationError) -> None:
         """Resend an operation whose outcome is unknown, or fail it. SessionLost also ends the session."""
-        error = errors.from_detail(
-            rejection.code, rejection.message, rejection.detail, read_only=not operation.kind.mutating
-        )
-        log_if_exhausted(error)
-        if operation.sent > 1 and operation.kind.mutating and isinstance(error, errors.Unavailable | errors.Overloaded):
-            # The sidecar rejected only the latest try of this operation. An earlier try may have taken effect, so
-            # report the outcome as unknown.
-            message = f"{error.message}; an earlier try may have happened"
-            error = errors.OperationTimeout(message, reason=error.reason, retry_delay=error.retry_delay)
+        error = _convert_rejection(operation, rejection)
         delay = max(error.retry_delay, REPEAT_DELAY)
         if isinstance(error, errors.Indefinite) and self._may_repeat(operation, delay):
             # Resend with the same id. The sidecar answers a repeat with the original outcome.
@@ -505,7 +505,7 @@ class Session:
     def hold(self, lease: HeldLease) -> None:
         """Register a lease for notifications. If the lease is already lost, notify it at once."""
         if self.ended is not None:
-            lease.lose(self.ended, 0)
+            lease.lose(self.ended, UNKNOWN_TOKEN)
             return
         lost = self._losses.pop((lease.name, lease.token), None)
         if lost is not None:
@@ -531,14 +531,13 @@ class Session:
         """Handle expired deadlines, and return the seconds until the next deadline."""
         now = self.clock()
         if self.ended is not None:
-            # An ended session has no deadline, so any long delay will do.
-            return 3600.0
+            return ENDED_TICK_DELAY_S
         # A session that is not open yet cannot expire, and needs no keepalives.
         if not self.id:
-            return max(self.hooks.feed.tick(self, now) - now, 0.001)
+            return max(self.hooks.feed.tick(self, now) - now, TICK_DELAY_MIN_S)
         if now >= self.validity.safe_until:
             self.end(causes.EXPIRED)
-            return 3600.0
+            return ENDED_TICK_DELAY_S
 
         nearest = self.validity.safe_until
         if now >= self.validity.cancel_at:
@@ -549,25 +548,25 @@ class Session:
         nearest = min(nearest, self.hooks.feed.tick(self, now))
         if attached:
             nearest = min(nearest, self._tick_keep_alive(now))
-        return max(nearest - now, 0.001)
+        return max(nearest - now, TICK_DELAY_MIN_S)
 
     def _tick_keep_alive(self, now: float) -> float:
         """Request a keepalive if one is due, enter jeopardy if an answer is overdue, and return when to check again."""
-        alive = self._keep_alives
+        keep_alives = self._keep_alives
         overdue_at = self._overdue_at()
         if now >= overdue_at:
             self.enter_jeopardy("the sidecar does not answer keepalives")
-        if now >= alive.due_at:
-            alive.due = True
+        if now >= keep_alives.due_at:
+            keep_alives.due = True
             # While renewals are not being confirmed (jeopardy), send keepalives more often, so that the session
             # recovers soon after the sidecar does.
             period = self._keep_alive_period()
             if self.jeopardy is not None:
                 period = min(period, max(self.timing.keep_alive_timeout_ms // 2, 50) / 1000)
-            alive.due_at = now + period
+            keep_alives.due_at = now + period
             self.hooks.wake()
         # A time that has already passed would make the timer fire again at once.
-        return alive.due_at if now >= overdue_at else min(alive.due_at, overdue_at)
+        return keep_alives.due_at if now >= overdue_at else min(keep_alives.due_at, overdue_at)
 
     def _keep_alive_period(self) -> float:
         return min(self.timing.keep_alive_ms / 1000, self.keep_alive_within)
@@ -621,7 +620,7 @@ class Session:
         leases = list(self.leases.values())
         self.leases = {}
         for lease in leases:
-            lease.lose(cause, 0)
+            lease.lose(cause, UNKNOWN_TOKEN)
         self.hooks.feed.on_session_end(self)
         pending = list(self._pending.values())
         self._pending = {}
@@ -631,14 +630,11 @@ class Session:
         self.hooks.ended(self)
 
     def _pending_error(self, operation: Operation[Any]) -> errors.TenureError:
-        # Decide whether the caller can be told that the operation had no effect. That is true for an acquire, a release
-        # or a close, because the end of the session frees its leases anyway. It is also true for beginning an
-        # idempotency record, because the cluster applies the record's `on_owner_loss` policy. Other changes, such as
-        # completing a record, outlive the session, so their outcome is reported as unknown.
-        certain = (
-            not operation.sent or operation.kind in (ACQUIRE, RELEASE, CLOSE, BEGIN) or not operation.kind.mutating
-        )
-        if certain:
+        """Return the error for an operation that was unanswered when the session ended."""
+        # The end of a session frees its leases, and the cluster applies `on_owner_loss` to the records that it began.
+        ends_with_session = operation.kind in (ACQUIRE, RELEASE, CLOSE, BEGIN)
+        may_have_lasting_effect = operation.sent and operation.kind.mutating and not ends_with_session
+        if not may_have_lasting_effect:
             return self.lost_error()
         return errors.Indefinite(
             f"the session ended ({self.ended}) before the response arrived; it may have happened",
@@ -649,6 +645,18 @@ class Session:
         if self.ended == causes.CLIENT_CLOSED:
             return errors.ClientClosed("the client has been closed", reason="CLIENT_CLOSED")
         return errors.SessionLost(f"session {self.id or '(new)'} has ended: {self.ended}", reason="SESSION_NOT_FOUND")
+
+
+def _convert_rejection(operation: Operation[Any], rejection: error_pb2.OperationError) -> errors.TenureError:
+    """Return the error for an operation whose latest try was rejected. Log an exhausted quota."""
+    is_mutating = operation.kind.mutating
+    error = errors.from_detail(rejection.code, rejection.message, rejection.detail, read_only=not is_mutating)
+    log_if_exhausted(error)
+    has_earlier_try = operation.sent > 1
+    if has_earlier_try and is_mutating and isinstance(error, errors.Unavailable | errors.Overloaded):
+        message = f"{error.message}; an earlier try may have happened"
+        return errors.OperationTimeout(message, reason=error.reason, retry_delay=error.retry_delay)
+    return error
 
 
 def _kills_leases(switch: switch_pb2.Switch) -> bool:

@@ -68,7 +68,7 @@ class Switches:
         """Return the time at which the cache becomes stale, or minus infinity if no switch state was received."""
         return float("-inf") if self._session is None else self._session.confirmed_at + self.staleness
 
-    def _stale(self) -> bool:
+    def _is_stale(self) -> bool:
         return self._clock() >= self.stale_at()
 
     def stops_at(self) -> float:
@@ -79,16 +79,19 @@ class Switches:
 
     def stops(self) -> bool:
         """Return whether guarded work must stop because the cache is stale. With ``fail_open``, warn instead."""
-        if not self._stale():
+        if not self._is_stale():
             return False
         now = self._clock()
         if not self.fail_open:
             return now >= self.stops_at()
+        self._warn_of_failing_open(now)
+        return False
+
+    def _warn_of_failing_open(self, now: float) -> None:
         if now - self._warned_at >= WARN_EVERY:
             self._warned_at = now
             self.went_on_unknown += 1
             log.warning("the state of the kill switches is not known; work continues (fail_open)")
-        return False
 
     def strongest(self, job: str | None) -> SwitchInfo | None:
         """Return the strongest switch that applies to ``job``, or to the whole tenant if ``job`` is None."""
@@ -96,7 +99,7 @@ class Switches:
         return max(found, key=lambda each: _STRENGTH.get(each.mode, _KILL_STRENGTH), default=None)
 
     def state(self, job: str | None) -> SwitchState:
-        if self._stale():
+        if self._is_stale():
             return SwitchState.UNKNOWN
         switch = self.strongest(job)
         return SwitchState.ACTIVE if switch is None else _STATES.get(switch.mode, SwitchState.KILLED)

@@ -107,7 +107,9 @@ class Leases:
             except errors.Definite as error:
                 # `undo` runs later, on the I/O thread. Leave now, or the caller's next acquire could find its own turn.
                 leave()
-                if not (waits_longer and isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)):
+                is_temporary = isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)
+                should_repeat = waits_longer and is_temporary
+                if not should_repeat:
                     raise
             except errors.Indefinite:
                 if not waits_longer:

@@ -34,18 +34,21 @@ class LocalQueue:
         try:
             async with asyncio.timeout(None if wait == math.inf else wait):
                 await turn
-        except (TimeoutError, asyncio.CancelledError) as error:
-            with self._lock:
-                is_still_queued = turn in queue
-                if is_still_queued:
-                    queue.remove(turn)
-            if not is_still_queued:
-                # The turn arrived just as the caller gave up, so pass it on.
-                self.leave(name)
-            if isinstance(error, TimeoutError):
-                return False
+        except TimeoutError:
+            self._withdraw(name, queue, turn)
+            return False
+        except asyncio.CancelledError:
+            self._withdraw(name, queue, turn)
             raise
         return True
+
+    def _withdraw(self, name: str, queue: deque[asyncio.Future[None]], turn: asyncio.Future[None]) -> None:
+        """Remove a waiter that has given up. If its turn has just arrived, pass the turn on."""
+        with self._lock:
+            if turn in queue:
+                queue.remove(turn)
+                return
+        self.leave(name)
 
     def try_enter(self, name: str) -> bool:
         with self._lock:
@@ -57,14 +60,14 @@ class LocalQueue:
     def leave_once(self, name: str) -> Callable[[], None]:
         """Return a function that ends the caller's turn at ``name``. Only its first call has an effect."""
         lock = threading.Lock()
-        left = False
+        has_left = False
 
         def leave() -> None:
             # Hold the lock while leaving, so that a second caller returns only after the turn has ended.
-            nonlocal left
+            nonlocal has_left
             with lock:
-                if not left:
-                    left = True
+                if not has_left:
+                    has_left = True
                     self.leave(name)
 
         return leave

@@ -32,7 +32,7 @@ from tenure._base.runtime.mailbox import Dispatcher, for_callback
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.session import RELEASE, TRANSFER, LeaseEvent, Operation, Session
+from tenure._session.connection.session import RELEASE, TRANSFER, UNKNOWN_TOKEN, LeaseEvent, Operation, Session
 from tenure.durations import Seconds, resolve_timeout
 from tenure.v1 import lease_pb2
 
@@ -76,7 +76,7 @@ class LeaseState:
         self._lost: errors.LeaseLost | None = None
         self._expired = False  # true once any thread has seen that `safe_until` has passed
         self._callbacks: tuple[tuple[LeaseEvent, Callable[[], object]], ...] = ()  # pairs of event name and callback
-        self._freed: Callable[[LeaseState], None] | None = freed
+        self._on_freed: Callable[[LeaseState], None] | None = freed
         # This event is set when the lease's ``with`` block has ended. It is None if there is no block.
         self.block_done = None if stop_block is None else asyncio.Event()
         self._stop_block = stop_block
@@ -162,20 +162,20 @@ class LeaseState:
         lost = self.lost
         if lost is not None:
             self.session.end(lost.cause)
-            self.lose(lost.cause, 0)
+            self.lose(lost.cause, UNKNOWN_TOKEN)
 
-    def _end(self, state: str) -> None:
+    def _end(self, phase: str) -> None:
         """Enter a final phase. A running block keeps the name in this client until `_mark_block_done`."""
-        self.phase = state
+        self.phase = phase
         self.cancel_event.set()
         self.session.drop(self)
         if self.block_done is None:
-            self._free()
+            self._free_name()
 
-    def _free(self) -> None:
+    def _free_name(self) -> None:
         """Let the next task of this client have the lease's name. Only the first call has an effect."""
-        freed = self._freed
-        self._freed = None
+        freed = self._on_freed
+        self._on_freed = None
         if freed is not None:
             freed(self)
 
@@ -214,11 +214,11 @@ class LeaseState:
         if self.phase in (HELD, ENDING):
             self._release(on_released, self.connection.options.timeout)
         else:
-            on_released(False)
+            on_released(held=False)
 
     async def _leave_later(self, tracker: SpawnTracker) -> None:
         await tracker.wait_for_calls(self.connection.too_late)
-        self._release_after_block(lambda _: None, None)
+        self._release_after_block(reply=lambda _: None, tracker=None)
 
     def _mark_block_done(self) -> None:
         """Record that the block has ended, and free the slot and the name if they were kept only for it."""
@@ -230,7 +230,7 @@ class LeaseState:
         if self._lost is not None:
             self._free_slot(self._lost.cause)
         if self.phase in (ENDED, LOST):
-            self._free()
+            self._free_name()
 
     def give_up(self) -> None:
         """Release a lease that no code uses, without waiting for the confirmation."""
@@ -249,7 +249,7 @@ class LeaseState:
         The cluster reserves the holder's slot until this release confirms that the holder has stopped.
         """
         if cause in SLOT_MAY_BE_RESERVED and self.session.ended is None:
-            self.connection.spawn(self._retry_release(lambda: True))
+            self.connection.spawn(self._retry_release(is_needed=lambda: True))
 
     # ---- releases and transfers ----------------------------------------------------------------------------------
 
@@ -291,7 +291,7 @@ class LeaseState:
             return
         self._releasing = True
         if self.phase in (ENDED, LOST):
-            self._release_over(False)
+            self._finish_release(was_held=False)
             return
         self.phase = ENDING
         try:
@@ -305,32 +305,33 @@ class LeaseState:
     async def _release_until_done(self) -> None:
         held = False
         try:
-            held = await self._retry_release(lambda: self.phase == ENDING)
+            held = await self._retry_release(is_needed=lambda: self.phase == ENDING)
         finally:
-            self._release_over(held)
+            self._finish_release(was_held=held)
 
-    def _release_over(self, held: bool) -> None:
-        """Finish the release, and reply to all that wait for it. ``held`` is whether the lease was still held."""
+    def _finish_release(self, *, was_held: bool) -> None:
+        """Record the first outcome of the release, and pass it to all callers that wait for it."""
         if self.phase == ENDING:
             self._end(ENDED)
-        is_first_outcome = self._was_held is None
-        if is_first_outcome:
-            self._was_held = held
-            waiting = self._waiting
-            self._waiting = ()
-            for reply in waiting:
-                # Cancel the timeout that would otherwise reply a second time.
-                self.connection.io_thread.deadlines.discard(reply)
-                reply(held)
+        has_outcome = self._was_held is not None
+        if has_outcome:
+            return
+        self._was_held = was_held
+        waiting = self._waiting
+        self._waiting = ()
+        for reply in waiting:
+            # Cancel the timeout that would otherwise reply a second time.
+            self.connection.io_thread.deadlines.discard(reply)
+            reply(was_held)
 
     def _release_request(self) -> lease_pb2.ReleaseLeaseRequest:
         return lease_pb2.ReleaseLeaseRequest(name=self.name, token=self.token)
 
-    async def _retry_release(self, wanted: Callable[[], bool]) -> bool:
-        """Retry the release while ``wanted()`` is true. Return whether the lease was still held."""
+    async def _retry_release(self, is_needed: Callable[[], bool]) -> bool:
+        """Retry the release while ``is_needed()`` is true. Return whether the lease was still held."""
         request = self._release_request()
         connection = self.connection
-        while wanted():
+        while is_needed():
             try:
                 await connection.call(
                     RELEASE, lambda: request, timeout=connection.options.timeout, session=self.session
@@ -362,7 +363,7 @@ class LeaseState:
             if self.phase == ENDING:
                 self.phase = HELD
                 if self.session.ended is not None:
-                    self.lose(self.session.ended, 0)
+                    self.lose(self.session.ended, UNKNOWN_TOKEN)
             raise
         except errors.Indefinite:
             self.start_release()
@@ -387,6 +388,6 @@ class _Release(Operation[lease_pb2.ReleaseLeaseResponse]):
 
     def deliver(self, value: Any, error: Exception | None) -> None:
         if error is None:
-            self._lease._release_over(True)
+            self._lease._finish_release(was_held=True)
         else:
             self._lease._retry_in_background()

@@ -112,12 +112,15 @@ class AttemptState:
         await self._send(FAIL, self._failure(error, retryable=retryable), timeout)
 
     async def report(self, failure: Failure) -> None:
-        """Record a failure or a doubt. An older sidecar gets the doubt only as a mark in the error text."""
-        if not failure.in_doubt:
-            # The record may only state that nothing has happened if no earlier try can have happened either.
-            rejected = failure.rejected and self.on_path and not self.may_repeat
-            await self._send(FAIL, self._failure(failure.text, retryable=failure.retryable, rejected=rejected))
+        if failure.in_doubt:
+            await self._report_doubt(failure)
             return
+        # The record may only state that nothing has happened if no earlier try can have happened either.
+        rejected = failure.rejected and self.on_path and not self.may_repeat
+        await self._send(FAIL, self._failure(failure.text, retryable=failure.retryable, rejected=rejected))
+
+    async def _report_doubt(self, failure: Failure) -> None:
+        """Put the effect in doubt. An older sidecar gets the doubt only as a mark in the error text."""
         log.warning("%r is in doubt, and is not repeated until that is settled: %s", self, failure.text)
         request = self._failure(mark_interrupted(failure.text), in_doubt=True)
         try:

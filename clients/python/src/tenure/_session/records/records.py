@@ -40,6 +40,8 @@ __all__ = ["Admission", "begin_in_thread", "begin_record", "give_up"]
 
 OWNER_LOSS = {"retry": dedup_pb2.OWNER_LOSS_POLICY_RETRY, "unknown": dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN}
 RETENTION_MAX_MS = 90 * 86_400_000
+# If no more than this is left of a wait, the request is not repeated.
+NEGLIGIBLE_WAIT_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +122,7 @@ async def begin_record(
         admission = await admit(connection, key)
     admitted = admission or Admission(key)
     key = normalize_name(admitted.key, "key")
+    owner = current_owner()
 
     def wait_left() -> float:
         return max(wait_until - time.monotonic(), 0.0)
@@ -161,24 +164,29 @@ async def begin_record(
         else:
             give_up(result)
 
-    owner = current_owner()
     while True:
         time_left = min(wait_left(), WAIT_MAX) + response_timeout
         result: BeginResult = await connection.call(
             BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo
         )
         # One request waits at most WAIT_MAX for another owner, so a longer wait repeats it.
-        if not isinstance(result, InProgress) or wait_left() <= 0.01:
+        if not isinstance(result, InProgress) or wait_left() <= NEGLIGIBLE_WAIT_S:
             break
-    if isinstance(result, Attempt):
-        attempt = state_of(result)
-        attempt.on_path = admitted.placement is not None
-        # With "retry", an earlier attempt may have taken effect without reporting it.
-        attempt.may_repeat = on_owner_loss == "retry" and attempt.number > 1
-        if admitted.hold:
-            await attempt.hold(admitted.hold)
-            return UnknownOutcome(key, attempt.number, admitted.hold)
-    return result
+    if not isinstance(result, Attempt):
+        return result
+    return await _apply_admission(result, admitted, on_owner_loss)
+
+
+async def _apply_admission(begun: Attempt, admission: Admission, on_owner_loss: OwnerLoss) -> BeginResult:
+    """Prepare a new attempt for its caller, or put it in doubt if the admission has a hold."""
+    attempt = state_of(begun)
+    attempt.on_path = admission.placement is not None
+    # With "retry", an earlier attempt may have taken effect without reporting it.
+    attempt.may_repeat = on_owner_loss == "retry" and attempt.number > 1
+    if admission.hold:
+        await attempt.hold(admission.hold)
+        return UnknownOutcome(attempt.key, attempt.number, admission.hold)
+    return begun
 
 
 def give_up(result: BeginResult | None) -> None:

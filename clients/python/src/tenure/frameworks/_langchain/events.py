@@ -89,8 +89,8 @@ def _unwrap(error: BaseException) -> BaseException:
     cause = first_error(error.__cause__, error.__context__)
     if not is_wrapper or cause is None:
         return error
-    by_mcp = type(error).__module__.startswith("langchain.mcp") and error.__cause__ is not None
-    if by_mcp or find_stop(cause) is not None or outcome_of(cause) == IN_DOUBT:
+    is_mcp_failure = type(error).__module__.startswith("langchain.mcp") and error.__cause__ is not None
+    if is_mcp_failure or find_stop(cause) is not None or outcome_of(cause) == IN_DOUBT:
         return cause
     return error
 
@@ -145,21 +145,20 @@ class Watch:
 
     def copy(self, tool: BaseTool | None) -> BaseTool | None:
         """Return the tool with error handlers that note what they get, because no callback sees that."""
-
-        def noting(name: str, flag: Any) -> Callable[[Exception], Any]:
-            """Return a handler that notes the error, and then replies as ``flag`` would: True, a text or a function."""
-
-            def handle(error: Exception) -> Any:
-                self.error = _unwrap(error)
-                if flag is True:  # LangChain's default reply
-                    return error.args[0] if isinstance(error, ToolException) and error.args else HANDLERS[name]
-                return flag(error) if callable(flag) else flag
-
-            return handle
-
-        flags = {name: getattr(tool, name, None) for name in HANDLERS}
-        handlers = {name: noting(name, flag) for name, flag in flags.items() if flag}
+        settings = {name: getattr(tool, name, None) for name in HANDLERS}
+        handlers = {name: self._make_error_handler(name, setting) for name, setting in settings.items() if setting}
         return tool.model_copy(update=handlers) if tool and handlers else tool
+
+    def _make_error_handler(self, name: str, setting: Any) -> Callable[[Exception], Any]:
+        """Return a handler that notes the error, and then replies as ``setting`` would: True, a text or a function."""
+
+        def handle(error: Exception) -> Any:
+            self.error = _unwrap(error)
+            if setting is True:  # LangChain's default reply
+                return error.args[0] if isinstance(error, ToolException) and error.args else HANDLERS[name]
+            return setting(error) if callable(setting) else setting
+
+        return handle
 
 
 class _Observer(BaseCallbackHandler):

@@ -39,7 +39,9 @@ async def describe_prompt(loop: Loop, driver: Driver, request: Any, agent: Any, 
     lasting_thread = "" if has_throwaway_thread(config) else thread
     added = system.replace(_find_constant(agent), "", 1)  # the part that was built inside the run
     prompt = _ThreadPrompt(
-        f"{system}{instructions} {lasting_thread}", f"{added}{instructions} {lasting_thread}".strip(), is_agent_new
+        text=f"{system}{instructions} {lasting_thread}",
+        built=f"{added}{instructions} {lasting_thread}".strip(),
+        is_agent_new=is_agent_new,
     )
     prompt.keyed_text = f"{system}{instructions} {thread}"
     return prompt
@@ -52,7 +54,10 @@ def _is_instruction(message: Any) -> bool:
 
 
 def _find_constant(agent: Any) -> str:
-    """Return the prompt that `create_agent` got. No public interface has it. Without it, all of a prompt is input."""
+    """Return the prompt that `create_agent` got, which no public interface has.
+
+    Return "" if the prompt cannot be found. A model call's whole prompt then counts as input.
+    """
     try:
         variables = inspect.getclosurevars(agent.nodes["model"].bound.func).nonlocals
     except (AttributeError, KeyError, TypeError, ValueError):

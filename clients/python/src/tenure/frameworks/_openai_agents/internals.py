@@ -12,7 +12,7 @@ __all__ = ["find_handoff_target", "find_inner_agent", "is_mcp_tool", "list_mcp_s
 
 
 def find_inner_agent(tool: Any) -> Any:
-    """Return the agent behind ``as_tool()`` if it inherits the run's configuration. Any other is one effect."""
+    """Return the agent behind ``as_tool()`` if that agent inherits the run's configuration, or else None."""
     agent = getattr(tool, "_agent_instance", None)
     if agent is None:
         return None
@@ -27,7 +27,7 @@ def find_inner_agent(tool: Any) -> Any:
 
 
 def find_handoff_target(handoff: Any) -> Any:
-    """Return the agent that was passed to ``handoff()``. Without it, only the handoff's own function can tell."""
+    """Return the agent that was passed to ``handoff()``, or None if the handoff has no reference to an agent."""
     return _dereference(handoff, "_agent_ref")
 
 

@@ -25,12 +25,17 @@ from tenure._replay.drivers import IN_LOOP
 __all__ = ["RecordedSession"]
 
 
+def _can_be_recorded(session: Any) -> bool:
+    if isinstance(session, agents.OpenAIConversationsSession) or hasattr(session, "run_compaction"):
+        return False
+    return "wrapper" not in inspect.signature(session.get_items).parameters
+
+
 class RecordedSession:
     """``preview`` returns the first turn's prompt, which the SDK builds only after it has read a session."""
 
     def __init__(self, loop: Loop, session: Any, preview: Callable[[], Awaitable[Prompt]]) -> None:
-        special = isinstance(session, agents.OpenAIConversationsSession) or hasattr(session, "run_compaction")
-        if special or "wrapper" in inspect.signature(session.get_items).parameters:
+        if not _can_be_recorded(session):
             message = f"the calls of a {type(session).__name__} cannot be recorded"
             raise errors.UnsupportedType(f"{message}. Use a plain session in your own database")
         self.session_id = session.session_id
@@ -61,7 +66,7 @@ class RecordedSession:
             self._history += items
 
     async def pop_item(self) -> Any:
-        item = await self._write("pop_item", None)
+        item = await self._write("pop_item", shown=None)
         if self._history:
             self._history.pop()
         return item

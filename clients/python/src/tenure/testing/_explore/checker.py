@@ -68,9 +68,9 @@ class Expectation:
         runs = [scenario.events[name] for scenario in baselines]
         self._runs = runs
         self._example = runs[0]
-        self.fixed_count = len({len(events) for events in runs}) == 1
+        self.has_fixed_count = len({len(events) for events in runs}) == 1
         self._paths: list[str] | None = None  # of the identifying fields. None means all fields.
-        if key is None and self.fixed_count:
+        if key is None and self.has_fixed_count:
             same_count = [each.events[name] for each in others if len(each.events[name]) == len(self._example)]
             self._paths = self._identifying_paths(runs, same_count)
         counts = [Counter(map(self._identify, events)) for events in runs]
@@ -83,28 +83,28 @@ class Expectation:
 
         ``runs`` has the events of the undisturbed runs, and ``same_count`` those of interrupted runs with as many.
         """
-
-        def values(events: list[Event], paths: Sequence[str]) -> Counter[object]:
-            return Counter(tuple(self._fields_of(event).get(path) for path in paths) for event in events)
-
-        def is_stable(paths: list[str]) -> bool:
-            expected = values(self._example, paths)
-            if any(values(events, paths) != expected for events in runs):
-                return False
-            # Do not identify instances by fields that get new values after an interruption. Such values come from the
-            # attempt number, the clock or a scripted model.
-            return all(values(events, paths).keys() <= expected.keys() for events in same_count)
-
-        def count_instances(paths: list[str]) -> int:
-            return len(values(self._example, paths))
-
         candidates = dict.fromkeys(path for event in self._example for path in self._fields_of(event))
         chosen: list[str] = []
-        for path in sorted(candidates, key=lambda path: -count_instances([path])):
+        for path in sorted(candidates, key=lambda path: -self._count_instances([path])):
             wider = [*chosen, path]
-            if count_instances(wider) > count_instances(chosen) and is_stable(wider):
+            tells_more_apart = self._count_instances(wider) > self._count_instances(chosen)
+            if tells_more_apart and self._are_stable(wider, runs, same_count):
                 chosen = wider
         return chosen
+
+    def _count_values(self, events: list[Event], paths: Sequence[str]) -> Counter[object]:
+        return Counter(tuple(self._fields_of(event).get(path) for path in paths) for event in events)
+
+    def _count_instances(self, paths: list[str]) -> int:
+        return len(self._count_values(self._example, paths))
+
+    def _are_stable(self, paths: list[str], runs: list[list[Event]], same_count: list[list[Event]]) -> bool:
+        """Return whether fields have equal values in all undisturbed runs, and no new values after an interruption."""
+        expected = self._count_values(self._example, paths)
+        if any(self._count_values(events, paths) != expected for events in runs):
+            return False
+        # New values come from the attempt number, the clock or a scripted model.
+        return all(self._count_values(events, paths).keys() <= expected.keys() for events in same_count)
 
     def _identify(self, event: Event) -> object:
         """Return the instance that an event belongs to, by the test's key function or by the identifying fields."""
@@ -127,7 +127,7 @@ class Expectation:
 
     def _identify_fully(self, event: Event) -> object:
         """Like `_identify`, but by all fields that do not vary, which also tells unexpected instances apart."""
-        if self._key is not None or not self.fixed_count:
+        if self._key is not None or not self.has_fixed_count:
             return self._identify(event)
         fields = self._fields_of(event)
         return tuple((path, text) for path, text in fields.items() if path not in self._varying_paths)
@@ -169,7 +169,7 @@ class Expectation:
             if most == 1:
                 return Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
             return Finding("twice", self.name, f"{self.name} happened {len(group)} times instead of {most}.", group)
-        if self.fixed_count and len(events) > len(self._example):
+        if self.has_fixed_count and len(events) > len(self._example):
             return Finding("twice", self.name, self._describe_miscount(events), events)
         return None
 
@@ -182,7 +182,7 @@ class Expectation:
                 example = next(event for event in self._example if self._identify(event) == instance)
                 return Finding("never", self.name, f"{example} never happened.")
             return Finding("never", self.name, self._describe_miscount(events), events)
-        if self.fixed_count and len(events) < len(self._example):
+        if self.has_fixed_count and len(events) < len(self._example):
             return Finding("never", self.name, self._describe_miscount(events), events)
         return None
 
@@ -225,14 +225,7 @@ class Checker:
 
     def _check(self, scenario: Scenario) -> list[Finding]:
         """Return a scenario's problems: those noted while it ran, and its differences from the undisturbed runs."""
-        candidates = [self._expectations[plan] for plan in self._references.list_plans(scenario)]
-        if self._references.has_own_fallback(scenario) or self._references.has_changed_answer(scenario):
-            # No undisturbed run has taken this path, so other effects may be right, and only repeats are wrong.
-            differences = self._find_repeats(scenario, candidates[0])
-        else:
-            # It is enough to match one candidate. Otherwise, report the differences from the closest one.
-            comparisons = [self._compare(scenario, each) for each in candidates]
-            differences = comparisons[0] if all(comparisons) else []
+        differences = self._find_differences(scenario)
         has_fallbacks = len(self._expectations) > 1
         if has_fallbacks:
             differences = [
@@ -243,14 +236,24 @@ class Checker:
             findings.append(Finding("never", "", "The occurrence never succeeded."))
         return findings
 
+    def _find_differences(self, scenario: Scenario) -> list[Finding]:
+        candidates = [self._expectations[plan] for plan in self._references.list_plans(scenario)]
+        if self._references.has_own_fallback(scenario) or self._references.has_changed_answer(scenario):
+            # No undisturbed run has taken this path, so other effects may be right, and only repeats are wrong.
+            return self._find_repeats(scenario, candidates[0])
+        # It is enough to match one candidate. Otherwise, report the differences from the closest one.
+        differences = [self._compare(scenario, each) for each in candidates]
+        differs_from_all = all(differences)
+        return differences[0] if differs_from_all else []
+
     def _compare(self, scenario: Scenario, expectations: Sequence[Expectation]) -> list[Finding]:
         # Report missing effects only if the scenario should have completed. After a kill, missing effects are normal.
         # After a partial effect or a hold, reporting them would duplicate that finding.
-        complete = scenario.ending != "stopped" and not scenario.findings
+        should_be_complete = scenario.ending != "stopped" and not scenario.findings
 
         def is_problem(finding: Finding) -> bool:
             if finding.kind == "never":
-                return complete
+                return should_be_complete
             return finding.effect not in self._may_repeat
 
         findings = itertools.chain.from_iterable(each.check(scenario) for each in expectations)
@@ -262,7 +265,7 @@ class Checker:
 
     def compare_overlaps(self, in_sequence: Sequence[Scenario], overlaps: Sequence[Scenario]) -> list[list[Finding]]:
         """Return, for each pair of overlapping occurrences, the effects that two in sequence do not repeat."""
-        expectations = self._expect(in_sequence, ())
+        expectations = self._expect(in_sequence, others=())
         repeats = (self._find_repeats(each, expectations) for each in overlaps)
         return [[each._replace(hint=USE_JOB_SCOPE) for each in findings] for findings in repeats]
 
@@ -283,7 +286,7 @@ class Checker:
         unchecked = (
             f"Note: the number of {each.name} effects varies without any interruption, so lost ones were not detected."
             for each in self._expectations[()]  # The empty plan is that of the uninterrupted runs.
-            if not each.fixed_count
+            if not each.has_fixed_count
         )
         return (*notices.values(), *unchecked)
 

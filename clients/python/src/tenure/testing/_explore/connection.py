@@ -142,16 +142,15 @@ class MemoryConnection:
 
         response = self._apply(kind.field, message)
         value = response if accept is None else accept(self.session, response)
-        busy = kind.field == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
+        is_busy = kind.field == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
         # Concurrent replays must overlap, as they do in a real cluster, so that the client can put them in order.
-        replays = self._run.has_path and kind.field in ("get_step", "begin_record")
-        if not (busy or replays or self._scenario.stopped_by or kind.field == "checkpoint_run"):
-            # Skip the simulated delay below. Steps and effects already let other tasks run while they save their
-            # results.
+        is_replay = self._run.has_path and kind.field in ("get_step", "begin_record")
+        needs_delay = is_busy or is_replay or self._scenario.stopped_by or kind.field == "checkpoint_run"
+        if not needs_delay:  # Steps and effects already let other tasks run while they save their results.
             return value
         try:
             # Simulate the response's travel time, during which other tasks run and a cancellation can arrive.
-            await asyncio.sleep(RECORD_POLL_S if busy else 0)
+            await asyncio.sleep(RECORD_POLL_S if is_busy else 0)
         except asyncio.CancelledError:
             if undo is not None and not self._scenario.crashed:
                 undo(value)
@@ -214,12 +213,12 @@ class MemoryConnection:
 
     def _get_step(self, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
         step = self._store.get_step(self._run, request.key)
-        if not step.HasField("result"):
-            if (call := current_call.get()) is not None:
-                self._scenario.note_try(CallId(call.name, request.key))
-            self._scenario.reach("before step", "before the next step", ("crash", "deferral", "shutdown", "kill"))
-        else:
+        if step.HasField("result"):
             self._scenario.poll()
+            return step
+        if (call := current_call.get()) is not None:
+            self._scenario.note_try(CallId(call.name, request.key))
+        self._scenario.reach("before step", "before the next step", ("crash", "deferral", "shutdown", "kill"))
         return step
 
     def _save_step(self, request: job_pb2.SaveStepRequest) -> job_pb2.SaveStepResponse:

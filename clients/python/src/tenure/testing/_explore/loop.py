@@ -27,15 +27,18 @@ class _SkippingSelector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self.now += ITERATION_S
-        # Skip the wait if no socket or thread could end it. The one registered socket is the event loop's own wakeup
-        # socket.
-        if timeout is not None and len(self.get_map()) <= 1 and not self.threads:
+        if timeout is not None and not self._can_be_woken():
             self.now += timeout
             return []
         started = time.monotonic()
         ready = super().select(timeout)
         self.now += time.monotonic() - started
         return ready
+
+    def _can_be_woken(self) -> bool:
+        """Return whether a socket or a thread could end a wait."""
+        has_sockets = len(self.get_map()) > 1  # The event loop always registers its own wakeup socket.
+        return has_sockets or bool(self.threads)
 
 
 class SimulationLoop(asyncio.SelectorEventLoop):
@@ -48,7 +51,7 @@ class SimulationLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._skipping = _SkippingSelector()
         super().__init__(self._skipping)
-        self._pool = concurrent.futures.ThreadPoolExecutor(32, "tenure-explore")
+        self._pool = concurrent.futures.ThreadPoolExecutor(max_workers=32, thread_name_prefix="tenure-explore")
         self.observe: Callable[[], None] = lambda: None
         self.in_thread: Callable[[Callable[[], Any]], Any] = lambda work: work()
         # The tasks of a crashed attempt end with exceptions that are never retrieved. Do not log them.

@@ -74,7 +74,7 @@ class LostState:
 
     def find(self, plans: Sequence[Plan]) -> tuple[Scenario, Finding] | None:
         """Return the first scenario that lacks something that every undisturbed run sends."""
-        self._add_references(1)
+        self._add_references(pairs=1)
         for plan in plans:
             if not self._list_missing(self._play(plan)):
                 continue
@@ -107,10 +107,7 @@ class LostState:
         concerned = (event for event, sent in reference.items() if not missing.isdisjoint(sent.facts))
         lost = min(concerned, key=lambda event: reference[event].facts in arrived)  # Prefer one that has not arrived.
         summary = f"{reference[lost].text} never happened, because a replay has lost data."
-        story = outcome.scenario.story
-        for at, line in enumerate(story):
-            if isinstance(line.text, Event) and line.text.source == lost.source:
-                story[at] = line._replace(text=f"{outcome.sent[line.text].text} happens.", essential=True)
+        _show_sent_in_story(outcome, lost.source)
         return Finding("never", lost.source, summary, hint=explain(self._suspects))
 
     def _play(self, plan: Plan, *, is_undisturbed: bool = False) -> _Outcome:
@@ -142,6 +139,14 @@ class LostState:
             for event in events:
                 facts = _list_facts(name, event)
                 sent.setdefault(event, _Sent(str(event), facts))
+
+
+def _show_sent_in_story(outcome: _Outcome, source: str) -> None:
+    """Make the story's lines about one real-world effect essential, and give them the values that were sent."""
+    story = outcome.scenario.story
+    for at, line in enumerate(story):
+        if isinstance(line.text, Event) and line.text.source == source:
+            story[at] = line._replace(text=f"{outcome.sent[line.text].text} happens.", essential=True)
 
 
 def _list_facts(name: str, event: Event) -> list[Fact]:

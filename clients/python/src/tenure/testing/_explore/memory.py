@@ -153,7 +153,7 @@ class MemoryWatch:
         if is_generated or frame.f_back is None or current.get(None) is None:
             return
         if not stack or not is_user_file(frame.f_back.f_code.co_filename):
-            outer_actor = stack[-1][1] if stack else _Actor("")
+            outer_actor = stack[-1][1] if stack else _Actor(call="")
             self._attribute_changes(outer_actor)
             stack.append((frame, _identify_actor(code, frame.f_back)))
         first_frame, actor = stack[-1]
@@ -183,8 +183,8 @@ class MemoryWatch:
             if not each.latest.is_current(value):
                 before = each.latest
                 each.latest = Snapshot(value)
-                # The value is True once the actor has done more than to remove items.
-                each.writers[actor] = each.writers.get(actor, False) or each.latest.size >= before.size
+                has_only_removed = each.latest.size < before.size
+                each.writers[actor] = each.writers.get(actor, False) or not has_only_removed
 
 
 def _is_in_test(frame: FrameType) -> bool:
@@ -195,10 +195,10 @@ def _identify_actor(code: CodeType, caller: FrameType) -> _Actor:
     """Return the actor for user code that a library has just called, from the enclosing step, tool or effect."""
     # A new process imports its modules again, which a simulated one cannot do.
     if caller.f_code is FunctionSource.read_new.__code__ or code.co_name == "<module>":
-        return _Actor("", is_durable=True)
+        return _Actor(call="", is_durable=True)
     call = current_call.get()
     if call is None:
-        return _Actor("")
+        return _Actor(call="")
     # Only a decorated effect has a digest of its arguments.
     is_undecorated_tool = call.parent is not None and call.parent.is_tool and not call.arguments
     is_mock = caller.f_globals.get("__name__") == "unittest.mock"

@@ -203,8 +203,10 @@ class Occurrence:
     def _narrate_report(self, attempt: Attempt) -> None:
         report = attempt.report
         if isinstance(report, job_pb2.CompleteRunRequest):
-            ending = "." if attempt.in_doubt else ", and the occurrence succeeds."
-            self._scenario.add_sentence(f"The handler returns{ending}", essential=True)
+            sentence = (
+                "The handler returns." if attempt.in_doubt else "The handler returns, and the occurrence succeeds."
+            )
+            self._scenario.add_sentence(sentence, essential=True)
         elif attempt.only_replayed and attempt.failure.error.startswith("replays before"):
             self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}", essential=True)
         elif attempt.only_replayed:
@@ -220,55 +222,52 @@ class Occurrence:
         effect = next((each for each in reversed(tries) if each.events), tries[-1])
         record.resolved = True
 
-        # The uninterrupted runs show how many real-world effects a complete call has.
-        similar = [each for each in self._job.reference if each.key == effect.key]
-        if not similar:
-            similar = [each for each in self._job.reference if each.name == effect.name]
-        expected = min((len(each.events) for each in similar), default=0)
-
-        has_not_acted = effect.result is None and not effect.events
-        if has_not_acted:
-            self._store.finish(record, dedup_pb2.RECORD_STATE_RETRYABLE)
-            finding = "did not happen, and lets it be retried"
+        may_have_acted = effect.result is not None or effect.events
+        if may_have_acted:
+            sentence = self._settle_as_done(record, effect)
         else:
-            # If the call never returned, the operator's result is that of a similar call from an uninterrupted run.
-            results = (each.result for each in (effect, *similar) if each.result is not None)
-            self._store.finish(record, dedup_pb2.RECORD_STATE_COMPLETED, next(results, b""))
-            finding = "happened, and marks it as done"
-            if self._job.omits_results and self.trial is None:
-                record.result = b""
-                finding = f"{finding}, without a result"
-            if effect.result is None and len(effect.events) < expected:
-                summary = f"{effect.label} stopped after {len(effect.events)} of its {expected} real-world effects."
-                self._scenario.report(Finding("partially", effect.name, summary, effect.events))
-                finding = 'happened in part. Neither "completed" nor "retry" is right'
-        self._scenario.add_sentence(f"An operator finds that {effect.label} {finding}.", essential=True)
+            self._store.finish(record, dedup_pb2.RECORD_STATE_RETRYABLE)
+            sentence = f"An operator finds that {effect.label} did not happen, and lets it be retried."
+        self._scenario.add_sentence(sentence, essential=True)
+
+    def _settle_as_done(self, record: dedup_pb2.Record, effect: EffectCall) -> str:
+        """Complete the record, report the effect if it is partial, and return the sentence for the story."""
+        similar = self._list_similar_calls(effect)
+        expected = min((len(each.events) for each in similar), default=0)
+        # If the call never returned, the operator's result is that of a similar call.
+        results = (each.result for each in (effect, *similar) if each.result is not None)
+        self._store.finish(record, dedup_pb2.RECORD_STATE_COMPLETED, next(results, b""))
+        omits_result = self._job.omits_results and self.trial is None
+        if omits_result:
+            record.result = b""
+
+        if effect.result is None and len(effect.events) < expected:
+            summary = f"{effect.label} stopped after {len(effect.events)} of its {expected} real-world effects."
+            self._scenario.report(Finding("partially", effect.name, summary, effect.events))
+            return f'An operator finds that {effect.label} happened in part. Neither "completed" nor "retry" is right.'
+        if omits_result:
+            return f"An operator finds that {effect.label} happened, and marks it as done, without a result."
+        return f"An operator finds that {effect.label} happened, and marks it as done."
+
+    def _list_similar_calls(self, effect: EffectCall) -> list[EffectCall]:
+        """Return the calls from uninterrupted runs with the same key, or else those with the same name."""
+        with_same_key = [each for each in self._job.reference if each.key == effect.key]
+        return with_same_key or [each for each in self._job.reference if each.name == effect.name]
 
     # ---- one attempt -------------------------------------------------------------------------------------------
 
     def _attempt(self, token: int) -> Report | None:
         """Run one attempt. Return the report that the client sends to the cluster, or None after a crash."""
         scenario = self._scenario
-        store = self._store
         message = self._history.start_attempt(token)
-        connection = MemoryConnection(store, scenario, message, self._quiet_s)
+        connection = MemoryConnection(self._store, scenario, message, self._quiet_s)
         connection.cap = self._history.cap
         view = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
         run = state_of(view)
 
-        # Connect the run to the scenario, in place of a worker.
-        run.stop = lambda: self._in_loop(self._cancel_handler)
-        scenario.stop = lambda fault: self._stop(run, fault)
-        self._task = None
-        run.callers = _Callers(store, scenario)
-        if self.trial is not None and self.trial.is_approved:
-            run.decisions = _Approvals()
+        self._connect_to_scenario(run)
+        self._enter_handler_context(view, token)
 
-        # Set up the handler's context. Fencing tokens count the attempts from 1.
-        day = token - 1 if self._fixed_day is None else self._fixed_day
-        wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
-        SpawnTracker().enter()
-        enter(view if is_async(self._job.handler) else SyncRun.of(view))
         try:
             outcome: Any = self._run_handler(run)
             # Only the client has noticed the timeout, so record it as the cluster would.
@@ -285,6 +284,22 @@ class Occurrence:
             subject = text.partition(" (")[0]  # without the call's arguments
             scenario.notices.setdefault((notice, subject), text)
         return connection.report
+
+    def _connect_to_scenario(self, run: RunState) -> None:
+        """Let the scenario stop and watch the run, in place of a worker."""
+        run.stop = lambda: self._in_loop(self._cancel_handler)
+        self._scenario.stop = lambda fault: self._stop(run, fault)
+        self._task = None
+        run.callers = _Callers(self._store, self._scenario)
+        if self.trial is not None and self.trial.is_approved:
+            run.decisions = _Approvals()
+
+    def _enter_handler_context(self, view: Run, token: int) -> None:
+        # Fencing tokens count the attempts from 1.
+        day = token - 1 if self._fixed_day is None else self._fixed_day
+        wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
+        SpawnTracker().enter()
+        enter(view if is_async(self._job.handler) else SyncRun.of(view))
 
     def _run_handler(self, run: RunState) -> Future[Any]:
         """Return the handler's result or error. Raise a failed assertion, which ends the exploration."""

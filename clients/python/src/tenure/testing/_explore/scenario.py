@@ -261,7 +261,11 @@ class Scenario:
         self._arm()
         self.add_sentence(_SENTENCES[fault].format(where), essential=True)
 
-        # These faults are errors that the handler can catch.
+        self._raise_if_catchable(fault, site)
+        self._stop_attempt(fault)
+
+    def _raise_if_catchable(self, fault: Fault, site: str) -> None:
+        """Raise the fault's error, if the fault is one that the handler can catch."""
         if fault == "timeout":
             raise self._timeout_error()
         if fault == "unreadable":
@@ -278,7 +282,7 @@ class Scenario:
                 call.own_error = deferral  # A real one comes from the call's function, so a replay raises it again.
             raise deferral
 
-        # The others stop the attempt.
+    def _stop_attempt(self, fault: Fault) -> None:
         self.stopped_by = fault
         if fault == "crash":
             # A dead process runs no cleanup code, so whatever happens from here on is undone later.
@@ -297,21 +301,21 @@ class Scenario:
         """Record new real-world effects now, while the task that caused them is still known."""
         with self._lock:
             if not self.crashed:
-                self._read()
+                self._record_new_entries()
 
     def poll(self) -> None:
         """Record new real-world effects. Raise Crash if the attempt has crashed."""
         with self._lock:
             if self.crashed:
                 raise Crash
-            self._read()
+            self._record_new_entries()
             if self.tripwire.armed:
                 # The tripwire should have injected the fault when the effect happened, but missed the effect. Inject
                 # the fault now. An error cannot be injected this late, because the call that would raise it has
                 # already returned.
                 self._inject_after(("crash", "shutdown", "kill"))
 
-    def _read(self) -> bool:
+    def _record_new_entries(self) -> bool:
         """Record the new entries of all polled sources, and return whether there were any.
 
         A nested call does nothing.
@@ -356,7 +360,7 @@ class Scenario:
 
     def _after_user_call(self) -> None:
         with self._lock:
-            if not self.crashed and self._read():
+            if not self.crashed and self._record_new_entries():
                 self._inject_after()
 
     def before_call(self, source: str) -> None:

@@ -124,7 +124,7 @@ def explore(
 
     world = World(effects, state, setup)
     next_template = _template(job, spec, due_ms + (gap_ms or DAY_MS))
-    explored = Job(handler, _template(job, spec, due_ms), next_template, spec, "missing_result" in faults)
+    explored = Job(handler, _template(job, spec, due_ms), next_template, spec, omits_results="missing_result" in faults)
     search = _Search(explored, world, keys or {}, may_repeat, faults, timeout_error)
     if asyncio._get_running_loop() is None:
         return search.run(interruptions, limit, seed)
@@ -192,7 +192,7 @@ class _Search:
                 if not any(map(_has_events, self.baselines)):
                     names = ", ".join(self.world.names)
                     raise AssertionError(f"none of the effects ({names}) happened. Does the handler use these objects?")
-                scenarios, sampled = self._interrupt(interruptions, limit, random.Random(seed))
+                scenarios, is_sampled = self._interrupt(interruptions, limit, random.Random(seed))
                 if not scenarios:
                     raise AssertionError(f"the handler has no point for these faults: {', '.join(self.faults)}")
                 checker = self._check(scenarios)
@@ -200,7 +200,7 @@ class _Search:
                 if suspects:
                     with memory.preserving(), self._noting_failed_setup():
                         self._check_variables(checker, scenarios, suspects)
-        used_seed = seed if sampled else None
+        used_seed = seed if is_sampled else None
         return Exploration(checker.problems(), count, len(checker.failing), used_seed, (*checker.notes(), *self.notes))
 
     def _check(self, scenarios: list[Scenario]) -> Checker:
@@ -221,13 +221,13 @@ class _Search:
         plans = choose_plans([each for each in scenarios if each not in failing])
         certain = [each for each in suspects if not each.may_be_fake]
         if certain:
-            found = LostState(certain, self._try, self.may_repeat).find(plans)
+            found = LostState(certain, self._play_trial, self.may_repeat).find(plans)
             if found:
                 scenario, finding = found
                 checker.add(scenario, [finding])
                 return
         if len(suspects) > len(certain):  # The others may be the test's fakes, so they only cause a note.
-            found = LostState(suspects, self._try, self.may_repeat).find(plans)
+            found = LostState(suspects, self._play_trial, self.may_repeat).find(plans)
             if found:
                 _, finding = found
                 self.notes.append(f"Note: in a new process, {finding.summary} {finding.hint}")
@@ -244,7 +244,7 @@ class _Search:
         except (AssertionError, LookupError) as error:
             self.notes.append(f"Note: variables were not checked, because setup fails after their reset: {error!r}")
 
-    def _try(self, plan: Plan, trial: Trial) -> Scenario:
+    def _play_trial(self, plan: Plan, trial: Trial) -> Scenario:
         """Play a scenario in which variables are reset. The test's own assertions need not hold there."""
         scenario = self._start_scenario(plan)
         occurrence = Occurrence(self.job, scenario, self.loop, HURRIED_S)
@@ -259,13 +259,7 @@ class _Search:
 
     def _check_next_occurrence(self, checker: Checker, scenarios: list[Scenario]) -> int:
         """Run the next occurrence at each point where a correct scenario waits for a person. Return their number."""
-        failing = set(checker.failing)
-        plans: dict[object, Plan] = {}  # one for each distinct point of waiting
-        for each in (self.baselines[0], *scenarios):
-            has_other_answers = any(each.answers) or self.references.has_changed_answer(each)
-            is_correct = each.ending == "succeeded" and each not in failing
-            if each.first_wait and is_correct and not has_other_answers:
-                plans.setdefault(each.first_wait, each.plan)
+        plans = self._choose_waiting_plans(scenarios, set(checker.failing))
         if "next_occurrence" not in self.faults or not plans:
             return 0
 
@@ -278,13 +272,23 @@ class _Search:
         if all(map(self._repeats_all_effects, in_sequence)):
             return 0
 
-        overlaps = [self._play(plan, "during_wait") for plan in plans.values()]
+        overlaps = [self._play(plan, "during_wait") for plan in plans]
         if any(checker.compare_overlaps(in_sequence, overlaps)):
             # Rule out chance with more undisturbed pairs.
             in_sequence += self._play_in_sequence(CONFIRMING_BASELINES)
             for scenario, findings in zip(overlaps, checker.compare_overlaps(in_sequence, overlaps), strict=True):
                 checker.add(scenario, findings)
         return len(overlaps)
+
+    def _choose_waiting_plans(self, scenarios: list[Scenario], failing: set[Scenario]) -> list[Plan]:
+        """Return one plan for each distinct point at which a correct scenario first waits for a person."""
+        plans: dict[object, Plan] = {}
+        for each in (self.baselines[0], *scenarios):
+            has_other_answers = any(each.answers) or self.references.has_changed_answer(each)
+            is_correct = each.ending == "succeeded" and each not in failing
+            if each.first_wait and is_correct and not has_other_answers:
+                plans.setdefault(each.first_wait, each.plan)
+        return list(plans.values())
 
     def _repeats_all_effects(self, pair: Scenario) -> bool:
         """Return whether the second of two undisturbed occurrences makes each effect of the first again."""
@@ -307,7 +311,8 @@ class _Search:
             if scenario.ending != "succeeded":
                 story = "\n".join(format_story(scenario))
                 raise AssertionError(f"the handler fails without any interruption:\n{story}") from scenario.error
-            if 0 < len(self.baselines) < BASELINES and _has_events(self.baselines[0]):
+            is_early_repeat = 0 < len(self.baselines) < BASELINES
+            if is_early_repeat and _has_events(self.baselines[0]):
                 self._check_reset(scenario)
             self.baselines.append(scenario)
             self.job.reference.extend(effect for effect in scenario.effects if effect.result is not None)
@@ -328,15 +333,13 @@ class _Search:
         """Run the scenarios that have interruptions. Return them, and whether they are only a random sample."""
         scenarios: list[Scenario] = []
         previous = self.baselines
-        sampled = False
+        is_sampled = False
         last_level = max(interruptions, 2)  # Fallbacks need a second level in any case.
         for level in range(1, last_level + 1):
-            # Each level adds one interruption to the plans of the previous level.
-            extended = ((*each.plan, point) for each in previous for point in each.further)
-            plans = list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
+            plans = self._extend_plans(previous)
             if len(plans) > limit:
                 plans = [plans[index] for index in sorted(chance.sample(range(len(plans)), limit))]
-                sampled = True
+                is_sampled = True
             played = (self._play(plan) for plan in plans)
             # Drop scenarios in which a planned interruption never happened. A handler that behaves randomly may not
             # reach the planned point.
@@ -348,7 +351,12 @@ class _Search:
                     self._repeat_fallback(each.plan, BASELINES - 1)
                 if level == interruptions:  # A run that has taken a fallback has not been interrupted yet.
                     previous = fallbacks
-        return scenarios, sampled
+        return scenarios, is_sampled
+
+    def _extend_plans(self, scenarios: list[Scenario]) -> list[Plan]:
+        """Return the distinct plans that add one interruption to the plan of one of the scenarios."""
+        extended = ((*each.plan, point) for each in scenarios for point in each.further)
+        return list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
 
     def _play(self, plan: Plan, next_occurrence: NextOccurrence = "never") -> Scenario:
         """Play a scenario with the hurried wait. Repeat it with a longer wait if that may have caused a hold."""

@@ -40,18 +40,22 @@ class Snapshot:
         if issubclass(kind, tuple):
             return list(value[: self._items_max])
         if issubclass(kind, _CONTAINERS):
-            if id(value) in self.containers or self.size + len(value) > self._items_max:
-                return []
-            items = _list_items(value)
-            self.containers[id(value)] = (value, items)
-            self.size += len(value)
-            return items
+            return self._note_items(value)
         is_data = kind is SimpleNamespace or _is_user_module(sys.modules.get(kind.__module__))
         # Without ``__dictoffset__``, an instance has no ``__dict__``.
         if not is_data or issubclass(kind, type) or not kind.__dictoffset__:
             return []
         self.has_methods |= any(type(each) is FunctionType and name[0] != "_" for name, each in vars(kind).items())
         return [vars(value)]
+
+    def _note_items(self, value: Any) -> list[Any]:
+        """Note and return a container's items. Return none if it is already noted, or exceeds the size limit."""
+        if id(value) in self.containers or self.size + len(value) > self._items_max:
+            return []
+        items = _list_items(value)
+        self.containers[id(value)] = (value, items)
+        self.size += len(value)
+        return items
 
     def is_current(self, value: object) -> bool:
         return value is self.value and all(itertools.starmap(_has_items, self.containers.values()))

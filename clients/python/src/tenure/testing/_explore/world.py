@@ -107,6 +107,9 @@ class World:
     def restore(self, snapshot: list[tuple[Any, Any]]) -> None:
         """Restore the containers from a snapshot, and discard the effects since the last poll."""
         self._refill(snapshot)
+        self._discard_new_effects()
+
+    def _discard_new_effects(self) -> None:
         for source in self.polled.values():
             source.read_new()
 
@@ -133,7 +136,7 @@ class World:
                 self._scripts[name], mock.side_effect = itertools.tee(self._scripts[name])
         if self._setup is not None:
             self._setup()
-        self.restore([])  # Discard the effects that the reset and the setup have caused.
+        self._discard_new_effects()  # The reset and the setup may have caused some.
 
     @contextmanager
     def intercept_mocks(self) -> Iterator[None]:
@@ -144,7 +147,7 @@ class World:
                 # unittest.mock creates a separate class for every mock, so patching `__call__` on the class affects
                 # only this mock.
                 kind = type(mock)
-                kind.__call__ = self._intercept(name, kind.__call__, hasattr(kind, "await_count"))
+                kind.__call__ = self._intercept(name, kind.__call__, is_async=hasattr(kind, "await_count"))
                 stack.callback(delattr, kind, "__call__")
             yield
 
@@ -153,7 +156,7 @@ class World:
         self._setup = None
         self.reset()
 
-    def _intercept(self, name: str, original: Callable[..., Any], is_async: bool) -> Callable[..., Any]:
+    def _intercept(self, name: str, original: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
         """Return a ``__call__`` for a mock that notifies the observer. A call that ends in doubt counts as happened."""
 
         @contextmanager

@@ -93,14 +93,17 @@ class FakeJobs(FakeRuns):
         if known != wanted.spec:
             change = job_pb2.JOB_CHANGE_CREATED if known is None else job_pb2.JOB_CHANGE_CHANGED
             revision += 1
-            self._revisions[name] = revision
-            self.jobs[name] = wanted.spec
-            self._applied_at[name] = (self.wall_ms(), self.advanced_ms)
-            if request.from_code:
-                self._from_code.add(name)
-            else:
-                self._from_code.discard(name)
+            self._store_job(name, wanted.spec, revision, is_from_code=request.from_code)
         return job_pb2.ApplyJobsResponse(jobs=[job_pb2.AppliedJob(name=name, change=change, revision=revision)])
+
+    def _store_job(self, name: str, spec: job_pb2.JobSpec, revision: int, *, is_from_code: bool) -> None:
+        self._revisions[name] = revision
+        self.jobs[name] = spec
+        self._applied_at[name] = (self.wall_ms(), self.advanced_ms)
+        if is_from_code:
+            self._from_code.add(name)
+        else:
+            self._from_code.discard(name)
 
     def _get_job(self, session: Session, number: int, request: job_pb2.GetJobRequest) -> Any:
         return job_pb2.GetJobResponse(job=self._describe_job(session.tenant, request.name))
@@ -147,15 +150,10 @@ class FakeJobs(FakeRuns):
         would make tests depend on the time of day.
         """
         for name, spec in self.jobs.items():
-            # Both clocks as they were when the job was applied. ``due_in_ms`` counts from then.
-            wall_ms, advanced_ms = self._applied_at.get(name, (0, 0))
-            schedule = spec.schedule
-            due_in_ms = shortest_gap_ms(spec.schedule)
-            if schedule.HasField("once_after_ms"):
-                due_in_ms = schedule.once_after_ms
-            elif schedule.HasField("once_wall_ms"):
-                due_in_ms = schedule.once_wall_ms - wall_ms
-            if due_in_ms is not None and self.advanced_ms + milliseconds - advanced_ms >= due_in_ms:
+            applied_wall_ms, advanced_before_ms = self._applied_at.get(name, (0, 0))
+            due_in_ms = _first_due_in_ms(spec.schedule, applied_wall_ms)
+            advanced_since_ms = self.advanced_ms + milliseconds - advanced_before_ms
+            if due_in_ms is not None and advanced_since_ms >= due_in_ms:
                 raise unsupported_error(f"schedules, and advance() may pass a due time of job {name!r}")
 
     # ---- workers -----------------------------------------------------------------------------------------------
@@ -220,13 +218,8 @@ class FakeJobs(FakeRuns):
 
     async def _call_retry_occurrence(self, request: job_pb2.RetryOccurrenceRequest, context: Any) -> Any:
         check_reason(request)
-        wanted = (request.job, request.due_wall_ms, request.sequence)
-        for each in self._triggered:
-            if (each.occurrence.job, each.occurrence.due_wall_ms, each.occurrence.sequence) == wanted:
-                break
-        else:
-            raise not_found("OCCURRENCE_NOT_FOUND", f"job {request.job} has no such occurrence")
-        occurrence = each.occurrence
+        triggered = self._require_triggered(request.job, request.due_wall_ms, request.sequence)
+        occurrence = triggered.occurrence
 
         if request.HasField("attempt") and request.attempt != occurrence.attempt:
             raise conflict("ATTEMPT_STALE", f"the occurrence's last attempt is {occurrence.attempt}")
@@ -238,14 +231,21 @@ class FakeJobs(FakeRuns):
 
         if not request.dry_run:
             check_can_trigger(spec)
-            each.history.retry()
-            each.history.spec = spec
-            each.backing_off = False
+            triggered.history.retry()
+            triggered.history.spec = spec
+            triggered.backing_off = False
             occurrence.error = ""
-            self._apply_outcome(each, Outcome(PENDING))
-            occurrence.retries = each.history.run.retries
+            self._apply_outcome(triggered, Outcome(PENDING))
+            occurrence.retries = triggered.history.run.retries
             self._dispatch()
         return job_pb2.RetryOccurrenceResponse(occurrence=self._describe_occurrence(occurrence))
+
+    def _require_triggered(self, job: str, due_wall_ms: int, sequence: int) -> _Triggered:
+        for each in self._triggered:
+            occurrence = each.occurrence
+            if (occurrence.job, occurrence.due_wall_ms, occurrence.sequence) == (job, due_wall_ms, sequence):
+                return each
+        raise not_found("OCCURRENCE_NOT_FOUND", f"job {job} has no such occurrence")
 
     def _trigger_job(self, session: Session, number: int, request: job_pb2.TriggerJobRequest) -> Any:
         return job_pb2.TriggerJobResponse(occurrence=self._trigger(session.tenant, request))
@@ -324,12 +324,16 @@ class FakeJobs(FakeRuns):
                     self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
                     unfinished[job] -= 1
                     continue
-                run = self.start_run(free[0], history)
-                occurrence.state = RUNNING
-                occurrence.reason = ""
-                occurrence.attempt = run.attempt
-                occurrence.run_id = run.run_id
-                occurrence.session_id = run.session_id
+                self._start_occurrence(each, session_id=free[0])
+
+    def _start_occurrence(self, triggered: _Triggered, session_id: str) -> None:
+        run = self.start_run(session_id, triggered.history)
+        occurrence = triggered.occurrence
+        occurrence.state = RUNNING
+        occurrence.reason = ""
+        occurrence.attempt = run.attempt
+        occurrence.run_id = run.run_id
+        occurrence.session_id = run.session_id
 
     def _end_run(self, run: job_pb2.Run, report: Report | None) -> None:
         super()._end_run(run, report)
@@ -388,6 +392,15 @@ class FakeJobs(FakeRuns):
     def _replace_switches(self, active: list[Any]) -> None:
         super()._replace_switches(active)
         self._dispatch()
+
+
+def _first_due_in_ms(schedule: job_pb2.Schedule, applied_wall_ms: int) -> int | None:
+    """Return the time from a job's definition to its only due time, or its shortest gap. None means never due."""
+    if schedule.HasField("once_after_ms"):
+        return schedule.once_after_ms
+    if schedule.HasField("once_wall_ms"):
+        return schedule.once_wall_ms - applied_wall_ms
+    return shortest_gap_ms(schedule)
 
 
 def _matches(job: str, pattern: str) -> bool:

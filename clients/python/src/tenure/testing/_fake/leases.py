@@ -152,14 +152,17 @@ class FakeLeases(FakeSwitches):
 
         if not request.wait_ms:
             return self._held_error(name)
-        queue = self.waiting.setdefault(name, [])
+        self._enqueue(session, number, request)
+        return None
+
+    def _enqueue(self, session: Session, number: int, request: lease_pb2.AcquireLeaseRequest) -> None:
+        queue = self.waiting.setdefault(request.name, [])
         is_new_request = not any((each.session, each.number) == (session, number) for each in queue)
         if is_new_request:
             waiter = Waiter(session, number, request)
             queue.append(waiter)
             queue.sort(key=lambda each: -each.request.priority)
             self._schedule_after(request.wait_ms, lambda: self._end_wait(waiter))
-        return None
 
     def _holder(self, name: str, token: int) -> Held:
         """Return the holder of a fencing token, or reject the token as stale or unknown."""

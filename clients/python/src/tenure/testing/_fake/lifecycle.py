@@ -30,6 +30,9 @@ DELAY_MIN_MS = 1_000
 POLL_MIN_MS = 5_000
 BACKOFF_MAX_MS = 60_000
 DOUBLINGS_MAX = 64
+DEFAULT_ATTEMPTS_MAX = 3
+DEFAULT_INITIAL_BACKOFF_MS = 1_000
+DEFAULT_MULTIPLIER_PERCENT = 200
 _CANNOT_ASK = "an at-most-once job cannot continue after a decision; set its delivery to at_least_once and retry"
 _SKIP = job_pb2.HOLDER_LOSS_POLICY_SKIP
 _HOLD = job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON
@@ -105,13 +108,13 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
     # A provider's failure is reported as a deferral, but its request may have been processed. So these come first.
     if last.failure.provider_failed and last.in_doubt:
         return _after_doubts(spec, last)
-    if last.failure.provider_failed and _at_most_once(spec):
+    if last.failure.provider_failed and _is_at_most_once(spec):
         return Outcome(FAILED, "at most once")
     if last.blameless:
         return _after_disturbance(spec, attempts)
     if last.has_doubts:
         return _after_doubts(spec, last)
-    if last.waits and _at_most_once(spec):
+    if last.waits and _is_at_most_once(spec):
         return Outcome(FAILED, f"approval_not_requested: {_CANNOT_ASK}")
     if last.waits:
         return Outcome(RETRYING)  # The doubles decide each request at once.
@@ -141,7 +144,7 @@ def _after_failure(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
 
     # The occurrence ends. Without a report, the worker has never acknowledged its interrupt.
     if last.report is None:
-        held = last.in_doubt or (_at_most_once(spec) and spec.on_holder_loss != _SKIP)
+        held = last.in_doubt or (_is_at_most_once(spec) and spec.on_holder_loss != _SKIP)
         return Outcome(UNKNOWN, f"{last.cause}: no acknowledgement", held)
     if last.cause:
         return Outcome(FAILED if last.cause == TIMEOUT else CANCELLED, last.cause)
@@ -159,7 +162,7 @@ def _after_doubts(spec: job_pb2.JobSpec, last: Attempt) -> Outcome:
         return Outcome(UNKNOWN, reason, held=True, awaits_effects=True)
     if cancelled:
         return Outcome(CANCELLED, last.cause)
-    return Outcome(UNKNOWN, "effects_settled: at most once", held=True) if _at_most_once(spec) else Outcome(RETRYING)
+    return Outcome(UNKNOWN, "effects_settled: at most once", held=True) if _is_at_most_once(spec) else Outcome(RETRYING)
 
 
 def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
@@ -169,10 +172,10 @@ def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Ou
 
     # The occurrence ends if another attempt is forbidden, or if the cap is used up.
     held = last.in_doubt or spec.on_holder_loss != _SKIP
-    may_rerun_after_loss = not _at_most_once(spec) and spec.on_holder_loss not in (_SKIP, _HOLD)
+    may_rerun_after_loss = not _is_at_most_once(spec) and spec.on_holder_loss not in (_SKIP, _HOLD)
     if last.report is None and not may_rerun_after_loss:
         return Outcome(UNKNOWN, "holder_lost", held)
-    if _at_most_once(spec) and not failure.nothing_done:
+    if _is_at_most_once(spec) and not failure.nothing_done:
         return Outcome(UNKNOWN, f"at most once: {'deferred' if failure.not_now else 'stopped'}", held)
     if last.cap_error and last.report is None:
         return Outcome(UNKNOWN, f"holder_lost: {OVER_CAP}", last.in_doubt, error=last.cap_error)
@@ -199,26 +202,26 @@ def _why_no_retry(spec: job_pb2.JobSpec, last: Attempt, failures: int) -> str:
         return "not retryable"
     elif retry.HasField("on_failure") and not retry.on_failure:
         return "no retries of failures"
-    if _at_most_once(spec):
+    if _is_at_most_once(spec):
         return "at most once"
     if last.cap_error:
         return OVER_CAP
-    return "attempts used up" if failures >= (retry.attempts_max or 3) else ""
+    return "attempts used up" if failures >= (retry.attempts_max or DEFAULT_ATTEMPTS_MAX) else ""
 
 
-def _at_most_once(spec: job_pb2.JobSpec) -> bool:
+def _is_at_most_once(spec: job_pb2.JobSpec) -> bool:
     return spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
 
 
-def _longest_ms(retry: job_pb2.RetryPolicy) -> int:
+def _longest_backoff_ms(retry: job_pb2.RetryPolicy) -> int:
     return retry.max_ms if retry.HasField("max_ms") else BACKOFF_MAX_MS
 
 
 def _backoff_ms(retry: job_pb2.RetryPolicy, step: int) -> float:
-    initial_ms = retry.initial_ms if retry.HasField("initial_ms") else 1_000
+    initial_ms = retry.initial_ms if retry.HasField("initial_ms") else DEFAULT_INITIAL_BACKOFF_MS
     power = min(max(step - 1, 0), DOUBLINGS_MAX)
-    multiplier = (retry.multiplier_percent or 200) / 100
-    return min(initial_ms * multiplier**power, _longest_ms(retry))
+    multiplier = (retry.multiplier_percent or DEFAULT_MULTIPLIER_PERCENT) / 100
+    return min(initial_ms * multiplier**power, _longest_backoff_ms(retry))
 
 
 def _deferral_ms(retry: job_pb2.RetryPolicy, report: job_pb2.FailRunRequest, in_a_row: int) -> float:
@@ -230,4 +233,4 @@ def _deferral_ms(retry: job_pb2.RetryPolicy, report: job_pb2.FailRunRequest, in_
         return named_ms
     # The backoff has an upper limit, but never shortens the named delay.
     doubled_ms = DELAY_MIN_MS << min(in_a_row - 1, DOUBLINGS_MAX)
-    return max(named_ms, min(doubled_ms, max(BACKOFF_MAX_MS, _longest_ms(retry))))
+    return max(named_ms, min(doubled_ms, max(BACKOFF_MAX_MS, _longest_backoff_ms(retry))))

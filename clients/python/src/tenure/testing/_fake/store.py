@@ -87,8 +87,16 @@ class Store:
         if request.peek:
             raise not_found("RECORD_NOT_FOUND", "no occurrence of the job has an outcome for this effect")
 
-        # Nothing prevents a new attempt. Its number is above 1 if a try in any occurrence may have happened.
         before = record or Record()
+        record = self._start_attempt(request, tenant, session_id, before, tries_elsewhere)
+        if run is not None:
+            self._attach_to_run(record, run, request, before)
+        return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
+
+    def _start_attempt(
+        self, request: dedup_pb2.BeginRecordRequest, tenant: str, session_id: str, before: Record, tries_elsewhere: int
+    ) -> Record:
+        """Store and return a new attempt. Its number is above 1 if a try in any occurrence may have happened."""
         record = Record(
             tenant=tenant,
             key=request.key,
@@ -105,17 +113,21 @@ class Store:
             cleared=before.cleared and not request.placement.stands_for,
         )
         self.records[request.key] = record
-        if run is not None:
-            if request.placement.ListFields():
-                record.placement.CopyFrom(request.placement)
-            if before.placement.after_loss:
-                _require_on_path(record, after_loss=True)
-            record.job = run.job
-            record.due_wall_ms = run.due_wall_ms
-            record.sequence = run.sequence
-            record.run_token = run.token
-            self.occurrence_of[record.key] = run.idempotency_key
-        return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
+        return record
+
+    def _attach_to_run(
+        self, record: Record, run: job_pb2.Run, request: dedup_pb2.BeginRecordRequest, before: Record
+    ) -> None:
+        """Make the record an effect of the run's occurrence. ``before`` is the record's previous attempt."""
+        if request.placement.ListFields():
+            record.placement.CopyFrom(request.placement)
+        if before.placement.after_loss:
+            _require_on_path(record, after_loss=True)
+        record.job = run.job
+        record.due_wall_ms = run.due_wall_ms
+        record.sequence = run.sequence
+        record.run_token = run.token
+        self.occurrence_of[record.key] = run.idempotency_key
 
     def finish(self, record: Record, state: Any, result: bytes = b"", error: str = "") -> None:
         if record.job and record.state == RECORD_STATE_IN_PROGRESS:
@@ -178,12 +190,7 @@ class Store:
     def save_step(self, run: job_pb2.Run, request: job_pb2.SaveStepRequest) -> None:
         """Save a step or a page of the journal. The first stored result of a step is kept."""
         if request.journal_page:
-            pages = self.pages.setdefault(run.idempotency_key, {})
-            # A different first page starts the journal again.
-            if request.journal_page == 1 and pages.get(request.key) != request.result:
-                pages.clear()
-            pages[request.key] = request.result
-            self._journal_revisions.setdefault(run.idempotency_key, self._next_revision())
+            self._save_journal_page(run, request)
             return
         steps = self.steps.setdefault(run.idempotency_key, {})
         step = steps.setdefault(request.key, job_pb2.GetStepResponse(position=len(steps)))
@@ -191,6 +198,14 @@ class Store:
             result = None if request.not_stored else request.result
             step.MergeFrom(job_pb2.GetStepResponse(result=result, saved_ms=self._now_ms()))
             self._step_revisions[run.idempotency_key, request.key] = self._next_revision()
+
+    def _save_journal_page(self, run: job_pb2.Run, request: job_pb2.SaveStepRequest) -> None:
+        pages = self.pages.setdefault(run.idempotency_key, {})
+        # A different first page starts the journal anew.
+        if request.journal_page == 1 and pages.get(request.key) != request.result:
+            pages.clear()
+        pages[request.key] = request.result
+        self._journal_revisions.setdefault(run.idempotency_key, self._next_revision())
 
     def evict_steps(self, occurrence: str) -> None:
         """Remove an occurrence's steps and its journal, as a cluster does that needs their space."""

@@ -30,7 +30,8 @@ export function withRecording(send: typeof fetch): typeof fetch {
     // Set if this polls a background response of this attempt: its waiting step, or its stored result.
     const known = isFetch ? memoryOf(run).background.get(endpoint) : undefined;
     // An enclosing step, effect or turn of the adapter stores its own result.
-    if (!known && (kindOf(method, path) !== "model" || run.state.scope.inside.length)) return send(input, init);
+    const isRecorded = known || (kindOf(method, path) === "model" && run.state.scope.inside.length === 0);
+    if (!isRecorded) return send(input, init);
     const headers = new Headers(init?.headers ?? original?.headers);
     const signal = init?.signal ?? original?.signal;
     signal?.throwIfAborted();

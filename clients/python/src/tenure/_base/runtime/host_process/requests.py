@@ -7,7 +7,7 @@ import importlib
 import inspect
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -44,17 +44,21 @@ def watch_requests(on_request: OnRequest) -> None:
         return
     with _wrapping:
         for library, methods in list(_unwrapped_senders.items()):
-            classes = [_find_class(library, name) for name, _ in methods]
-            if all(classes):  # Another thread may still be importing the library.
-                del _unwrapped_senders[library]
-                for sender, (_, method) in zip(classes, methods, strict=True):
-                    setattr(sender, method, _wrap_sender(getattr(sender, method)))
-                # In these two libraries, the wrapped method is not given the request, so a further wrapper has to see
-                # it.
-                if library == "http.client":
-                    _wrap_connection(classes[0])
-                elif library == "aiohttp":
-                    _wrap_aiohttp_request(_find_class(library, "ClientRequest"))
+            _wrap_library_if_loaded(library, methods)
+
+
+def _wrap_library_if_loaded(library: str, methods: Sequence[tuple[str, str]]) -> None:
+    classes = [_find_class(library, class_name) for class_name, _ in methods]
+    if not all(classes):  # Another thread may still be importing the library.
+        return
+    del _unwrapped_senders[library]
+    for sender, (_, method) in zip(classes, methods, strict=True):
+        setattr(sender, method, _wrap_sender(getattr(sender, method)))
+    # In these two libraries, the wrapped method is not given the request, so a further wrapper has to note it.
+    if library == "http.client":
+        _wrap_connection(classes[0])
+    elif library == "aiohttp":
+        _wrap_aiohttp_request(_find_class(library, "ClientRequest"))
 
 
 def _find_class(library: str, name: str) -> Any:
@@ -62,8 +66,9 @@ def _find_class(library: str, name: str) -> Any:
     if found is None or library != "http.client":
         return found
     # While a cassette of vcrpy is in use, the module's attribute is a temporary class.
-    classes = [each for each in object.__subclasses__() if each.__name__ == name and each.__module__ == library]
-    return classes[0] if classes and found not in classes else found
+    originals = [each for each in object.__subclasses__() if each.__name__ == name and each.__module__ == library]
+    is_replaced = bool(originals) and found not in originals
+    return originals[0] if is_replaced else found
 
 
 def _wrap_connection(connection: Any) -> None:

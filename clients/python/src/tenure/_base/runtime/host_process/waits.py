@@ -26,8 +26,12 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
         return False
     if isinstance(waiter, asyncio.Task) or type(waiter).__name__ == "_GatheringFuture":
         return True
-    # A plain future does not show what completes it, so follow the awaits to the innermost coroutine.
-    awaited: Any = task.get_coro()
+    # A plain future does not show what completes it.
+    return _awaits_synchronization(task.get_coro())
+
+
+def _awaits_synchronization(awaited: Any) -> bool:
+    """Follow a coroutine's awaits inward, and return whether they end at a lock, a queue, a task or a thread."""
     module = ""
     function = ""
     while (frame := getattr(awaited, "cr_frame", None)) is not None:

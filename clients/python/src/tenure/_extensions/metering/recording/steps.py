@@ -97,8 +97,8 @@ class RequestStep:
             entry.answered = True
             return result
 
-        # ``bool`` selects the results to store, so None is not stored.
-        step = Step(run, Call(self.key, NAME, self._detail), bind_work(driver, perform), bool)
+        call = Call(self.key, NAME, self._detail)
+        step = Step(run, call, bind_work(driver, perform), keeps=lambda result: result is not None)
         step.kind = job_pb2.CALL_KIND_MODEL
         step.turn = self._turn
         # A stream outlasts its step, so the step only borrows the entry that people see.
@@ -128,7 +128,8 @@ class RequestStep:
     def _note_replay(self, stored: Stored) -> None:
         """Account for a stored response. Show a notice if its system prompt had other dates."""
         self.reach()
-        account_of(self.run).charge(0, 0)  # A run that reports no cost would be charged its allowance.
+        # A run that reports no cost would be charged its allowance.
+        account_of(self.run).charge(usd_micros=0, tokens=0)
         if stored["dates"] != self.identity.dates:
             self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{stored['dates']}")
 
@@ -157,16 +158,20 @@ class RequestStep:
         dated = f"{undated}-{dates}"
         # The first dates that this request is seen with get the undated key, so a replay on another day finds it.
         is_first = self.memory.first_dates.setdefault(digest, dates) == dates
+        must_check_store = bool(dates) and self.run.message.may_have_steps
+        if not must_check_store:
+            return undated if is_first else dated
+
         # Requests may arrive in another order in a replay, so the stored steps overrule which one is first.
-        if dates and self.run.message.may_have_steps:
-            dated_step = await self._peek(driver, dated)
-            if dated_step.saved_ms:
-                return dated
-            if not is_first:
-                undated_step = await self._peek(driver, undated)
-                if undated_step.result:
-                    is_first = json.loads(undated_step.result)["dates"] == dates
-        return undated if is_first else dated
+        dated_step = await self._peek(driver, dated)
+        if dated_step.saved_ms:
+            return dated
+        if is_first:
+            return undated
+        undated_step = await self._peek(driver, undated)
+        if undated_step.result and json.loads(undated_step.result)["dates"] == dates:
+            return undated
+        return dated
 
     async def _peek(self, driver: Driver, group: str) -> Any:
         """Fetch the first stored step of a group, without replaying it."""
@@ -189,7 +194,7 @@ class RequestStep:
 
         call = Call(f"{self.key}-end")
         turn = await Turn(self.run, call.key).enter(driver)
-        with self.run.calling(call, None, None):
+        with self.run.calling(call, kind=None, arguments=None):
             await turn.run(driver, call, save)
 
     def fail(self, error: BaseException | str) -> None:

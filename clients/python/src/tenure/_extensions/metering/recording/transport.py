@@ -87,7 +87,10 @@ class Recording:
         if stored is None or is_live:
             return self._response
 
-        # This is a replay. The SDK may go on to poll a background response, and must get the stored one.
+        return self._replay(step, stored)
+
+    def _replay(self, step: RequestStep, stored: Stored) -> Any:
+        # The SDK may go on to poll a background response, and must get the stored one.
         if stored["background"]:
             step.memory.background[f"{self._url}/{stored['background']}"] = stored
         if step.identity.is_stream:
@@ -109,7 +112,8 @@ class Recording:
             response_id = tape.reader.id
         if tape.is_success:
             return tape.pack(step.identity.dates, response_id)
-        if not (tape.is_pending and response_id):
+        can_be_polled = tape.is_pending and bool(response_id)
+        if not can_be_polled:
             raise RequestFailed("the response is an error" if tape.has_failed else "the response is incomplete")
         if resumed is None:
             await step.save_ticket(self._driver, response_id)
