@@ -215,8 +215,9 @@ export class Agent implements AsyncDisposable {
   close(): Promise<void> {
     const closed = this.#close();
     // A handler or a leader must not wait for its own end.
-    const callers = [currentRun.getStore()?.context.connection, leadingIn.getStore()];
-    return callers.includes(this.#connection) ? Promise.resolve() : closed;
+    const isInOwnHandler = currentRun.getStore()?.context.connection === this.#connection;
+    const isInOwnLeader = leadingIn.getStore() === this.#connection;
+    return isInOwnHandler || isInOwnLeader ? Promise.resolve() : closed;
   }
 
   /** Calls `close` at the end of an `await using` block. */
@@ -309,7 +310,7 @@ export class Agent implements AsyncDisposable {
     const isLeading = () => [...this.#leaders.values()].some((each) => each.working);
     this.#closed ??= Promise.allSettled([this.#served, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
       .then(() => stopLeases(this.#connection))
-      // If a leader ignores its signal, the forced exit must come before the lease passes on.
+      // A leader that ignores its signal is still at work, so its lease is left to expire instead of being released.
       .then(() => this.#connection.close({ releases: !isLeading() }));
     // This makes `#served` settle, which the chain above waits for.
     this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);

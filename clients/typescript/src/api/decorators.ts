@@ -102,7 +102,7 @@ export function effect<A extends unknown[], T, This = unknown>(
   const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
   const wrapped = wrap("effect", name, fn, options, (state, call, { key, values, shown, self, args }) => {
     const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
-    // A rejection still counts after a deploy has removed the option.
+    // An approver's rejection still counts after a deploy has removed the option `approval`.
     const checksApproval = approval !== false || state.context.message.decisions.length > 0;
     return performEffect(state, call, decoratedEffectSuffix(name, values, key), {
       policy: { decorated: true, repeat: inDoubt !== "throw" },
@@ -149,12 +149,12 @@ function wrap<A extends unknown[], T, This>(
   // `map` and agent frameworks pass further arguments. Those that the function cannot see do not identify a call.
   const source = Function.prototype.toString.call(fn);
   const hasFixedParameters = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source);
-  const visible = hasFixedParameters ? fn.length : undefined;
+  const visibleCount = hasFixedParameters ? fn.length : undefined;
   const secrets = findSecretParameters(source);
 
   /** Identifies and performs one call. It is rejected if the arguments that identify it change before `fn` starts. */
   async function start(state: RunState, self: This, args: A): Promise<Awaited<T>> {
-    const { values, shown, masked } = readArguments(args.slice(0, visible), secrets);
+    const { values, shown, masked } = readArguments(args.slice(0, visibleCount), secrets);
 
     let key: unknown;
     try {
@@ -182,14 +182,15 @@ function wrap<A extends unknown[], T, This>(
     if (state.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
 
     const work = async (): Promise<Awaited<T>> => {
-      // The engine checks an effect itself, while its record can still be ended as not done.
+      // For an effect, replay/effects.ts calls `check` earlier, so that a failed check leaves no doubt.
       if (kind === "step") check();
       try {
         return await fn.apply(self, args);
       } finally {
+        // If an effect has changed its arguments, a second call with the same objects would look like new work.
         try {
           if (kind === "effect" && current() !== identity) state.mutated.add(current());
-        } catch {} // The function has removed its key.
+        } catch {} // `current` throws if `fn` has removed the property that is its key.
       }
     };
     // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.

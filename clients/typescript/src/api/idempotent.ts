@@ -79,7 +79,10 @@ export function idempotent<A extends unknown[], T>(
         // A handler may still make calls while the agent closes, because the worker waits for it.
         const closed = closing.has(connection) && !currentRun.getStore();
         const work = () => fn.apply(this, args);
-        if (!closed && session.remainingMs() > 0) return track(connection, attempt.perform(work, policy));
+        const mayStart = !closed && session.remainingMs() > 0;
+        if (mayStart) return track(connection, attempt.perform(work, policy));
+
+        // Free the key, because its work will not start.
         await attempt.fail("the caller gave up before it began", "notDone");
         if (closed) throw new AgentClosed("the agent is being closed", { reason: "CLIENT_CLOSED" });
         throw new SessionLost("the session ended before the function was called", { reason: "SESSION_LOST" });
@@ -96,7 +99,7 @@ function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
   const { context: run, state } = currentRun.getStore() ?? {};
   state?.handOver.unfinished.add(call);
   void Promise.allSettled([call]).then(() => state?.handOver.unfinished.delete(call));
-  // The caller can also be left over from a run that has ended, or belong to a run of another agent.
+  // A live run of this agent waits for the call itself. For any other caller, `finishCalls` does.
   if (run?.connection === connection && run.remainingMs() > 0) return run.track(call);
   const calls = running.get(connection) ?? new Set();
   calls.add(call);

@@ -158,7 +158,8 @@ export class Run<Payload = unknown> {
     const signal = isInsideEffect ? this.signal : this.#attempt.signal;
     const work = () =>
       runCommand(this.#attempt, signal, argv, options).catch((error) => {
-        if (error instanceof RunEnded) this.#state.reject(error, error); // The handler may catch it and return.
+        // The attempt must fail after a stopped command, even if the handler catches this error.
+        if (error instanceof RunEnded) this.#state.reject(error, error);
         throw error;
       });
     return this.#calls.start("run.command", work, "command");

@@ -167,9 +167,10 @@ export class Account implements Costs {
     this.release({}, toAmount(cost));
     const rejection = this.#rejection;
     const total = this.#total();
-    // A reservation that has since ended below its amount may have left enough of the budget.
-    if (rejection && UNITS.every((unit) => total[unit] >= rejection.total[unit]))
-      throw this.#overBudget(rejection.answer, total);
+    if (!rejection) return;
+    // The total falls when a reservation ends below its amount. The budget may then suffice again.
+    const isStillExhausted = UNITS.every((unit) => total[unit] >= rejection.total[unit]);
+    if (isStillExhausted) throw this.#overBudget(rejection.answer, total);
   }
 
   /** Sets `amount` aside, and first asks for a larger allowance if that is necessary. */
@@ -187,7 +188,7 @@ export class Account implements Costs {
       const needed = this.#total(amount);
       if (this.#fits(needed)) break;
 
-      // Only one request is sent at a time, and the answer to this one may already raise the allowance.
+      // Only one request is sent at a time. The answer to the open request may already raise the allowance.
       if (this.#inFlight) {
         await unlessAborted(this.#inFlight, signals);
         continue;
@@ -208,7 +209,10 @@ export class Account implements Costs {
     for (const unit of UNITS) this.#open[unit] += amount[unit] ?? 0;
   }
 
-  /** Ends a reservation. A unit that is not `known` counts as unconfirmed, with the reserved amount or `atLeast`. */
+  /**
+   * Ends a reservation, and counts the `known` cost as spent. For a unit that `known` lacks, the larger of `reserved`
+   * and `atLeast` counts instead, as unconfirmed for this `cause`.
+   */
   release(
     reserved: Partial<Amount>,
     known: Partial<Amount>,
@@ -242,8 +246,8 @@ export class Account implements Costs {
   }
 
   /**
-   * Runs a step or an effect, and adds to `#saved` the costs that the next attempt will not have. That attempt repeats
-   * only the last try, and only if it failed.
+   * Runs one try of a step or an effect. After a success, its cost counts as `#saved`, because the next attempt replays
+   * the result. The cost of a failure counts as saved only once another try has started.
    */
   async saving<T>(key: string, work: () => Promise<T>): Promise<T> {
     // This try supersedes an earlier one that failed, so the next attempt will not repeat that one.
@@ -278,7 +282,8 @@ export class Account implements Costs {
     const inDoubt = perUnit((unit) => this.#inDoubt[unit] + this.#open[unit]);
     if (UNITS.some((unit) => this.#open[unit])) this.#countCause("unsettled");
     if (total.micros || total.tokens) this.#assumeUnreported(total, inDoubt);
-    // A job that never reports a cost must still be charged for its success, so the cluster decides that case.
+    // For an empty report, the cluster charges its estimate. An attempt that has only replayed reports 0 instead,
+    // unless it has succeeded: a job that never states a cost must still be charged once.
     const isFreeReplay = this.hasReplayed && !this.hasPerformed && !hasSucceeded;
     this.#final = this.#statedUnits.size || isFreeReplay ? this.#toReport(total, inDoubt) : {};
     return this.#final;
@@ -304,7 +309,7 @@ export class Account implements Costs {
   async settleLost(): Promise<void> {
     const { connection, session, message, log } = this.#context;
     const request = { runId: message.runId, sessionId: session.id, ...this.finish() };
-    // Like a hand-over, the loss only splits the work, and must not add another estimate.
+    // A run that continues earlier work and states no cost reports 0, so that the estimate is not charged twice.
     if (this.hasReplayed) request.spent ??= create(CostSchema);
     const hadAllowance = message.share || this.#allowance.version;
     if (!request.spent || !hadAllowance) return;

@@ -59,10 +59,12 @@ export class Approvals {
     private readonly path: Path,
   ) {}
 
-  /** Returns whether a new effect must not start in this attempt. One that has begun may finish, with all its parts. */
+  /**
+   * Returns whether an effect must wait for its own approval or for that of another call. `isAfterRequest` is false if
+   * the effect was admitted before any call requested an approval.
+   */
   async mustWait(site: Site, approval: Approval | undefined, isAfterRequest: boolean): Promise<boolean> {
     if (approval && (await this.#ask(site, approval))) return true;
-    // The call needs no decision itself. It may still have to wait if another call has asked for one before it.
     if (!isAfterRequest) return false;
     const isInEffect = site.inside.some((id) => this.#isActing(id));
     return decideBesideRequests({ hasRequests: this.requests.size > 0, isInEffect }).action === "wait";
@@ -74,7 +76,7 @@ export class Approvals {
     let verdict: ActionDecision | undefined;
     try {
       verdict = this.#findVerdict(describe(site, approval));
-    } catch {} // Nobody can have seen these arguments.
+    } catch {} // Arguments that cannot be shown to an approver have no verdict.
     const { action } = decideApproval(verdict, { isNeeded: false });
     if (verdict && action === "replay") throw rejection(site.name, verdict);
   }
@@ -96,7 +98,10 @@ export class Approvals {
     });
   }
 
-  /** Calls the function of an effect. If a call inside it waits, it waits too, even if it has caught that error. */
+  /**
+   * Calls an effect's function.
+   * If a nested call waits for approval, so does the effect, even if it catches the error.
+   */
   async enclose<T>(site: Site, log: RequestLog, work: () => T | PromiseLike<T>): Promise<T> {
     const id = callId(site.key);
     this.#begun.set(id, { name: site.name, log });

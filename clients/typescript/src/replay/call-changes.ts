@@ -51,11 +51,12 @@ export class Recording implements ChangingCall {
     return this.lineage.some((each) => each.hasReturned && each.#hasResult && !each.whyLost);
   }
 
-  /** Lets a function that is about to run see the changes of the calls that are being replayed beside it. */
+  /** Restores the changes of this loop's replayed calls, so that this call's function sees them when it starts. */
   async catchUp(): Promise<void> {
     const { replay, restorer } = this.state;
     await replay.order.waitForReads();
     restorer.restore((call) => call.loop.key === this.loop.key, { isAheadOfWork: true });
+    // Each tool call has a `loop` object of its own, so this selects the calls inside the same tool call.
     const isEarlierInTool = (call: ChangingCall) => call.loop === this.loop;
     await settleChanges(this.state, isEarlierInTool);
   }
@@ -113,7 +114,7 @@ export class Recording implements ChangingCall {
   /** Takes the changes of a replayed outcome. They are restored when the call returns. */
   async load(text: string): Promise<void> {
     const { context, restorer } = this.state;
-    // Identical calls of an effect are one, so only the first loop gets its changes.
+    // Two loops can make the same call of an effect. Its function ran once, so only the first loop gets the changes.
     const firstLoop = restorer.loops.get(this.about.key) ?? this.loop.key;
     if (!text || firstLoop !== this.loop.key) return;
     restorer.loops.set(this.about.key, this.loop.key);

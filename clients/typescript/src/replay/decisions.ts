@@ -104,7 +104,10 @@ const WAIT: Decision = { action: "wait", why: "" };
 
 // ---- a call that failed in an earlier attempt. Steps and effects both start here
 
-/** Returns whether a failed effect goes to its record, because the cluster must learn that this run has met it. */
+/**
+ * Returns whether an earlier attempt has left the effect in doubt, and nobody has settled it. Such a call asks its
+ * record instead of replaying its error, so that the cluster learns that this run has met the doubt.
+ */
 export function isStillInDoubt(facts: Facts, entry: Entry, key: string): boolean {
   const state = facts.effects.get(key)?.state;
   return entry.doubt && (state === RecordState.IN_PROGRESS || state === RecordState.UNKNOWN);
@@ -114,7 +117,7 @@ export function isStillInDoubt(facts: Facts, entry: Entry, key: string): boolean
 export function decideFailedCall(facts: Facts, entry: Entry, call: FailedCall): Decision {
   if (mustTryAgain(facts, entry, call)) return RUN;
   if (!call.isRebuilt) return { action: "hold", why: "", holdsPath: true };
-  // A retry may have changed the arguments. If not, the verdict still rejects the call.
+  // A rejected call that follows a retried call may have new arguments. With the old ones, it is rejected again.
   if (call.isRejection && entry.owed >= Owed.CALL) return RUN;
   return REPLAY;
 }
@@ -122,17 +125,21 @@ export function decideFailedCall(facts: Facts, entry: Entry, call: FailedCall): 
 /** Returns whether the recorded error cannot be thrown, and another try is allowed. */
 function mustTryAgain(facts: Facts, entry: Entry, call: FailedCall): boolean {
   const outdated = isOutdated(facts, entry, call);
-  // Throwing it would stop the attempt, and leave the enclosing effect in doubt.
+  // Throwing an outdated error would stop the attempt, and leave the enclosing effect in doubt.
   if (outdated && call.isInEffect) return true;
   const isAllowed = outdated || facts.isCleared(BigInt(entry.failed_token));
-  return isAllowed && (!call.isRebuilt || call.lacksParts);
+  const isFullyRebuilt = call.isRebuilt && !call.lacksParts;
+  return isAllowed && !isFullyRebuilt;
 }
 
-/** Returns whether an operator has settled the recorded error since, or has retried the success that had it. */
+/**
+ * Returns whether an operator has settled the error's doubt, or has retried an occurrence
+ * that succeeded despite it.
+ */
 export function isOutdated(facts: Facts, entry: Entry, call: { isOvercome: boolean }): boolean {
-  const wasRetried = entry.failed_token <= facts.run.succeededToken;
-  // Callers have ruled out an open doubt, so `doubt` means one that has been settled.
-  return entry.doubt || (wasRetried && !call.isOvercome);
+  if (entry.doubt) return true; // Callers have checked `isStillInDoubt`, so this doubt is settled.
+  const precedesRetriedSuccess = entry.failed_token <= facts.run.succeededToken;
+  return precedesRetriedSuccess && !call.isOvercome;
 }
 
 // ---- a step
@@ -166,13 +173,15 @@ export function decideOtherArguments(facts: Facts, call: EffectCall, given: { ha
   return { action: "hold", why, holdsPath: true };
 }
 
-/** Returns whether a new effect stops the attempt: it looks like the next try of a doubt, and not the next item. */
+/** Returns whether a new effect without a key looks like the handler's retry of an effect that is now in doubt. */
 export function mayRepeatDoubt(facts: Facts, call: EffectCall): boolean {
   if (!facts.doubts.size || call.keyDefinition || !call.isWrapped) return false;
   const ownArguments = call.digests.split(".").slice(0, -1); // The last digest is that of `this`.
   for (const doubt of facts.doubts.values()) {
+    if (doubt.name !== call.name) continue;
     const sharesArgument = ownArguments.some((each) => doubt.digests.includes(each));
-    if (doubt.name === call.name && (sharesArgument || facts.hasRepeatedStepSinceDoubt)) return true;
+    // A repeated step, such as a second draft of an email, can give the same work entirely new arguments.
+    if (sharesArgument || facts.hasRepeatedStepSinceDoubt) return true;
   }
   return false;
 }
@@ -217,7 +226,7 @@ export function decideEffect(facts: Facts, call: EffectCall, given: { mayWait: b
   return holdNewEffect(facts, call, [first.value, ...unreached]);
 }
 
-/** Returns whether a record that answers "in doubt" stops the attempt. */
+/** Returns whether the effect's doubt comes from an earlier attempt, and so stops this one. See the rule Doubt. */
 export function isEarlierDoubt(facts: Facts, call: EffectCall): boolean {
   // After a restore, each new effect is put in doubt anyway, and a person can settle them together.
   if (facts.run.restored) return false;
@@ -229,7 +238,7 @@ export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, try
   if (answer === "not_found") return RUN;
   if (answer === "found") return REPLAY;
   const record = facts.effects.get(call.key);
-  // If a person has answered for the last try, asking again would never end.
+  // The answer is unclear. If an operator has already allowed this try, another hold would ask them forever.
   if (record?.resolved && record.attempt === tryNumber - 1) return RUN;
   // The older forms take an unclear answer for the result.
   return call.decorated ? { action: "hold", why: "" } : REPLAY;
@@ -310,8 +319,9 @@ function isReached(facts: Facts, record: Record): boolean {
   // Its enclosing call has since succeeded without it, so replaying that call does not cover it.
   if (facts.leftOut.size && facts.leftOut.has(facts.idOf(record.key))) return false;
   if (enclosingIds(record).some((id) => facts.replayed.has(id))) return true;
+  if (!facts.hasLoadedCheckpoint) return false;
   const hasEnded = record.state !== RecordState.IN_PROGRESS;
-  return facts.hasLoadedCheckpoint && hasEnded && record.endedRevision <= facts.run.checkpointRevision;
+  return hasEnded && record.endedRevision <= facts.run.checkpointRevision;
 }
 
 /** Returns whether `call` need not wait for the record, by the rules Owed effects and Keys. */
@@ -325,18 +335,22 @@ function isExcused(facts: Facts, record: Record, call: EffectCall): boolean {
 /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
 function isKnownByKey(facts: Facts, record: Record, call: EffectCall): boolean {
   if (!facts.hasDecoratedCall) return false;
-  // A loss that was known before this attempt has already erased the record's definition.
+  // By the rule Loss, a key excuses nothing after a loss. After an earlier attempt's loss, `definition` below is "".
   if (record.begunMs >= facts.lostStepMs || facts.followsUnreachedRequest(record)) return false;
   const definition = record.placement?.keyDefinition ?? "";
-  if (record.name === call.name && definition !== call.keyDefinition) return false;
+  const isKeyRedefined = record.name === call.name && definition !== call.keyDefinition;
+  if (isKeyRedefined) return false;
   return facts.isDefined(record.name, definition);
 }
 
-/** Returns whether the handler may come to `record` only after the effect that it now tries again. */
+/**
+ * Returns whether the handler may call the effect of `record` only after the effect that it now tries again, whose
+ * record is `lastTry`. Waiting for `record` would then always end in a hold. See the rule Another try.
+ */
 function isAfterTry(facts: Facts, record: Record, lastTry: Record): boolean {
-  // A hold has a record, but has never started.
-  const wasTried = !lastTry.placement?.standsFor && lastTry.begunMs > 0n;
-  // The attempts up to this token have come past the effect, so their other effects may follow it.
+  const isHold = Boolean(lastTry.placement?.standsFor);
+  const wasTried = !isHold && lastTry.begunMs > 0n;
+  // The attempts up to this token may have continued past the effect. After a clear rejection, none counts.
   const passedToken = lastTry.rejected ? 0n : lastTry.runToken;
   if (record.runToken <= passedToken) {
     // After a loss, the effects before this one have to show that the handler still has the same answers.

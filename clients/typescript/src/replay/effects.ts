@@ -87,7 +87,8 @@ class Effect<T> {
   async run(): Promise<T> {
     const { state, key } = this;
     this.#checkCall();
-    // While it runs, the effect counts as a doubt for a tool that ends without waiting for it.
+    // A tool may return without awaiting this effect.
+    // Listing the effect as a doubt while it runs stops that tool's loop.
     const running = { error: `${quoted(this.call.name)} still runs`, inside: this.#effect.inside };
     state.doubts.set(key, running);
     try {
@@ -96,13 +97,14 @@ class Effect<T> {
       this.turn.bindEarlierErrors();
       return value;
     } catch (error) {
-      // A fallback may rest on a person's rejection, even if a replay comes with other arguments.
-      const isDecision = error instanceof ApprovalRejected && error.facts.actor;
-      if (isDecision && !this.state.hasStoppedEffects) this.turn.ownErrors.add(error);
+      // The handler may catch a person's rejection and start a fallback. As the call's own error, the rejection goes
+      // into the journal, so later attempts take the same branch. A request that has only expired has no actor.
+      const isRejectedByPerson = error instanceof ApprovalRejected && error.facts.actor;
+      if (isRejectedByPerson && !this.state.hasStoppedEffects) this.turn.ownErrors.add(error);
       throw error;
     } finally {
-      // `#perform` may have replaced the entry with a real doubt, which stays.
-      if (state.doubts.get(key) === running) state.doubts.delete(key);
+      const hasOnlyRunningMark = state.doubts.get(key) === running; // `#perform` replaces it after a real doubt.
+      if (hasOnlyRunningMark) state.doubts.delete(key);
     }
   }
 
@@ -143,14 +145,15 @@ class Effect<T> {
       if (waits) await this.#awaitApproval();
     }
 
-    // An effect that has come this far before a request may continue.
+    // Read this before waiting: an approval that another call requests from now on does not delay this effect.
     const isAfterRequest = approvals.requests.size > 0;
     const admission = rules.admission ?? (await path.admit(this.#effect));
     const begin = () => this.#beginAndEnd(admission, isAfterRequest);
     // A completed effect is only read, so a shutdown or a hand-over need not wait for it.
     if (facts.effects.get(key)?.state === RecordState.COMPLETED) return begin();
     if (!admission.hold && this.turn.changes) await this.turn.changes.catchUp();
-    // The replica may have begun to stop since. A hold may then be about a call that only waits for the hand-over.
+    // A shutdown may have begun during the waits above. The hand-over then goes before a hold, because the effect that
+    // was not reached may belong to a task that only waits for the hand-over.
     if (this.#isNewWork) await handOver.admit(this.call, this.turn);
     return context.effects.during(
       { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
@@ -197,7 +200,10 @@ class Effect<T> {
     state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
   }
 
-  /** Returns the outcome that another occurrence has, before this one would ask a person or be held for it. */
+  /**
+   * Returns another occurrence's outcome of an effect with job scope, if there is one. Checking that early avoids an
+   * approval request or a hold for work that is already done.
+   */
   async #findInJob(): Promise<BeginRecordResponse | undefined> {
     const { context, path } = this.state;
     const mayNeedAPerson = this.rules.approval || context.message.hasEffects;
@@ -257,7 +263,7 @@ class Effect<T> {
       }
     } catch (error) {
       if (!(error instanceof RecordInProgress)) throwAsRunEnded(error);
-      this.turn.ownErrors.add(error); // This is the call's answer, so the handler may skip the item.
+      this.turn.ownErrors.add(error); // Another occurrence has the effect. The handler may catch this and succeed.
       facts.noteNotBegun(key);
       throw error;
     }
@@ -267,7 +273,8 @@ class Effect<T> {
   #place(standsFor: string) {
     const { context, path } = this.state;
     const { decorated, keyDefinition, inside, digests, hasJobScope } = this.#effect;
-    // A later attempt repeats a step that was not stored, so it must reach this effect, whatever its form or key.
+    // A step that was not stored may answer differently in a later attempt, which must then reach this effect.
+    // Recording the effect as decorated and without a key definition enforces that.
     const form = path.stepNotStored ? { decorated: true } : { decorated, keyDefinition };
     const placement = { ...form, inside: inside.join("/"), standsFor };
     if (!supports(context.message, "journal")) return placement;
@@ -305,9 +312,10 @@ class Effect<T> {
       return attempt.keep(found as T, rules.policy);
     }
 
-    // No earlier try can have happened, or the lookup has ruled that out.
-    attempt.untried = supports(message, "paths") && (!mayHaveHappened || rules.lookup !== undefined);
-    // The earlier check has skipped an effect that may have happened. Its next try needs the approval too.
+    const isEarlierTryRuledOut = !mayHaveHappened || rules.lookup !== undefined;
+    attempt.untried = supports(message, "paths") && isEarlierTryRuledOut;
+    // `#replayOrPerform` checks the approval only for an effect that has certainly not happened.
+    // This covers the others.
     const waits = await this.#mustAwaitApproval({ isAfterRequest }).catch(giveUp);
     try {
       call.check?.();
@@ -381,11 +389,12 @@ class Effect<T> {
     }
     this.#compareWithFirstCall(begun);
 
-    // `resolved` means that an operator has settled the record.
+    const isSettledByOperator = begun.record?.resolved;
     const parent = this.#effect.inside.at(-1);
-    if (parent && begun.record?.resolved) state.aroundSettled.add(parent);
+    if (parent && isSettledByOperator) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
-    if (!changes && begun.record?.resolved) this.turn.changes?.notice(); // An operator supplies only the result.
+    // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
+    if (!changes && isSettledByOperator) this.turn.changes?.notice();
     await this.turn.changes?.load(changes);
     return result;
   }

@@ -111,12 +111,13 @@ export class Facts {
     }
   }
 
-  /** Reaches the call's effect. Keys excuse effects only from the first decorated call on, so that resets the cache. */
+  /** Marks the call's effect as reached. */
   noteCall(call: EffectCall): void {
     this.reached.add(call.key);
     this.#admitted.add(call.key);
     if (call.decorated && !this.hasDecoratedCall) {
       this.hasDecoratedCall = true;
+      // From now on, keys can excuse earlier effects, so the cached blockers are outdated.
       this.blockers.clear();
     }
   }
@@ -169,8 +170,8 @@ export class Facts {
   }
 
   /**
-   * Takes the attempt's one hold. Returns false if it is taken, or an earlier hold of the whole path is still open, so
-   * that one answer covers the occurrence.
+   * Takes the attempt's one hold, and returns whether the caller should record it. It should not if the attempt has a
+   * hold already, or if an earlier hold of the whole path still waits for an operator.
    */
   claimHold(why: string): boolean {
     if (this.hold) return false;
@@ -232,7 +233,10 @@ export class Facts {
     return [...this.effects.values()].some((each) => each.begunMs > sinceMs && !each.placement?.inside.includes(id));
   }
 
-  /** Returns whether a person has said that a call of this run, or of a later one, was an effect from before it. */
+  /**
+   * Returns whether an operator has settled a hold as the same work as an earlier effect, where the hold is from the
+   * run with this token or a later one, and the effect is from before that run.
+   */
   isSameWorkConfirmed(token: number): boolean {
     return [...this.effects.values()].some((hold) => {
       const effect = this.effects.get(hold.placement?.standsFor ?? "");

@@ -59,8 +59,10 @@ export class HandOver {
   async admit({ description, shown, isWrapper }: Call<unknown>, turn: OpenCall): Promise<void> {
     const { context, scope } = this.state;
     const { inside } = scope;
-    // Tenure's own steps are no place to stop, and an effect that has begun must finish with all its parts.
-    if (!shown || isWrapper || context.effects.encloses(inside)) return;
+    const isInternalStep = !shown || isWrapper;
+    if (isInternalStep) return;
+    // An effect that has begun must finish, and so must the calls inside it.
+    if (context.effects.encloses(inside)) return;
     const ids = [...inside, turn.entry.call];
     // The first call to arrive starts the decision, and later ones wait for the same one.
     if (context.valid && (this.#deciding || this.#isPossible())) {
@@ -74,14 +76,17 @@ export class HandOver {
     context.throwIfEnded();
   }
 
-  /** Delays a checkpoint, or the result of the step with `key`. The handler may have given up a call that waits here. */
+  /**
+   * Delays saving the step with `key`, or a checkpoint, while a call inside it waits for the hand-over. The handler may
+   * have stopped awaiting that call, and a replay of the saved state would skip it.
+   */
   async beforeSaving(key?: string): Promise<void> {
     const { context, scope } = this.state;
     const isCheckpointAfterHandOver = this.before && !key;
     if (isCheckpointAfterHandOver) context.throwIfEnded();
     if (!this.#deciding || context.effects.encloses(scope.inside)) return;
     const own = key ? [callId(key)] : [];
-    // A checkpoint has no id, and so encloses every call.
+    // For a checkpoint, `own` is empty, so every waiting call counts as enclosed.
     const isEnclosed = (call: Waiting) => own.every((id) => call.inside.includes(id));
     if (this.#waiting.some(isEnclosed)) await this.#waitForDecision([...scope.inside, ...own]);
   }
@@ -109,12 +114,15 @@ export class HandOver {
   #canReplayErrors(): boolean {
     const { context, replay } = this.state;
     const overcome = replay.journal.findOvercome();
-    // A model request's error is not stored, so it is harmless only if a retry has succeeded.
-    const isReplayed = (each: Entry) =>
-      each.request ? overcome.has(each) : decodeError(each.error, this.state, (part) => new Error(part));
+    const isReplayed = (each: Entry): boolean => {
+      // A model request's error is not stored, so it is harmless only if a retry has succeeded.
+      if (each.request) return overcome.has(each);
+      return decodeError(each.error, this.state, (part) => new Error(part)) !== undefined;
+    };
     // A call that has thrown stays "open" if the journal does not keep its error.
     const hasUnrecorded = context.valid && [...replay.thrown.values()].flat().some((each) => each.outcome === "open");
-    return !hasUnrecorded && replay.journal.listOwn().filter(hasFailed).every(isReplayed);
+    if (hasUnrecorded) return false;
+    return replay.journal.listOwn().filter(hasFailed).every(isReplayed);
   }
 
   /** Lets the running calls finish. Then aborts the run for the hand-over, or lets the waiting calls start. */

@@ -22,8 +22,8 @@ export class OpenEffects {
   }
 
   /**
-   * True if the open effects may finish after the session is lost. They share one signal, so an effect that must stop
-   * with its session takes the others with it.
+   * True if the open effects may finish after the session is lost. A repeatable effect must stop then, because
+   * another replica may start it again. All effects share one signal, so the others stop too.
    */
   get mayOutliveSession(): boolean {
     return this.hasProtected && ![...this.#open].some((each) => each.mayRepeat);

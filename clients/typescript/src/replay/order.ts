@@ -84,14 +84,14 @@ export class Order {
     this.#forgotten.add(entry);
   }
 
-  /** Notes that a recorded call has come. The calls that its context had started before it were left out. */
+  /** Notes that a recorded call has started, and stops expecting the earlier calls that its task has skipped. */
   noteClaimed(entry: Entry): void {
     for (const earlier of this.#listMissing(this.journal.entries.get(entry.task))) this.forget(earlier);
     this.#quietMs = 0;
     this.#wake();
   }
 
-  /** Encloses a read whose result may belong ahead of the outcomes that already wait. */
+  /** Delays the queued outcomes during the read of a stored result, which may have to go ahead of them. */
   loading<T>(read: Promise<T>): Promise<T> {
     this.#reads.add(read);
     return read.finally(() => {
@@ -100,7 +100,7 @@ export class Order {
     });
   }
 
-  /** Waits for those reads, and for the reads that follow them at once. */
+  /** Waits for the reads that were passed to `loading`, and for any that follow them at once. */
   async waitForReads(): Promise<void> {
     await turn();
     while (this.#reads.size) {
@@ -151,12 +151,15 @@ export class Order {
     if (this.#reads.size && mayFollowARead) return undefined;
 
     // Go through the events that are expected before `first`, and drop those that have come or are overdue.
-    for (; ; this.#expected.pop()) {
+    for (;;) {
       const next = this.#expected.at(-1);
       if (!next || compare(next.position, first.position) >= 0) return first;
       const { entry, isStart } = next;
       const hasCome = isStart && !this.journal.isUnclaimed(entry);
-      if (hasCome || this.#forgotten.has(entry)) continue;
+      if (hasCome || this.#forgotten.has(entry)) {
+        this.#expected.pop();
+        continue;
+      }
       // The wait must leave the run time for its work.
       const patienceMs = Math.min(this.#patienceMs(entry), this.context.remainingMs() / 3);
       if (this.#quietMs < patienceMs) return undefined;
@@ -168,6 +171,7 @@ export class Order {
       // After a whole quiet period in vain, no other recorded call is waited for.
       if (patienceMs >= this.path.quietMs) this.#expected.length = 0;
       this.forget(entry);
+      this.#expected.pop();
     }
   }
 
@@ -176,13 +180,13 @@ export class Order {
     const { quietMs } = this.path;
     // The earliest call that has to start before the entry can come, which may be the entry itself.
     const missing = this.#listMissing(entry).at(-1);
-    // The call has come, and runs again because its result is lost.
+    // Nothing is missing, so the call has started, and runs again because its result is lost.
     if (!missing) return this.path.isWorking() ? quietMs : 0;
     const previous = this.journal.entries.get(missing.task);
-    // The call that has to start before it was given up, so it cannot come.
+    // The task's previous call was given up, so the missing call cannot start.
     if (previous && this.journal.isUnclaimed(previous)) return 0;
 
-    // A call after a retried one may depend on that new outcome, which is queued here, so it gets only a moment.
+    // A call after a retried call may need the retry's outcome, which this wait delays. So it gets only a short wait.
     const momentMs = Math.min(TOGETHER_MS, quietMs / 2);
     const followsRetry = compare(positionOf(missing, "started"), this.#firstRetry) > 0;
     if (missing.late_ms && !followsRetry) return missing.late_ms + quietMs;
@@ -191,7 +195,7 @@ export class Order {
     return this.#hasMissed || followsRetry ? 0 : momentMs;
   }
 
-  /** Returns a call that may still come, and those that would have to start before it. */
+  /** Returns the entry and the earlier calls of its task, latest first, up to one that has started or was given up. */
   #listMissing(entry: Entry | undefined): Entry[] {
     const missing = new Set<Entry>();
     for (let each = entry; each && !missing.has(each); each = this.journal.entries.get(each.task)) {
@@ -203,5 +207,7 @@ export class Order {
 }
 
 function compare(one: Position, other: Position): number {
-  return one[0] - other[0] || (one[1] ?? 0) - (other[1] ?? 0) || (one[2] ?? 0) - (other[2] ?? 0);
+  const [rank, major = 0, minor = 0] = one;
+  const [otherRank, otherMajor = 0, otherMinor = 0] = other;
+  return rank - otherRank || major - otherMajor || minor - otherMinor;
 }

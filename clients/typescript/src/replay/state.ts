@@ -118,24 +118,28 @@ export class RunState {
     return scopes.run(scope, work);
   }
 
-  /** Objects if another function or object has made the same call in this attempt. A key excuses an equal copy. */
+  /**
+   * Reports a conflict if another function or `this` has made the same call in this attempt. If the call has a key, an
+   * equal copy of `this` is no conflict.
+   */
   claim(call: Call<unknown>, identity: string, hasKey = false): void {
-    const [fn, self] = this.#makers.get(identity) ?? call.maker;
-    this.#makers.set(identity, [fn, self]);
-    if (fn !== call.maker[0]) {
+    const [fn, self] = call.maker;
+    const [firstFn, firstSelf] = this.#makers.get(identity) ?? call.maker;
+    this.#makers.set(identity, [firstFn, firstSelf]);
+    if (fn !== firstFn) {
       this.conflict(
         call,
         "two functions",
         "Wrap a function once, outside of loops, and pass what differs as arguments",
       );
-    } else if (self !== call.maker[1]) {
-      const isExcusedCopy = hasKey && publicData(self) && isDeepStrictEqual(self, call.maker[1]);
+    } else if (self !== firstSelf) {
+      const isExcusedCopy = hasKey && publicData(firstSelf) && isDeepStrictEqual(firstSelf, self);
       if (isExcusedCopy) return;
       this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
     }
   }
 
-  /** Objects to two different calls that share a key: throws for a decorated call, and warns for the older forms. */
+  /** Reports two different calls that share a key: throws for a decorated call, and warns for the older forms. */
   conflict({ name, description, decorated }: Call<unknown>, what: string, remedy: string): void {
     const problem = `${quoted(name)} (${quoted(description.detail)}) was called with ${what}, which would share one result`;
     if (decorated) throw invalid("key", `${problem}. ${remedy}`);
@@ -143,8 +147,8 @@ export class RunState {
   }
 
   /**
-   * Runs a call, and remembers if it was rejected or aborted, until the same call is made again. `work` passes the
-   * user's code through `own`, whose errors are no rejections.
+   * Runs a call, and records its error as a rejection if Tenure has caused it. `work` must run the user's code through
+   * `own`, which marks the errors that the handler may catch.
    */
   async watch<T>(
     call: Call<T>,
@@ -181,8 +185,8 @@ export class RunState {
   /** Records a call's error as a rejection, unless the handler may catch that error and still succeed. */
   #noteIfRejected(key: string, error: unknown, ownErrors: Set<unknown>, isDecorated: boolean): void {
     const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
-    // With the methods of a run, a handler may also catch its own wrong arguments.
-    const mayBeCaught = ownErrors.has(error) || isStoredAnswer || (!isDecorated && error instanceof InvalidArgument);
+    const isWrongUseOfOlderForm = !isDecorated && error instanceof InvalidArgument;
+    const mayBeCaught = ownErrors.has(error) || isStoredAnswer || isWrongUseOfOlderForm;
     // If the run has ended, any error may be due to the abort, so the end itself is recorded as the rejection.
     try {
       this.context.throwIfEnded();

@@ -40,7 +40,8 @@ export async function performNumberedStep<T>(
   await turn.enter({ taken: numbers, isBare });
   const { number } = turn.entry;
   try {
-    return await performInTurn(state, call, number ? keyOf(number) : kind, turn, () => state.claim(call, kind));
+    const key = number === 0 ? kind : keyOf(number);
+    return await performInTurn(state, call, key, turn, () => state.claim(call, kind));
   } catch (error) {
     // A failed call frees its number, so that a retry stores its result under the same key.
     if (turn.hasNumber) numbers.delete(number);
@@ -125,12 +126,15 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     let whyNot = stored.bytes ? "" : stored.whyNot;
     if (stored.bytes) {
       const result = turn?.changes?.attachTo(stored.bytes) ?? stored.bytes;
-      // A tool that ran again could act, although the model was told that it had failed.
+      // If its changes are lost, a step is not stored, and runs again. A wrapper's result is stored anyway: it is the
+      // error that the model was told, and running the tool again could have an effect.
       const whyLost = !call.isWrapper && turn?.changes?.whyLost;
       if (whyLost) whyNot = `its changes to the context are lost: ${whyLost}`;
       else whyNot = await save(context, { ...fields, result });
-      replay.hasNewStep ||= !whyNot && isNew;
-      if (!whyNot) return remember(stored.value);
+      if (!whyNot) {
+        replay.hasNewStep ||= isNew;
+        return remember(stored.value);
+      }
     }
 
     // Save the step without a result, so that a later attempt knows of the loss.

@@ -78,7 +78,7 @@ export class Turn implements OpenCall {
     if (this.state.context.valid) journal.reachStop(this.#group);
 
     const exact = journal.find(this.#group, this.trail);
-    // Another task may have a better claim to the entry of an identical step.
+    // Before guessing among identical steps, wait for the other tasks. One of them may match the entry exactly.
     if (!exact && numbering && journal.isConcurrent && journal.guess(this.#group, this.trail)) {
       const turn = this.#replay.order.turn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
       await this.state.path.blocked(this.#scope.inside, turn);
@@ -88,7 +88,8 @@ export class Turn implements OpenCall {
     this.#open();
     if (hasFailed(this.entry)) this.#decideAboutError();
     this.entry.bare = numbering?.isBare ?? false;
-    // The claim has ended the number's reservation, so no other call may come in between. A replayed error needs none.
+    // Nothing may be awaited since `#claim`, or another call could take the entry's number.
+    // A replayed error needs none.
     if (numbering && !hasFailed(this.entry)) this.#takeNumber(numbering.taken);
   }
 
@@ -109,7 +110,7 @@ export class Turn implements OpenCall {
     this.#started = this.#journal.start(entry, this.trail);
   }
 
-  /** The position of new work. Inside a recorded call, it must not wait for the outcomes that wait for that call. */
+  /** The position of new work. A nested call shares its parent's, because later outcomes wait for that parent. */
   get #newPosition(): Position {
     const [parent] = this.#ancestors;
     return parent ? parent.#position : [Rank.NEW];
@@ -218,6 +219,7 @@ export class Turn implements OpenCall {
 
     // Encoding an error can wait for I/O, so it precedes the call's turn, in which nothing may be awaited.
     const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
+    // `#failAgain` has set `#replaysError` if it has thrown the recorded error.
     const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
     let encoded = "";
     if (isNewError && "error" in ending) {
@@ -250,11 +252,12 @@ export class Turn implements OpenCall {
 
   /** Records that the call has a stored result from that time, so that its function does not run. */
   noteStored(savedMs: bigint, sequence: bigint): void {
-    if (this.#position[0] === Rank.NEW) this.#position = [Rank.STORED, Number(savedMs), Number(sequence)];
+    const [rank] = this.#position;
+    if (rank === Rank.NEW) this.#position = [Rank.STORED, Number(savedMs), Number(sequence)];
     this.#passChildren();
   }
 
-  /** Records that the call has happened or has asked a person, so the errors that led to it must stay. */
+  /** Makes later attempts replay the errors from before this call, which may be the handler's fallback for them. */
   bindEarlierErrors(): void {
     this.#journal.bind(this.#started);
   }
@@ -293,9 +296,11 @@ export class Turn implements OpenCall {
   #classify(ending: Ending<unknown>): Outcome {
     if (!("error" in ending)) return "result";
     const { error } = ending;
-    // The cluster gives these answers again, so the journal treats them like results.
-    const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
-    if (!this.ownErrors.has(error)) return isStoredAnswer ? "result" : "open";
+    if (!this.ownErrors.has(error)) {
+      // The cluster gives these answers again, so the journal treats them like results.
+      const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
+      return isStoredAnswer ? "result" : "open";
+    }
     const isKept = this.call.keepsError?.(error) ?? this.call.isWrapped;
     const wasCutShort = !this.state.context.valid || this.state.findRejection(this.#key) !== undefined;
     return isKept && !wasCutShort ? "error" : "open";
@@ -311,11 +316,12 @@ export class Turn implements OpenCall {
       entry.doubt = hasFailed(entry) && this.isInDoubt;
       entry.failed_token = hasFailed(entry) ? this.#journal.token : 0;
     }
-    entry.task = this.trail.task; // That call may have had no entry yet when this one started.
+    entry.task = this.trail.task; // The task's previous call may have had no entry when this call started.
     for (const child of this.#children) this.#journal.endChild(child, entry);
     const { owed } = entry;
     this.#journal.end(entry, this.#started);
-    if (state.hasStoppedEffects) entry.owed = owed; // A stopped attempt takes branches that the next one does not.
+    // `end` has cleared `owed`. A stopped attempt takes other branches than the next one, so the call stays owed.
+    if (state.hasStoppedEffects) entry.owed = owed;
     if ("error" in ending) this.#noteThrown(ending.error, outcome);
   }
 
@@ -332,7 +338,7 @@ export class Turn implements OpenCall {
     state.reject(Symbol(), new RecordUnknown(why, { reason: "RECORD_UNKNOWN" }));
   }
 
-  /** Lets this call's error stand for those that have ended its function, so that they are tried again with it. */
+  /** Discards the errors of nested calls that have ended this call's function, so that its next try repeats them. */
   #absorbInnerErrors(error: unknown): void {
     for (const inner of listCauses(error).flatMap((each) => this.#replay.thrown.get(each) ?? [])) {
       // No further call has started inside this one after the error, so no fallback rests on it.

@@ -51,7 +51,7 @@ export class Calls {
     return [...this.running].some((call) => call.kind === "command");
   }
 
-  /** Notes that the handler has returned. It has not awaited an effect that still runs, even if a callback does. */
+  /** Notes that the handler has returned. Each running effect then counts as unawaited, even if it has a `then`. */
   returned(): void {
     this.#returned = true;
     for (const call of this.running) if (call.kind === "effect") this.unawaited.add(call);

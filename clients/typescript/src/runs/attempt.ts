@@ -131,11 +131,14 @@ export class Attempt implements RunContext {
       const answered = await this.#fetch(this.signal);
       // The loop may have been blocked again, so an answer can be old too.
       if (answered && (now() - sentAt <= FRESH_MS || tries >= CONFIRMATIONS_MAX)) return;
-      // If only GetRun fails, the stream has delivered any interrupt by now, and cluster time gives a safe deadline.
-      const local = tries >= CONFIRMATIONS_MAX ? this.#toLocal(deadlineMs) : undefined;
-      if (local !== undefined && !this.interrupted) {
-        this.#deadline = local;
-        return;
+      if (tries >= CONFIRMATIONS_MAX) {
+        // GetRun keeps failing.
+        // The stream has delivered any interrupt by now, so use the deadline of the run's message.
+        const local = this.#toLocal(deadlineMs);
+        if (local !== undefined && !this.interrupted) {
+          this.#deadline = local;
+          return;
+        }
       }
       if (!answered) await sleep(CONFIRM_RETRY_MS);
     }
@@ -145,18 +148,19 @@ export class Attempt implements RunContext {
   interrupt(cause: string, reason: string, graceMs: bigint, deadlineMs: bigint): void {
     if (this.#isOver || this.interrupted) return;
     this.interrupted = true;
-    // The message may be old, so this is only an upper bound. Without cluster time, no grace is assumed until `#fetch`.
+    // The message may be old, so the grace period may end before `latest`.
     const latest = now() + Number(graceMs);
     const local = this.#toLocal(deadlineMs);
+    // An older sidecar sends no cluster time. The run then has no grace period until `#fetch` has read its deadline.
     this.#deadline = Math.min(latest, local ?? now());
-    if (local === undefined) void this.#fetch(); // An older sidecar sends no cluster time.
+    if (local === undefined) void this.#fetch();
     this.abort(cause, reason);
     this.cause = cause; // The sidecar's cause replaces that of an earlier, local abort.
     this.#setTimer(latest, () => this.warnIfStuck());
     this.onChange();
   }
 
-  /** Aborts the handler. Only the first cause counts. */
+  /** Stops new calls, and aborts the handler's signal unless open effects may finish first. The first cause stays. */
   abort(cause: string, reason = ""): void {
     if (!this.#isOver && this.cause === undefined) this.#invalidate(cause, reason);
     const waitsForEffects = cause === SESSION_ENDED && this.effects.mayOutliveSession;

@@ -104,8 +104,9 @@ function releaseErrors(state: RunState, error: unknown, providers: ProviderError
 function isUncountedFailure(replay: Replay, failures: Failures, released: Entry[], defers: () => boolean): boolean {
   const followsUncounted = replay.journal.lastPage?.uncounted ?? false;
   if (followsUncounted && failures.hasNew) return false; // Calls that keep failing must use up the attempts.
-  if (released.length || failures.ending.some((each) => replay.replayed.has(each))) return true;
-  // A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
+  const endsWithReplayedError = failures.ending.some((each) => replay.replayed.has(each));
+  if (released.length || endsWithReplayedError) return true;
+  // A batch has retried some failed items, but has only replayed the errors of the others, which still need their try.
   const hasTriedAPart = failures.isOwnFailure && failures.caught.length > 0 && replay.hasRetried;
   return hasTriedAPart && !defers() && !followsUncounted;
 }
@@ -116,7 +117,7 @@ function classifyFailures(state: RunState, error: unknown, providers: ProviderEr
   const ending = listCauses(error).flatMap((each) => replay.thrown.get(each) ?? []);
   const uncaught = listUncaught(replay, ending);
 
-  // A step that collects the failures of the calls inside it is like a handler that does, so its error is left out.
+  // A collector is a call around a replayed error. If it fails, that counts as the handler's own failure.
   const collectors = new Set([...replay.replayed].flatMap(enclosingCalls));
   const thrown = [...replay.thrown.values()].flat();
   const hasNew = thrown.some((each) => !replay.replayed.has(each) && !collectors.has(each.call));
@@ -135,7 +136,8 @@ function listCaught(state: RunState, ending: Entry[], uncaught: Set<Entry>, defe
   const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
   const caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
   if (!caught.length && state.context.message.retries && !defers()) {
-    // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
+    // In a batch whose items start with the same bare step, the next item's success looks like a successful retry.
+    // So once an operator has retried the occurrence, the errors of bare steps count as caught.
     return replayed.filter((each) => each.bare);
   }
   return caught;
@@ -146,7 +148,7 @@ function chooseReleased(replay: Replay, { caught, ending, passedOn, isOwnFailure
   // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
   if (hasProgressed(replay)) return [];
   if (!isOwnFailure) return caught.filter((each) => ending.includes(each));
-  // A handler that throws a caught error later has shown which line its failure is about.
+  // If the handler has rethrown a caught error, only the errors from the same line of code are tried again.
   const thrown = passedOn.filter(hasFailed);
   return thrown.length ? listAlike(replay, caught, thrown) : caught;
 }
@@ -164,7 +166,7 @@ function listAlike(replay: Replay, errors: Entry[], thrown: Entry[]): Entry[] {
   return errors.filter((each) => thrownLines.has(lineOf(each)) && !handledLabels.has(each.label));
 }
 
-/** Releases the errors with which an effect's function has failed again. A person decides whether it runs again. */
+/** Releases the replayed errors inside effects that are now in doubt. Otherwise their next tries would fail alike. */
 function releaseInsideDoubts({ replay, facts }: RunState): void {
   const doubts = new Set([...facts.doubts.keys()].map(callId));
   const inside = [...replay.replayed].filter((each) => enclosingCalls(each).some((id) => doubts.has(id)));
@@ -187,15 +189,16 @@ function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
 /** Returns whether Tenure has ended the attempt, and not the handler. */
 function isStop(state: RunState, error: unknown, ending: Entry[], providers: ProviderErrors): boolean {
   if (state.findRejection()) return true;
-  return !ending.some(hasFailed) && unwrap(error, providers).some((each) => each instanceof TenureError);
+  if (ending.some(hasFailed)) return false; // The error is a call's own failure.
+  return unwrap(error, providers).some((each) => each instanceof TenureError);
 }
 
 /** Returns whether the attempt has added an effect, a checkpoint or a step. */
 function hasProgressed(replay: Replay): boolean {
   if (replay.hasNewEffect || replay.hasNewCheckpoint) return true;
-  // A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
+  // A new step is no progress if it replaces a recorded one, as a step with the time in its arguments always does.
   const lastRun = replay.journal.lastPage?.token;
-  // An entry that this attempt has reached has this attempt's token.
+  // An entry that still has the last run's token was not reached by this attempt.
   const hasSkippedACall = replay.expected.some((each) => each.token === lastRun && !isNewWork(each));
   return replay.hasNewStep && !hasSkippedACall;
 }

@@ -190,9 +190,7 @@ function checkUnawaited({ log, label }: Attempt, calls: Calls): void {
 async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<void> {
   const reservedMs = Math.min(REPORT_MS, attempt.remainingMs() / 2);
   while (attempt.pending.size) {
-    // This process has aborted the run, as in a shutdown, so there is no grace period to use.
-    const stopping = attempt.cause !== undefined && !attempt.interrupted;
-    if (isFinal() && !attempt.lost && (stopping || attempt.remainingMs() <= reservedMs)) {
+    if (isFinal() && mustReportNow(attempt, reservedMs)) {
       attempt.log.warn(`${attempt.label} has ended and left steps or effects running`);
       return;
     }
@@ -204,6 +202,13 @@ async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<v
     clearTimeout(timer);
     await turn(); // The code that waited for one call may now start the next.
   }
+}
+
+function mustReportNow(attempt: Attempt, reservedMs: number): boolean {
+  if (attempt.lost) return false; // A lost run has no report.
+  // An abort by this process, as in a shutdown, has no grace period to use.
+  const isAbortedLocally = attempt.cause !== undefined && !attempt.interrupted;
+  return isAbortedLocally || attempt.remainingMs() <= reservedMs;
 }
 
 /** Returns whether the handler has thrown the error to choose how its run ends. */

@@ -90,7 +90,7 @@ export class Report {
     let problem: string;
     try {
       const result = encodeValue(value, "result");
-      // encodeValue returns bytes as they are, and only those can be mistaken for another type.
+      // Bytes need their type stated, or they could be read back as text or JSON. `encodeValue` returns them unchanged.
       const isBytes = result === value && supports(this.attempt.message, "resultTypes");
       const report = { result, resultType: isBytes ? ResultType.BYTES : undefined };
       if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", report, "has succeeded");
@@ -148,7 +148,8 @@ export class Report {
   /** Asks for another attempt at once, and for this one not to count. */
   replayed(text: string): Promise<void> {
     const error = shorten(text, ERROR_BYTES_MAX);
-    return this.#send("failRun", { error, retryable: true, replayedErrors: true }, JSON.stringify(error).slice(1, -1));
+    const escapedWithoutQuotes = JSON.stringify(error).slice(1, -1);
+    return this.#send("failRun", { error, retryable: true, replayedErrors: true }, escapedWithoutQuotes);
   }
 
   /** Lets another replica continue at once, whatever the handler has returned or thrown. */
@@ -188,7 +189,8 @@ export class Report {
     const { connection, message, log, providers } = this.attempt;
     const provider = providers.deferralOf(deferral);
     // A `limit` of null means "hold none". Only an unset one is derived from the provider's name.
-    const implied = deferral.limit === undefined && !provider?.held ? provider?.findLimit(message.limits) : undefined;
+    const derivesLimit = deferral.limit === undefined && !provider?.held;
+    const implied = derivesLimit ? provider?.findLimit(message.limits) : undefined;
     const limit = deferral.limit ?? implied;
     // A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
     let ms = deferral.afterMs;

@@ -129,7 +129,8 @@ export class Worker {
         if (signal.aborted || error instanceof AgentClosed) return;
         // A lost session is replaced, unless the client's own thread has failed.
         const lost = error instanceof SessionLost && error.reason !== "CLIENT_FAILED";
-        if (!(lost || error instanceof Unavailable || error instanceof Indefinite)) throw error;
+        const isTransient = lost || error instanceof Unavailable || error instanceof Indefinite;
+        if (!isTransient) throw error;
         if (performance.now() - warnedAt >= WARN_AGAIN_MS) {
           warnedAt = performance.now();
           this.log.warn(`cannot ${this.jobs.size ? "serve jobs" : "campaign"} yet, retrying: ${error.message}`);
@@ -143,7 +144,7 @@ export class Worker {
   async #announce(session: Session): Promise<void> {
     const { signal } = this.#stop;
     if (session !== this.#session) this.#follow(session);
-    // Otherwise the next attempt could come here, and meet a doubt that this agent is about to settle.
+    // Report the effects of a lost session before taking runs. Their next attempts would otherwise find them in doubt.
     if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
     const isOver = (): boolean => signal.aborted || session.signal.aborted;
     // The cluster counts its own runs against the slots, but not the lost ones whose handlers still run here.
@@ -291,7 +292,7 @@ export class Worker {
       );
     }
 
-    // A run that was assigned before this request has arrived by the time of its answer.
+    // Runs can still arrive until the withdrawal is answered, so being idle counts only after that.
     let withdrawn = false;
     void this.#withdraw().then(() => {
       withdrawn = true;
@@ -315,7 +316,10 @@ export class Worker {
     await this.#untilSettled(late, () => this.#isAborted, Math.max(deadline - performance.now(), 0));
   }
 
-  /** Gives up the slots, and returns after the first try. The cluster accepts hand-overs only once one has succeeded. */
+  /**
+   * Announces 0 slots.
+   * After a failure it keeps trying in the background, because hand-overs need that announcement.
+   */
   async #withdraw(): Promise<void> {
     const session = this.#session;
     if (!session || !this.jobs.size) return;

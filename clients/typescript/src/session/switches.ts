@@ -50,6 +50,7 @@ export async function openGuard(connection: Connection, job?: string, options: G
   let isOpen = true;
   let hasStarted = false;
 
+  // The listener is called at once, while `hasStarted` is false, and then after each change.
   const unsubscribe = watchSwitches(session, name, (applying) => {
     // Any switch keeps work from starting, but only a kill stops it.
     let forbidding = applying.find(kills);

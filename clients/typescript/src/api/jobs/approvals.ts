@@ -44,7 +44,8 @@ export async function listApprovals(
     const all = [];
     for await (const page of pages(fetch)) all.push(page);
     // A sidecar without paging returns one page, whose total can exceed its content.
-    const more = all.length === 1 && all[0] ? Number(all[0].total) - all[0].approvals.length : 0;
+    const onlyPage = all.length === 1 ? all[0] : undefined;
+    const more = onlyPage ? Number(onlyPage.total) - onlyPage.approvals.length : 0;
     if (more > 0) log.warn(`${more} more approvals are pending, which this sidecar is too old to list`);
     return all.flatMap((page) => page.approvals);
   };

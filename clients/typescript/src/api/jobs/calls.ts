@@ -62,7 +62,7 @@ export async function applyJob(
   options: ApplyOptions,
   log: Logger = standardError,
 ): Promise<number> {
-  entries(options, "the options of applyJob");
+  entries(options, "the options of applyJob"); // Throws unless they are an object.
   const { expectedRevision, actor, signal, ...define } = options;
   checkOptions({ actor, signal }, "applyJob", CHANGE_OPTIONS);
   const runsOnce = define.after != null || define.schedule instanceof Date;
@@ -126,7 +126,8 @@ async function findUnsuccessful(connection: Connection, job: string, options: Re
   const dueMs = options.due == null ? undefined : time(options.due, "due");
   let atDue: Occurrence | undefined;
   for await (const each of occurrences(connection, job, { signal: options.signal })) {
-    if (each.job !== job || (dueMs !== undefined && each.due.getTime() !== dueMs)) continue;
+    if (each.job !== job) continue;
+    if (dueMs !== undefined && each.due.getTime() !== dueMs) continue;
     if (["failed", "skipped", "missed", "cancelled", "unknown"].includes(each.state)) return each;
     if (dueMs !== undefined) atDue = each;
   }

@@ -71,12 +71,14 @@ export function findClasses(lineage: Lineage, attempt: object): object[] {
 
   const [only] = classes;
   if (only && classes.length === 1) {
-    const isStable = last?.prototype.deref() === only && last.attempt.deref() !== attempt;
+    const isSameAsLastTime = last?.prototype.deref() === only;
+    const isStable = isSameAsLastTime && last?.attempt.deref() !== attempt;
     found.set(id, { prototype: new WeakRef(only), attempt: new WeakRef(attempt), isStable });
   }
   return classes;
 }
 
+/** Returns whether an object is the `prototype` of a class, and not an instance. */
 function isClass(prototype: object): boolean {
   return Object.getOwnPropertyDescriptor(prototype, "constructor")?.value?.prototype === prototype;
 }

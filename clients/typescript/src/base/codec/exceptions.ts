@@ -139,7 +139,8 @@ class Encoder {
       return ["object", this.#fields(statusCode ? { statusCode, body, headers } : { method, url })];
     }
     const isThrownValue = this.#open.size === 1;
-    // Such a class is not searched for, so a handler could not recognize it.
+    // Only classes that extend Error can be found again.
+    // For any other, the handler's `instanceof` would fail in a replay.
     if (kind && isThrownValue) throw new TypeError("the class does not extend Error");
     return ["object", this.#fields(value)];
   }
@@ -151,7 +152,8 @@ class Encoder {
       const name = storedName(key);
       if (name === undefined || LEFT_OUT.test(name)) continue;
       const item: unknown = Reflect.get(value, key);
-      const isSecret = isCredentialName(name) && item && (typeof item === "string" || typeof item === "object");
+      const canHoldSecret = item && (typeof item === "string" || typeof item === "object");
+      const isSecret = isCredentialName(name) && canHoldSecret;
       const stored = isSecret ? MASK : this.encode(item);
       const isHidden = !Object.prototype.propertyIsEnumerable.call(value, key);
       fields.push(isHidden ? [name, stored, true] : [name, stored]);
@@ -173,7 +175,10 @@ function listLostMembers(value: object): string[] {
   const members = listClasses(value).flatMap((each) => Object.entries(Object.getOwnPropertyDescriptors(each)));
   // Matches `this.#name`, and the helpers to which compilers translate that.
   const readsPrivateField = (method: unknown) => /\.#|[pP]rivate(Field)?Get/.test(String(method));
-  const isLost = (method: unknown) => typeof method === "function" && (!keepsClass || readsPrivateField(method));
+  const isLost = (method: unknown): boolean => {
+    if (typeof method !== "function") return false;
+    return keepsClass ? readsPrivateField(method) : true;
+  };
   return members.filter(([, member]) => member.get || isLost(member.value)).map(([name]) => name);
 }
 
@@ -228,7 +233,7 @@ class Decoder {
   /** Rebuilds an error as an instance of its class. A nested one whose class is not loaded gets a base class. */
   #error(fields: Field[], lineage: Lineage, { isNested }: { isNested: boolean }): Error {
     const [prototype, ...copies] = findClasses(lineage, this.attempt);
-    // `fetch` loads the classes of its causes with its first request, and no handler can name them.
+    // A cause's class may not be loaded yet, as with those inside `fetch`. Its base class is next in the lineage.
     if (!prototype && isNested && lineage.length > 1) return this.#error(fields, lineage.slice(1), { isNested });
     // An error that its library recognizes by a symbol works with any copy of its class.
     const hasBrand = fields.some(([name]) => name.startsWith(SYMBOL));

@@ -40,7 +40,10 @@ export function isSubject(self: unknown): self is object {
   return !isToolDefinition;
 }
 
-const isPublic = (name: string): boolean => name === "_id" || !(name.startsWith("_") || isCredentialName(name));
+function isPublic(name: string): boolean {
+  if (name === "_id") return true; // MongoDB gives this name to a document's ID.
+  return !name.startsWith("_") && !isCredentialName(name);
+}
 
 const isPrimitive = (value: unknown): boolean => Object(value) !== value;
 
@@ -58,8 +61,8 @@ function dataFields(value: object, enclosing: object[]): Record<string, unknown>
 }
 
 /**
- * Returns the plain data in a value, or undefined. An instance with methods may be a client, whose state differs in
- * every attempt.
+ * Returns the plain data in a value, or undefined. An instance with methods is left out, because it may be a client
+ * whose state differs in every attempt. `enclosing` has the objects around the value, to detect cycles.
  */
 function asData(value: unknown, enclosing: object[]): unknown {
   if (typeof value === "string") return maskText(value);

@@ -75,7 +75,8 @@ export function stepSuffix(name: string, input: unknown, key: unknown): string {
   try {
     return `step-${digest([name, identity])}`;
   } catch (error) {
-    identify(hasKey ? key : input, remedy); // names the faulty part as the user knows it
+    // This throws a clearer error, whose path starts at the user's own value.
+    identify(hasKey ? key : input, remedy);
     throw error;
   }
 }
@@ -105,8 +106,9 @@ export function callId(key: string): string {
 export function looseFingerprint(args: unknown[], convert: (part: unknown) => unknown = typeName): string {
   const replace = (item: unknown): unknown => {
     const value = comparable(item);
-    const isData = Array.isArray(value) || isPlainObject(value) || !/^(object|function|symbol)$/.test(typeof value);
-    return isData ? value : convert(value);
+    if (Array.isArray(value) || isPlainObject(value)) return value;
+    const isScalar = !/^(object|function|symbol)$/.test(typeof value);
+    return isScalar ? value : convert(value);
   };
   try {
     return callId(writeJson(args, "arguments", { canonical: true, replace }));
@@ -123,7 +125,7 @@ function comparable(value: unknown): unknown {
   if (isUint8Array(value)) return { $bytes: createHash("sha256").update(value).digest("hex") };
   if (isDate(value) && !Number.isNaN(value.getTime())) return formatAsPython(value);
   if (!isCollection(value)) return value;
-  // The members are hashed by further calls, so look for a cycle first.
+  // This call is a check. It throws for a cycle, on which hashing the members below would recurse forever.
   writeJson(value, "input", { replace: (item) => (isCollection(item) ? [...item] : comparable(item)) });
   const members = [...value];
   if (isSet(value)) return { $set: members.map(hex).sort() };

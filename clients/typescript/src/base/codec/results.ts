@@ -96,11 +96,17 @@ export function asData(value: unknown): unknown {
 /** The UTC offset of a stored Date. */
 const NO_OFFSET = Symbol("no offset");
 
+/** Plain JSON would turn a small bigint into a number, and Python does not parse very long decimal integers. */
+function needsTag(integer: bigint): boolean {
+  const isSmall = Number.isSafeInteger(Number(integer));
+  const isVeryLong = !Number.isFinite(Number(integer));
+  return isSmall || isVeryLong;
+}
+
 /** Returns the node `[tag, ...parts]` for a value that JSON lacks, or undefined if no tag applies. */
 function tagged(value: unknown): unknown[] | undefined {
   if (typeof value === "number" && !Number.isFinite(value)) return ["float", nonFiniteName(value)];
-  // Plain JSON would turn a small bigint into a number, and Python does not parse very long decimal integers.
-  if (typeof value === "bigint" && (Number.isSafeInteger(Number(value)) || !Number.isFinite(Number(value)))) {
+  if (typeof value === "bigint" && needsTag(value)) {
     return ["int", value < 0n ? `-0x${(-value).toString(16)}` : `0x${value.toString(16)}`];
   }
   if (isUint8Array(value)) return ["bytes", Buffer.from(value).toString("base64")];
@@ -110,8 +116,11 @@ function tagged(value: unknown): unknown[] | undefined {
   if (!isDate(value)) return undefined;
   const isYearInPythonRange = value.getUTCFullYear() >= 1 && value.getUTCFullYear() <= 9999;
   if (!isYearInPythonRange) return undefined;
-  const fields = value.toISOString().match(/\d+/g)?.slice(0, 6).map(Number) ?? [];
-  return ["datetime", ...fields, value.getUTCMilliseconds() * 1000, 0, null, NO_OFFSET, "UTC"];
+  const yearToSecond = value.toISOString().match(/\d+/g)?.slice(0, 6).map(Number) ?? [];
+  const microsecond = value.getUTCMilliseconds() * 1000;
+  const fold = 0;
+  const zoneKey = null;
+  return ["datetime", ...yearToSecond, microsecond, fold, zoneKey, NO_OFFSET, "UTC"];
 }
 
 /** Returns the result in the tagged format, with the changes as the last entry among its classes. See `CHANGES`. */
@@ -121,14 +130,17 @@ export function attachChanges(result: Uint8Array, changes: string): Uint8Array {
   const tagged = text.startsWith(PREFIX) ? text : writeResult(readResult(result), { mayBePlain: false });
   const entry = JSON.stringify([result.length ? CHANGES : CHANGES_WITHOUT_RESULT, changes]);
   const endOfClasses = tagged.indexOf("],");
-  const separator = tagged[endOfClasses - 1] === "[" ? "" : ",";
+  const hasClasses = tagged[endOfClasses - 1] !== "[";
+  const separator = hasClasses ? "," : "";
   return Buffer.from(`${tagged.slice(0, endOfClasses)}${separator}\n${entry}\n${tagged.slice(endOfClasses)}`);
 }
 
 /** Returns the changes that are stored with a result, or "". */
 export function readChanges(stored: Uint8Array = new Uint8Array()): string {
   const [first, entry] = Buffer.from(stored).toString().split("\n", 2);
-  return first?.startsWith(PREFIX) && entry?.startsWith(`["${CHANGES}`) ? JSON.parse(entry)[1] : "";
+  if (!first?.startsWith(PREFIX) || !entry?.startsWith(`["${CHANGES}`)) return "";
+  const [, changes] = JSON.parse(entry);
+  return changes;
 }
 
 /** Returns a stored result. Throws if it is damaged, or contains a Python type that JavaScript lacks. */
@@ -138,7 +150,8 @@ export function readResult(bytes: Uint8Array): unknown {
   if (!text.startsWith(FAMILY)) return readJson(text);
   if (!text.startsWith(PREFIX)) throw new Error("a newer Tenure client wrote it. Upgrade this client");
   const [classes, tree] = readJson(text.slice(PREFIX.length)) as [string[][], unknown];
-  return classes[0]?.[0] === CHANGES_WITHOUT_RESULT ? undefined : decode(tree, classes);
+  const hasOnlyChanges = classes[0]?.[0] === CHANGES_WITHOUT_RESULT;
+  return hasOnlyChanges ? undefined : decode(tree, classes);
 }
 
 /** Python stores a lone surrogate as three bytes that are not valid UTF-8. This replaces them with a JSON escape. */

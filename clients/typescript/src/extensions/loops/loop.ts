@@ -57,7 +57,8 @@ export class Loop {
     const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
     const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
-    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent, () => loops.size === 1);
+    const isOnlyIdentity = () => loops.size === 1;
+    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent, isOnlyIdentity);
     loops.set(identity, this.#numbering);
     numberings.set(this.#scope, loops);
   }
@@ -76,14 +77,19 @@ export class Loop {
     if (this.#holdsPlace && !this.#stop) await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
   }
 
-  /** Frees the loop's number, so that trying it again replays it. With `failure`, the run cannot succeed until then. */
+  /**
+   * Frees the loop's place, so that a retry replays its turns.
+   * With `failure`, the run succeeds only after that retry.
+   */
   fail(failure?: { error: unknown }): void {
     const { state } = this.run;
     if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
     this.#holdsPlace = false;
     if (!failure) return;
     // Under the place's key, so that `turn` drops this rejection if the loop is tried again.
-    state.resume(this.#scope, () => state.reject(this.#place?.key ?? Symbol(), this.#stop ?? failure.error));
+    const key = this.#place?.key ?? Symbol();
+    const error = this.#stop ?? failure.error;
+    state.resume(this.#scope, () => state.reject(key, error));
   }
 
   /** Returns the next turn's stored response, or calls `ask` and stores its result. A stream's error is a stop. */
@@ -158,7 +164,7 @@ export class Loop {
       const result = await state.resume(scope, () => performTool(state, which, call));
       // A tool that has thrown stays open, because its loop has stopped.
       this.#openTools--;
-      // After the last of the parallel tools, no replayed change has anything left to wait for.
+      // A replayed change may wait for that of a parallel tool. After the last tool, it is applied or causes a hold.
       if (this.#openTools === 0) await settleChanges(state, (each) => each.loop.key === key);
       return result;
     });
@@ -182,7 +188,8 @@ export class Loop {
       const start = () => state.calls.start(`the loop of ${this.agent}`, inLoop, kind);
       return await currentRun.run(this.run, () => state.resume(this.#scope, start));
     } catch (error) {
-      // A tool throws only what must end the loop. A model's ordinary error is left to the framework's retries.
+      // A tool call ("effect") throws only errors that must stop the loop.
+      // A model's ordinary error is left to the framework's retries.
       this.#stop ??= kind === "effect" ? error : findStop(error);
       this.fail(this.#stop ? { error } : undefined);
       throw this.#stop ?? error;

@@ -117,17 +117,20 @@ export class Numbering {
   /** Returns the recorded prompt that a prompt of this attempt stands for. */
   async #match(own: string, digests: PromptDigests): Promise<string> {
     const prompts = this.#prompts;
-    // A loop with another prompt has already taken the turns that were recorded for this one.
-    if (!prompts.has(own) && [...prompts.values()].includes(own)) {
+    const isNewPrompt = !prompts.has(own);
+    const isTakenByOtherPrompt = isNewPrompt && [...prompts.values()].includes(own);
+    if (isTakenByOtherPrompt) {
       const problem = `two loops of agent ${quoted(this.agent)} differ only in their system prompts`;
       throw invalid("key", `${problem}, so one may have the other's turns. Pass { key } to the adapter`);
     }
-    if (!prompts.has(own) && this.#findContinued(own, digests)) {
+    if (isNewPrompt && this.#findContinued(own, digests)) {
       // A concurrent loop that starts a little later may have exactly the recorded prompt.
       this.#waiting.add(own);
       await delay(TOGETHER_MS);
     }
-    const standsFor = prompts.get(own) ?? this.#findContinued(own, digests)?.prompt ?? own;
+    // Search again, because other loops may have taken places during the delay.
+    let standsFor = prompts.get(own);
+    standsFor ??= this.#findContinued(own, digests)?.prompt ?? own;
     prompts.set(own, standsFor);
     return standsFor;
   }
@@ -138,13 +141,14 @@ export class Numbering {
     const hasExactMatch = unclaimed.some((each) => each.prompt === own);
     if (!unclaimed.length || hasExactMatch) return undefined;
 
-    // The first match wins: the same text at another time, the same input, a person's word, the sole loop.
+    // The first match wins: the same text at another time, the same input, an operator's decision, the sole loop.
     const isOnlyPrompt = [...this.#prompts.keys(), ...this.#waiting].every((each) => each === own);
     const alike = unclaimed.filter((each) => hasSameInput(each, digests));
     const atOtherTime = alike.find((each) => digests.whole && each.input?.whole === digests.whole);
     if (atOtherTime) return atOtherTime;
 
-    // Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
+    // A deploy has edited the constant part of the prompt. The built part identifies the loop, unless several recorded
+    // prompts share it. An empty built part is enough only if this attempt has no other prompt.
     const isUnambiguous = new Set(alike.map((each) => each.prompt)).size === 1;
     if (isUnambiguous && (isOnlyPrompt || digests.built)) return alike[0];
 
@@ -174,7 +178,8 @@ export class Numbering {
   async #saveNew(place: Place, digests: PromptDigests): Promise<void> {
     const replaced = new Set(this.#places.filter((each) => each.isTaken).map((each) => each.input?.replaces));
     const replaces = this.#listUnclaimed().find((each) => !replaced.has(each.number))?.number;
-    if (digests.built || digests.dates || replaces !== undefined) {
+    const isConstantPrompt = !digests.built && !digests.dates;
+    if (!isConstantPrompt || replaces !== undefined) {
       place.input = { ...digests, token: Number(this.state.context.message.token), replaces };
       await this.#save(factOf(place, "input"), place.input);
     }

@@ -54,8 +54,8 @@ export function findStop(error: unknown): unknown {
 }
 
 /**
- * Returns whether the journal may replay an error, which it never does for a stop. A run cannot succeed after a stop.
- * Its replay would only end in a second try, beside the handler's fallback.
+ * Returns whether the journal may replay an error. An error that stops the loop is not kept: no attempt that replays
+ * it could succeed, so the call would be tried again anyway.
  */
 export const keepsError = (error: unknown): boolean => !findStop(error);
 
@@ -100,7 +100,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
   return performStep(state, { ...call, shown, work, isWrapper, keeps }, key);
 }
 
-/** Throws if a call inside the tool was rejected, is in doubt or still runs, except an effect around this check. */
+/** Throws if a call inside the tool was rejected, is in doubt or still runs. The tool's own effect may still run. */
 function throwIfStopped(state: RunState, toolKey: string, toolName: string): void {
   state.throwIfRejected(toolKey);
   for (const [effectKey, { error, inside }] of state.doubts) {
@@ -128,7 +128,8 @@ function tellOrStop(state: RunState, toolKey: string, toolName: string, error: u
 
 /** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */
 function isRefusal(error: unknown): boolean {
-  return error instanceof ApprovalRejected || (error instanceof RecordFailed && !(error instanceof ResultNotKept));
+  if (error instanceof ResultNotKept) return false; // It extends `RecordFailed`, but the effect has happened.
+  return error instanceof ApprovalRejected || error instanceof RecordFailed;
 }
 
 /** Replaces a result that cannot be stored, such as the row of an ORM, with the JSON that the model would get. */

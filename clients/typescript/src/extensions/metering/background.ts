@@ -43,7 +43,10 @@ export function awaitUsage({ account, context }: MeteredRun, key: string, settle
   if (account.finished.aborted) giveUp();
 }
 
-/** Settles the open reservation of a finished response. Without one, `charge` returns whether it has counted the cost. */
+/**
+ * Counts the cost of a finished background response once: by settling its open reservation, or else through `charge`,
+ * which returns whether it has counted the cost. `isKnown` is true if this process has started the response.
+ */
 export function countFinished(key: string, reader: ResponseReader, charge?: (isKnown: boolean) => boolean): void {
   const usage = fields(reader.answer?.usage);
   // A cancelled response may get its usage later.

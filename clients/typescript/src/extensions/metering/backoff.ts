@@ -88,13 +88,17 @@ export class Try {
     this.#model.noteAnswer(this.#request);
   }
 
-  /** Takes an abort for a timeout, unless the run was stopped or has got its answer from another request. */
+  /** Ends an aborted try. SDKs abort at their own timeouts, so it counts as a failure unless the run was stopped. */
   cancel(): void {
     const { cause } = this.#context;
     const isStopped = cause !== undefined && cause !== "timeout";
-    if (isStopped) this.skip();
-    // An SDK also aborts at its own timeout, so `patient` must learn of the failure in either case.
-    else this.fail({ needsPause: this.#requests.answers === this.#runAnswers });
+    if (isStopped) {
+      this.skip();
+      return;
+    }
+    // If another request of the run was answered meanwhile, this one may only have lost a race.
+    const hasOtherAnswer = this.#requests.answers !== this.#runAnswers;
+    this.fail({ needsPause: !hasOtherAnswer });
   }
 
   /** Counts a failure. One that may have been billed can start a pause, which other replicas then share. */

@@ -122,7 +122,9 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
 
   /** Passes on a response that an earlier request has started, and counts it if it has finished in the background. */
   function observeStored(run: MeteredRun | undefined, key: string, response: Response, pricing: Pricing): Response {
-    const reader = new ResponseReader(1, false);
+    const choices = 1;
+    const hidesUsage = false;
+    const reader = new ResponseReader(choices, hidesUsage);
     const charge = (isKnown: boolean): boolean => {
       if (!run || run.account.finished.aborted) {
         if (outsideRun === "throw") meter.warnOnce(run, FETCHED_OUTSIDE);
@@ -159,7 +161,8 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
       meter.warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
     }
-    if (kind === "free" || kind === "unknown" || (!run && outsideRun === "allow")) return send(input, init);
+    if (kind === "free" || kind === "unknown") return send(input, init);
+    if (!run && outsideRun === "allow") return send(input, init);
     const headers = new Headers(init?.headers ?? original?.headers);
     if (!run) {
       const problem = `a metered fetch was asked to call ${path} outside a run, so the request was not sent`;
@@ -292,13 +295,17 @@ function causeOf(error: unknown, ifAborted = "unsettled"): string {
   return names.includes("Abort") ? ifAborted : "connection";
 }
 
-/** Reports a request as a call. Directly inside a loop's turn, it is that turn, which ends when the SDK stops trying. */
+/**
+ * Reports a request as a call.
+ * Inside a loop's turn, it reuses the turn's entry, and leaves ending that to the turn.
+ */
 function showRequest(callLog: CallLog, model: string): { entry: Entry; end(error: unknown): void } {
   const turn = callLog.current;
   const name = shorten(model || "model", 128);
   if (turn.shown.kind === CallKind.MODEL) {
-    // This replaces the model that an earlier try of the turn has added.
-    turn.shown.detail = `${turn.shown.detail?.split(",")[0]}, ${name}`;
+    // After an earlier try, the detail already names a model, as in "turn 2, gpt-4o".
+    const turnLabel = turn.shown.detail?.split(",")[0];
+    turn.shown.detail = `${turnLabel}, ${name}`;
     return { entry: turn, end() {} };
   }
   const entry = callLog.start({ kind: CallKind.MODEL, name });

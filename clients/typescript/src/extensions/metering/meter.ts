@@ -50,11 +50,10 @@ export class Meter {
       this.warnOnce(run, problem);
     }
 
-    // A reported charge of 0 is believed only beside a real usage.
+    // If the provider reports its own charge, the higher amount counts. A charge of 0 counts only with a token count.
     const isReportedFree = reported === 0 && Boolean(cost.tokens);
-    // The reported charge also counts if the usage is unreadable or filled with zeros.
     if (reported || isReportedFree) cost.micros = Math.max(cost.micros ?? 0, roundUp(reported ?? 0));
-    // A reported charge would include the parts that have no price here.
+    // Without such a charge, the unpriced parts are missing from the cost.
     if (reported === undefined && run.account.capsDollars) {
       for (const name of unpriced) this.warnOnce(run, unpricedWarning(name));
     }
@@ -95,7 +94,8 @@ export class Meter {
 
   /** Keeps the highest recent cost beyond a request's bound, so that later calls of its kind reserve that too. */
   #learnSurcharge(run: MeteredRun, request: ModelRequest, pricing: Pricing, counted: number): void {
-    const micros = counted - roundUp(highestCost(request, pricing) ?? counted);
+    const bound = highestCost(request, pricing) ?? counted; // A model without a price has no surcharge.
+    const micros = counted - roundUp(bound);
     const kind = kindOfCall(run, request);
     if (micros <= 0 || micros < this.#surcharge(kind)) return;
     remember(this.#surcharges, kind, { micros, until: performance.now() + SURCHARGE_MS });

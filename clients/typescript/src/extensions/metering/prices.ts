@@ -105,7 +105,7 @@ export function costOf(usage: Usage, requested: string, pricing: Pricing, unpric
   const fallback = helper === "image" ? IMAGE_MODEL : requested;
   const own = lookUp(usage.model, pricing);
   const listing = own ?? lookUp(fallback, pricing);
-  // The given price is that of the requested model, and a helper is usually dearer.
+  // The user's price is for the requested model. A helper usually costs more, so its listed price applies.
   const price = helper && listing ? undefined : pricing.price;
 
   // Name what the price may not cover: an unlisted helper, a router's variant, and a tier, speed or region.
@@ -116,7 +116,8 @@ export function costOf(usage: Usage, requested: string, pricing: Pricing, unpric
   const variants = price ? [] : (listed?.model.price_variants ?? []);
   const isUs = context.inference_geo === "us";
   for (const [key, value] of Object.entries(context)) {
-    const isListed = variants.some(({ when }) => when[key] === value) || (key === "inference_geo" && isUs);
+    if (key === "inference_geo" && isUs) continue; // `US_FACTOR` covers it.
+    const isListed = variants.some(({ when }) => when[key] === value);
     if (!isListed && !isPlain(value)) unpriced.push(`${key} ${JSON.stringify(value)}`);
   }
 
@@ -239,7 +240,8 @@ function find(model: string, seller: string) {
 /** Returns where a model may be listed. Without a `providerId`, the library goes by the model's name. */
 function listCandidates(model: string, provider: string | undefined) {
   const withoutVendor = model.slice(model.lastIndexOf("/") + 1);
-  // The SDKs of OpenAI and Anthropic are also used for other models. OpenAI's embeddings match no provider's pattern.
+  // The SDKs of OpenAI and Anthropic are also used for other makers' models, so the model's name is tried first.
+  // "openai" follows, because the library does not recognize OpenAI's embedding models by their names.
   const isProviderCertain = provider && !["openai", "anthropic"].includes(provider);
   const providers = isProviderCertain ? [provider] : [undefined, "openai"];
   return providers.flatMap((providerId) => [

@@ -58,7 +58,8 @@ export function kindOf(method: string, path: string): "free" | "model" | "foreig
 /** Returns the ID of the stored response that a request fetches or cancels. */
 export function storedResponseId(method: string, path: string): string | undefined {
   const [, id, cancel] = /\/responses\/([^/]+)(\/cancel)?$/.exec(path) ?? [];
-  return method.toUpperCase() === (cancel ? "POST" : "GET") ? id : undefined;
+  const expectedMethod = cancel ? "POST" : "GET";
+  return method.toUpperCase() === expectedMethod ? id : undefined;
 }
 
 /**
@@ -181,5 +182,6 @@ function hasUnseenContext(body: Fields): boolean {
   const hosted = hostedTools(body.tools).length > 0;
   // A compaction is a further model call, whose summary is billed as output and then as input.
   const compacts = JSON.stringify(body.context_management ?? "").includes('"compact');
-  return hosted || compacts || "id" in fields(body.prompt) || CONTEXT_KEYS.some((key) => body[key] != null);
+  const usesStoredPrompt = "id" in fields(body.prompt);
+  return hosted || compacts || usesStoredPrompt || CONTEXT_KEYS.some((key) => body[key] != null);
 }

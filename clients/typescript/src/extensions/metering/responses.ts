@@ -80,9 +80,13 @@ export class ResponseReader {
     return Buffer.concat([bytes, withheld]);
   }
 
-  /** Returns the remaining bytes. A stream also ends cleanly if a proxy cuts it, so its end completes nothing. */
+  /** Reads what is left at the end of the body, and returns the bytes that the caller has not yet got. */
   end(): Uint8Array {
-    if (this.#format === "events") return Buffer.from(this.#readEvent(this.#text) ? this.#text : "", "latin1");
+    if (this.#format === "events") {
+      // The end alone does not set `complete`, because a stream also ends cleanly if a proxy cuts it off.
+      const isPassedOn = this.#readEvent(this.#text);
+      return Buffer.from(isPassedOn ? this.#text : "", "latin1");
+    }
     const document = fields(parse(this.#text.slice(this.#text.indexOf("{"))));
     this.failed = Boolean(document.error);
     this.ended = this.#format === "unread" || Object.keys(document).length > 0;
@@ -102,7 +106,8 @@ export class ResponseReader {
 
     if (data.trim() === "[DONE]") {
       // The last usage of a chat covers everything, unless an error has cut the stream short.
-      this.complete = this.answer !== undefined && (this.complete || !this.failed);
+      const isCutShort = this.failed && !this.complete;
+      this.complete = this.answer !== undefined && !isCutShort;
       this.final = this.complete;
     } else if (event.type === "message_start") {
       this.#noteAnswer(fields(event.message));
@@ -134,17 +139,20 @@ export class ResponseReader {
     if (!hasUsage) return true;
     const onlyUsage = !choices.length && !chunk.error;
     // OpenAI sends the final usage in a chunk whose list of choices is empty.
-    this.complete = this.#unfinished <= 0 || (onlyUsage && "choices" in chunk);
-    return !(onlyUsage && this.#hidesUsage);
+    const isFinalUsage = onlyUsage && "choices" in chunk;
+    this.complete = this.#unfinished <= 0 || isFinalUsage;
+    const isHidden = onlyUsage && this.#hidesUsage;
+    return !isHidden;
   }
 
   /** Notes the status, the background ID and the usage of an answer. Returns whether it has a usage. */
   #noteAnswer(answer: Fields): boolean {
     const hasFailedChoice = entries(answer.choices).some((choice) => choice.finish_reason === "error");
     this.status = hasFailedChoice ? "failed" : (answer.status ?? this.status);
-    // Whether the provider keeps working after this request. Every stream starts as unfinished, so that shows nothing.
-    const outlives = answer.background === true || (this.#format === "json" && UNFINISHED.includes(answer.status));
-    if (outlives && !this.backgroundId && typeof answer.id === "string" && answer.id.length <= ID_MAX) {
+    // An unfinished status shows background work only in a JSON document, because every stream starts as unfinished.
+    const isUnfinishedDocument = this.#format === "json" && UNFINISHED.includes(answer.status);
+    const isBackground = answer.background === true || isUnfinishedDocument;
+    if (isBackground && !this.backgroundId && typeof answer.id === "string" && answer.id.length <= ID_MAX) {
       this.backgroundId = answer.id;
       this.onBackground?.(answer.id);
     }

@@ -57,8 +57,11 @@ export function readUsage(answer: Fields, imageModel?: string): Usage[] {
 export function reportedCost(usage: Fields): number | undefined {
   const cost =
     readMicros(usage.cost_in_usd_ticks, MICROS_PER_TICK) || readMicros(fields(usage.cost).total_cost ?? usage.cost);
-  // Other gateways report 0 for a model that they have no price for.
-  if (usage.is_byok === false) return cost > 0 || usage.cost === 0 ? cost : undefined;
+  // Only OpenRouter sends `is_byok` ("bring your own key"). Its 0 means free, but another gateway's means unpriced.
+  if (usage.is_byok === false) {
+    const isStated = cost > 0 || usage.cost === 0;
+    return isStated ? cost : undefined;
+  }
   // With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
   const upstream = readMicros(fields(usage.cost_details).upstream_inference_cost);
   const isOnlyFee = usage.is_byok || upstream > cost;
@@ -122,8 +125,8 @@ type Counts = Record<"input" | "output" | "total" | "cached", number>;
 /** Returns whether the output count leaves the reasoning out. */
 function isReasoningBeside({ input, output, total, cached }: Counts, reasoning: number): boolean {
   const missing = total - input - output;
-  // A part cannot exceed its whole. Otherwise the gap in the total decides.
-  if (reasoning > output || reasoning === missing) return true;
+  if (reasoning > output) return true; // The output is too small to include the reasoning.
+  if (reasoning === missing) return true;
   const isExplainedByCache = missing === cached;
   return reasoning < missing && !isExplainedByCache;
 }

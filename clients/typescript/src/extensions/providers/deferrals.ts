@@ -66,7 +66,7 @@ export function patient<A extends unknown[], R>(
 ): (...args: A) => Promise<Awaited<R>> {
   if (typeof handler !== "function") throw wrongValue("the argument of patient", "a function", handler);
   checkOptions(options, "patient", { limit: "any" });
-  const { limit } = new NotNow(options);
+  const { limit } = new NotNow(options); // The constructor validates `limit`.
   return async (...args): Promise<Awaited<R>> => {
     try {
       return await handler(...args);
@@ -80,9 +80,10 @@ export function patient<A extends unknown[], R>(
 /** Returns the `NotNow` for a handler's error, or undefined if that should count as a failure. */
 function defer(cause: unknown, limit: string | null | undefined): NotNow | undefined {
   const known = deferralOf(cause);
-  const deferral =
-    known && new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: known.held ? null : limit });
-  const isThrottling = known && !known.failed;
+  if (!known) return deferForOutage(cause, undefined);
+  const limitToHold = known.held ? null : limit; // A metered `fetch` may have held its own limit already.
+  const deferral = new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: limitToHold });
+  const isThrottling = !known.failed;
   return isThrottling ? deferral : deferForOutage(cause, deferral);
 }
 
@@ -111,7 +112,8 @@ function describeUnanswered(error: unknown, isMetered: boolean): string | undefi
   if (chain.some((each) => each.headers.has(BACKOFF_HEADER))) return WITHHELD_REASON;
   // The innermost cause that says how the request has ended.
   const last = chain.findLast((each) => each.status || each.isUnanswered);
-  if (!isMetered || !last?.isUnanswered || chain.some((each) => each.isPermanent)) return undefined;
+  if (!isMetered) return undefined; // The error may not come from a model at all.
+  if (!last?.isUnanswered || chain.some((each) => each.isPermanent)) return undefined;
   return `the model has not answered: ${last.status ? `HTTP ${last.status}` : last.text.slice(0, 300)}`;
 }
 
@@ -121,7 +123,7 @@ function deferWithheld(error: unknown, account?: Costs): NotNow | undefined {
   return isWithheld ? asOutage(new NotNow({ reason: WITHHELD_REASON })) : undefined;
 }
 
-/** Returns whether a model's response is the provider's own 500, which is not billed. A web page is a gateway's. */
+/** Returns whether a model's response is the provider's own 500, which is not billed. Only gateways send HTML. */
 export function isOwnError(status: number | undefined, headers: Headers | Map<string, string>): boolean {
   return status === 500 && !/html/i.test(headers.get("content-type") ?? "");
 }

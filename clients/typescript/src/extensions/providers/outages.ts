@@ -82,26 +82,23 @@ export class Model {
   noteFailure(request: string, runId: string): boolean {
     const failed = this.#failed.get(request) ?? { balance: this.#balance, runId, faults: 0, unconfirmed: 0 };
     remember(this.#failed, request, failed);
-    // A higher balance means that the model has mostly answered since this request last failed.
+    const hasMostlyAnsweredSince = this.#balance > failed.balance;
     // Only failures in different runs count, so an SDK's quick retries add no faults.
-    if (failed.runId !== runId && this.#balance > failed.balance) failed.faults++;
+    if (failed.runId !== runId && hasMostlyAnsweredSince) failed.faults++;
     this.#balance--;
     failed.balance = this.#balance;
     failed.runId = runId;
     return failed.faults >= FAILURES_MAX;
   }
 
-  /** Notes that a counted failure may have been billed. Returns the pause to share with other replicas, or 0. */
+  /**
+   * Notes that a failure, which `noteFailure` has counted, may have been billed. Returns the pause to share with other
+   * replicas, or 0. `answersBefore` is the value of `answers` when the request was sent.
+   */
   noteUnconfirmed(request: string, answersBefore: number, now: number): number {
-    const failed = this.#failed.get(request);
-    if (failed) {
-      failed.unconfirmed += 1;
-      if (failed.unconfirmed >= FAILURES_MAX) failed.backoff ??= new Backoff(now);
-    }
-    const ownPause = failed?.backoff?.pause(now) ?? 0;
-
-    // A request can time out long after the model has recovered.
-    if (this.answers > answersBefore) return 0;
+    const ownPause = this.#backOffRequest(request, now);
+    const hasAnsweredSince = this.answers > answersBefore;
+    if (hasAnsweredSince) return 0; // The model works, so no other request needs to wait.
     // The whole model backs off only once enough different requests have failed.
     if (!this.#backoff) {
       this.#unanswered.add(request);
@@ -109,6 +106,15 @@ export class Model {
       this.#backoff = new Backoff(now);
     }
     return this.#backoff.pause(now);
+  }
+
+  /** Counts an unconfirmed failure of one request. Returns the pause that this starts for that request, or 0. */
+  #backOffRequest(request: string, now: number): number {
+    const failed = this.#failed.get(request);
+    if (!failed) return 0;
+    failed.unconfirmed += 1;
+    if (failed.unconfirmed >= FAILURES_MAX) failed.backoff ??= new Backoff(now);
+    return failed.backoff?.pause(now) ?? 0;
   }
 }
 

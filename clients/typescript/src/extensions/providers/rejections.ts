@@ -20,7 +20,7 @@ export function* causesOf(
   for (let count = 0; count < CAUSES_MAX && typeof error === "object" && error !== null; count++) {
     yield error;
     const { name, cause, lastError } = fields(error);
-    // The AI SDK's `streamText` rejects with this error, and drops the one that caused it.
+    // The AI SDK's `streamText` throws this error without its cause. The run's last failed request stands in for that.
     if (name === "AI_NoOutputGeneratedError" && account && !dropped.has(error)) {
       dropped.set(error, lastFailures.get(account));
     }
@@ -32,8 +32,9 @@ export function* causesOf(
 export function rejectionIn(error: unknown, account?: Costs): TenureError | undefined {
   for (const each of causesOf(error, account)) {
     const found = rejections.get(each) ?? rejections.get(fields(fields(each).headers));
+    if (found) return found;
     // Any other error of Tenure decides the outcome itself, so its causes are not searched.
-    if (found || each instanceof TenureError) return found;
+    if (each instanceof TenureError) return undefined;
   }
   return undefined;
 }

@@ -134,7 +134,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
     throw error;
   };
   const finish = async (value: unknown): Promise<unknown> => {
-    // `loop` is unset or has not started if the SDK has ignored the callback that does so.
+    // An older SDK ignores `prepareCall`, which creates the loop, or `prepareStep`, which starts it.
     if (!loop) throw missingFeature("the setting prepareCall");
     const isStream = "textStream" in Object(value);
     if (isStream) return value;
@@ -200,7 +200,7 @@ function recordCalls(loop: Loop, settings: Settings, constant: unknown): Setting
   const { tools, stopWhen, prepareStep: prepare = settings.experimental_prepareStep } = settings;
   const calls: OpenCalls = new Map();
   const toPrompt = (text: string) => ({ text, built: withoutConstant(text, constant) });
-  // The SDK runs the calls that its own `needsApproval` has held back before the first turn.
+  // Tools need the prompt too: a call that the SDK's own `needsApproval` has held back runs before the first turn.
   const prompt = toPrompt(JSON.stringify(get(settings, "instructions") ?? get(settings, "system") ?? ""));
   const recorded = Object.entries(tools ?? {}).map(([name, tool]) => [
     name,

@@ -27,7 +27,7 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
   async function execute(input: unknown, context: ToolExecutionOptions, emit?: (value: unknown) => void) {
     async function invoke(): Promise<unknown> {
       try {
-        // Two tool objects may share a wrapped function, and must not count as two makers of its call.
+        // A wrapped function gets no `this`. If two tools shared it, their identical calls would otherwise conflict.
         const result: unknown = own?.call(kind === "wrapped" ? undefined : tool, input, context);
         if (!(Symbol.asyncIterator in Object(result))) return await result;
         // A generator yields preliminary results, and its last value is the final one.
@@ -91,7 +91,9 @@ function take(calls: OpenCalls, name: string, id: string, input: unknown): { ind
   const same = [...calls].filter(([, each]) => each.toolCallId === id);
   const named = same.filter(([, each]) => each.toolName === name);
   const exact = named.find(([, each]) => looseFingerprint([parse(each.input)]) === looseFingerprint([input]));
-  const [index = id, call] = exact ?? named[0] ?? same[0] ?? [];
+  const best = exact ?? named[0] ?? same[0];
+  // A call from before the first turn has no match, so its ID stands for its position.
+  const [index, call] = best ?? [id, undefined];
   calls.delete(index);
   return { index, input: parse(call?.input ?? JSON.stringify(input)) };
 }

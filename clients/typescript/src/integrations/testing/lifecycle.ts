@@ -61,6 +61,7 @@ function decideAfterFailure(spec: JobSpec, attempt: Attempt, failure: FailRunReq
   // A deferral or a stopped worker uses up no attempt. A deferral at the job's own cap is a failure.
   const isDisturbed = failure.notNow ? !overCap : failure.workerStopped;
   const neverStarted = failure.workerStopped && failure.nothingDone;
+  // A timeout uses up an attempt, unless the handler was never called.
   const isUncounted = timedOut ? neverStarted : isDisturbed;
   if (isUncounted) {
     if (atMostOnce && !failure.nothingDone) return decideUnrepeatable(spec, attempt);
@@ -73,5 +74,6 @@ function decideAfterFailure(spec: JobSpec, attempt: Attempt, failure: FailRunReq
   if (atMostOnce || capIsSpent) return "failed";
   if (timedOut) return spec.retry?.onTimeout === false ? "failed" : "retrying";
   if (failure.actions.length) return "asked";
-  return failure.retryable && !failure.notNow && spec.retry?.onFailure !== false ? "retrying" : "failed";
+  if (failure.notNow) return "failed"; // The job's own cap was reached.
+  return failure.retryable && spec.retry?.onFailure !== false ? "retrying" : "failed";
 }

@@ -25,9 +25,10 @@ export function checkCanRun(spec: JobSpec): void {
 
 /** Rejects a trigger that a cluster would not start without a person. `earlier` has the job's other occurrences. */
 export function checkCanTrigger(spec: JobSpec, earlier: readonly History[]): void {
+  if (!spec.pauseAfterFailures) return;
   const latest = earlier.slice(-spec.pauseAfterFailures);
   const failures = latest.filter(({ outcome }) => outcome === "failed" || outcome === "retrying").length;
-  if (spec.pauseAfterFailures && failures >= spec.pauseAfterFailures) {
+  if (failures >= spec.pauseAfterFailures) {
     throw unsupported("a trigger after pauseAfterFailures has paused the job");
   }
 }
@@ -35,8 +36,9 @@ export function checkCanTrigger(spec: JobSpec, earlier: readonly History[]): voi
 /** Rejects another attempt after deferrals for which a cluster would miss a scheduled occurrence. */
 export function checkStartingDeadline({ spec, run, deferredMs }: History): void {
   const repeats = spec.schedule?.kind.case === "cron" || spec.schedule?.kind.case === "interval";
-  // Only a triggered occurrence has a sequence number here.
-  if (repeats && !run.sequence && spec.startingDeadlineMs && deferredMs >= spec.startingDeadlineMs) {
+  const isTriggered = run.sequence !== 0n;
+  if (!repeats || isTriggered) return;
+  if (spec.startingDeadlineMs && deferredMs >= spec.startingDeadlineMs) {
     throw unsupported("deferrals beyond the job's startingDeadline, which miss the occurrence");
   }
 }

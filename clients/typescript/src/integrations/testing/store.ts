@@ -129,8 +129,9 @@ export class Store {
     else if (standsFor && state === RecordState.RETRYABLE) record.cleared = given.newPath ?? false;
     // A hold that is completed without a result gets the result of the effect that it stands for.
     const earlier = [...this.#occurrences.values()].map((each) => each.effects.get(standsFor)).find(Boolean);
-    const isSameWork = state === RecordState.COMPLETED && earlier?.state === state && !given.result?.length;
-    this.finish(record, state, isSameWork && !wholePath ? earlier : given);
+    const areBothCompleted = state === RecordState.COMPLETED && earlier?.state === RecordState.COMPLETED;
+    const inheritsResult = areBothCompleted && !given.result?.length && !wholePath;
+    this.finish(record, state, inheritsResult ? earlier : given);
   }
 
   /** Applies the policy for a lost owner to the occurrence's running effects. */
@@ -207,7 +208,8 @@ function answerWith(record: RecordMessage): Begun {
 function requireEffectsAfter({ effects, steps }: Progress, lostMs: bigint): void {
   for (const record of effects.values()) {
     const mayBeInsideStep = Boolean(record.placement?.inside) && steps.size > 0;
-    const afterLoss = mayBeInsideStep || !record.endedRevision || record.endedRevision > lostMs;
+    const endedBeforeStep = record.endedRevision !== 0n && record.endedRevision <= lostMs;
+    const afterLoss = mayBeInsideStep || !endedBeforeStep;
     if (afterLoss || !record.placement?.keyDefinition) requireOnPath(record, { afterLoss });
   }
 }

@@ -106,7 +106,8 @@ export class Differences {
 function isSuccessor({ container, content }: Visit, value: object): boolean {
   if (Object.getPrototypeOf(container) !== Object.getPrototypeOf(value)) return false;
   const { keys = [] } = readContent(value);
-  return content?.keys?.every((key, at) => key === keys[at]) ?? true;
+  if (!content?.keys) return true; // A sequence has no keys.
+  return content.keys.every((key, at) => key === keys[at]);
 }
 
 function isKey(value: unknown): value is Key {

@@ -13,7 +13,7 @@ import { type Edit, type Key, markOf, type Value } from "./patches.js";
 /** The state is not as the patch has found it. */
 export class Conflict extends Error {}
 
-/** What an edit may do to another value than the one that it has found. */
+/** What an edit may do if the present value differs from the one that it replaced when it was recorded. */
 export interface Liberty {
   append: boolean;
   overwrite: boolean;
@@ -33,7 +33,8 @@ export class Plan {
 
   /** Returns the containers along a path, as far as they exist. */
   follow([first, ...keys]: Key[]): object[] {
-    const route = this.roots.slice(Number(first), Number(first) + 1);
+    const root = this.roots[Number(first)];
+    const route = root ? [root] : [];
     for (const key of keys) {
       const last = route.at(-1);
       if (!last || this.isShifted(last)) break;
@@ -103,9 +104,13 @@ export class Plan {
     if (value[0] === "result") return readResult(Buffer.from(value[1]));
     if (value[0] === "path") return this.find(value.slice(1));
     const [kind, id, stored = []] = value;
-    const made = kind === "again" ? this.#made.get(id) : createEmpty(kind);
+    if (kind === "again") {
+      const earlier = this.#made.get(id);
+      if (!earlier) throw new Conflict();
+      return earlier;
+    }
+    const made = createEmpty(kind);
     if (!made) throw new Conflict();
-    if (kind === "again") return made;
     // Registered before its parts are decoded, because they may refer back to it.
     this.#made.set(id, made);
     const parts = stored.map((each) => this.#decode(each));

@@ -97,7 +97,7 @@ export class Restorer {
     if (backlog.patches.length) this.#backlogs.add(backlog);
   }
 
-  /** Makes the patches of some calls due. Ahead of new work, every other patch that fits is applied too. */
+  /** Makes the chosen calls' patches due, and applies the due patches. `isAheadOfWork` also applies others that fit. */
   restore(isChosen: (call: ChangingCall) => boolean, { isAheadOfWork = false } = {}): void {
     for (const backlog of this.#backlogs) {
       if (!isChosen(backlog.call)) continue;
@@ -110,11 +110,12 @@ export class Restorer {
   /** Gives the waiting patches of the chosen, returned calls their last chance. Returns those that still conflict. */
   settle(isChosen: (call: ChangingCall) => boolean): Backlog[] {
     const listWaiting = () => this.#inOrder().filter(({ call }) => call.hasReturned && isChosen(call));
-    // Each patch that is forced in may let others fit in the ordinary way.
-    while (listWaiting().some((each) => this.#applyNext(each, { isLastChance: true }))) {
+    for (;;) {
+      const hasAppliedOne = listWaiting().some((each) => this.#applyNext(each, { isLastChance: true }));
+      if (!hasAppliedOne) return listWaiting();
+      // Other patches may now fit in the ordinary way.
       this.#drain({ isEager: false });
     }
-    return listWaiting();
   }
 
   /** Drops a call's first remaining patch, which is applied or given up. */
@@ -133,7 +134,10 @@ export class Restorer {
 
   /** Applies patches until none fits. It starts over after each, because one patch can make an earlier one fit. */
   #drain({ isEager }: { isEager: boolean }): void {
-    const advance = (each: Backlog) => (isEager || this.#isDue(each)) && this.#applyNext(each, { isLastChance: false });
+    const advance = (each: Backlog): boolean => {
+      if (!isEager && !this.#isDue(each)) return false;
+      return this.#applyNext(each, { isLastChance: false });
+    };
     let hasAdvanced = true;
     while (hasAdvanced) hasAdvanced = this.#inOrder().some(advance);
   }
@@ -153,7 +157,8 @@ export class Restorer {
     const stamp = String(stampOf(backlog));
 
     // Check all edits before any is written, so that a conflict leaves the state as it is.
-    const plan = new Plan(call.loop.roots, (each) => this.#historyOf(each).shiftedToken >= token);
+    const isShifted = (sequence: object) => this.#historyOf(sequence).shiftedToken >= token;
+    const plan = new Plan(call.loop.roots, isShifted);
     const touched: object[] = [];
     try {
       for (const { path, edits } of patch.targets) {

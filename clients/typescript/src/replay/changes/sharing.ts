@@ -8,7 +8,8 @@ const users = new WeakMap<object, symbol>();
 
 /** Notes that a run uses a container. Returns false if any other has. */
 export function claim(container: object, run: symbol): boolean {
-  const isOwn = (users.get(container) ?? run) === run;
+  const user = users.get(container);
+  const isOwn = user === undefined || user === run;
   users.set(container, isOwn ? run : SEVERAL);
   return isOwn;
 }

@@ -38,7 +38,7 @@ export class Snapshot {
         const size = sizeOf(container);
         if (size > left) {
           this.isPartial = true;
-          // Counting the keys of an object takes as long as comparing them.
+          // An array, set or map is still compared by its size. Counting the keys of an object would be too slow.
           if (Symbol.iterator in container) visit.size = size;
           continue;
         }

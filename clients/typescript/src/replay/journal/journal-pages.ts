@@ -32,8 +32,9 @@ export class JournalPages {
   /** Queues a page for `send`. */
   add(page: Page): void {
     const parts = encode(page);
-    // An attempt's first page is complete. It replaces the earlier ones if that takes only one commit.
-    if (!this.#hasAdded && parts.length === 1) this.count = 0;
+    // An attempt's first page has the whole journal. It can overwrite the stored pages if that takes only one commit.
+    const replacesStoredPages = !this.#hasAdded && parts.length === 1;
+    if (replacesStoredPages) this.count = 0;
     this.#hasAdded = true;
     for (const result of parts) {
       this.count++;

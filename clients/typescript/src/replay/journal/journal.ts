@@ -74,7 +74,7 @@ export class Journal {
   }
 
   #indexAsUnclaimed(): void {
-    // A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
+    // An interrupted replay has reordered only the entries that it reached. The labels keep the original order.
     for (const entry of [...this.entries.values()].sort(compareLabels)) {
       for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#listUnclaimed(index).add(entry));
     }
@@ -89,9 +89,12 @@ export class Journal {
     }
   }
 
-  /** Binds the errors that an effect has followed. `writer` saved its last page before it knew that effect's outcome. */
+  /**
+   * Binds each recorded error that an effect in `happened` has followed. `writer` is the token of the last page's run.
+   * That run saved the page before its last effect, and so could not know whether the effect would happen.
+   */
   #bindRecorded(pages: Page[], writer: number, happened: Map<string, number>): void {
-    // The last effect decides. An error in doubt is not bound by its own effect, so it may need the one before.
+    // The last effect is enough, unless the error is that effect's own doubt. Then the effect before it decides.
     const latest = listReachedEffects(pages, writer, happened).slice(-2);
     for (const entry of [...this.entries.values()].filter(hasFailed)) {
       if (entry.request) {
@@ -105,7 +108,7 @@ export class Journal {
     }
   }
 
-  /** Gives the first try of a retry loop the stored result, if nothing depends on the tries that failed. */
+  /** Drops the unbound failures of a retry loop that has succeeded, so that a replay succeeds at its first try. */
   #dropUnboundTries(): void {
     // For the label of each dropped try, that of the success which takes its place.
     const heirs = new Map<string, string>();
@@ -138,11 +141,12 @@ export class Journal {
   /** Returns the first unclaimed entry that was called at this place. */
   find(group: string, trail: Trail): Entry | undefined {
     const entries = this.#listUnclaimed(byPlace(group, trail.after));
-    // A try that a retry loop no longer needs has the same predecessor as the call after the loop.
+    // Prefer the same line of code: a skipped try of a retry loop has the same predecessor as the call after the loop.
     for (const entry of entries) if (entry.task === trail.task && entry.site === trail.site) return entry;
     for (const entry of entries) if (entry.task === trail.task && this.#mayClaim(entry, trail)) return entry;
+    // Last, accept the entry of another task, because the work list may have shrunk. That goes by the order of the
+    // calls, which is reliable only if no plain `await` has delayed them.
     if (trail.isLate) return undefined;
-    // Tasks that start together keep their order if the work list loses some of them.
     return [...entries].find((each) => !each.late_ms && this.#mayClaim(each, trail));
   }
 
@@ -157,23 +161,26 @@ export class Journal {
     return [...this.#listUnclaimed(group)].find((each) => each.task === trail.task && this.#mayClaim(each, trail));
   }
 
-  /** Returns whether a call may take the entry. One that is owed to an item goes only to its own line of code. */
+  /** Returns whether a call may take the entry. An entry that is reserved for an item needs the same line of code. */
   #mayClaim(entry: Entry, trail: Trail): boolean {
     return entry.site === trail.site || !this.#isOwedToAnItem(entry, trail);
   }
 
   /** Returns the most likely entry for a call whose place has changed, with the code or with the work list. */
   guess(group: string, trail: Trail): Entry | undefined {
-    // An item's first call may have followed a fallback. If it followed the same line as this call, it is another item's.
+    // The same line now follows another line than recorded, as the next item does when a fallback is no longer needed.
     const startsItem = (each: Entry) =>
       each.site === trail.site && this.entries.get(each.after)?.site !== trail.before?.site;
-    // Another worker takes the next item, while the first one tries its call again.
+    // In a pool of tasks, this task takes the next item while the recorded task tries its failed call again.
     const isTakenOver = (each: Entry) => !trail.isRetry && this.entries.get(each.after)?.token === this.token;
     const isFree = (each: Entry) => !this.#isOwedToAnItem(each, trail) || startsItem(each) || isTakenOver(each);
     return this.findNearby(group, trail) ?? [...this.#listUnclaimed(group)].find(isFree);
   }
 
-  /** Returns whether the call may be new work after a released error, which must not take the result of a later item. */
+  /**
+   * Returns whether the entry is reserved for a later item of the work list. An item that is tried again may make new
+   * calls of a step that all items share, and those must not get the later items' results.
+   */
   #isOwedToAnItem(entry: Entry, trail: Trail): boolean {
     // This is the released call itself, at its recorded place.
     if (entry.outcome === "retry" && entry.after === trail.after) return false;
@@ -199,11 +206,12 @@ export class Journal {
   listChildren(parent: Entry): Entry[] {
     const unclaimed = this.#listUnclaimed(byParent(parent.call));
     const children = inOrder(unclaimed, "ended").filter((each) => !this.leftOut.has(each));
-    // The later ones belong to its next try.
-    return hasFailed(parent) ? children.filter((each) => compare(each, parent, "ended") < 0) : children;
+    if (!hasFailed(parent)) return children;
+    // A child that ended after the parent's failure belongs to the parent's next try.
+    return children.filter((each) => compare(each, parent, "ended") < 0);
   }
 
-  /** Returns whether the calls that have led to this one are as recorded, except for which identical step it got. */
+  /** Returns whether a step before this call has got the result of another identical step than it had when recorded. */
   followsOtherStep(entry: Entry, trail: Trail): boolean {
     // Walk back along both chains of calls: `then` in the recorded attempt, and `now` in this one.
     let then = this.recorded.get(entry);
@@ -223,13 +231,13 @@ export class Journal {
     return entry;
   }
 
-  /** Records where a call starts, and returns the count of events. A recorded outcome keeps its rank for now. */
+  /** Records where a call starts, and returns the count of events. A recorded outcome keeps its order until `end`. */
   start(entry: Entry, trail: Trail): number {
     entry.after = trail.after;
     entry.task = trail.task;
     entry.site = trail.site;
     if (!isNewWork(entry)) return ++this.events;
-    // `end` gives new work a provisional rank in this attempt, and queues it for saving.
+    // New work may be saved before it has an outcome. `end` gives it a provisional order, and queues it for saving.
     entry.outcome = "open";
     this.end(entry);
     return entry.started;
@@ -247,18 +255,18 @@ export class Journal {
     this.needsSaving ||= this.isConcurrent || entry.number > 0;
   }
 
-  /** Has a changed entry saved before the next effect. */
+  /** Queues a changed entry, so that it is saved before the next effect. */
   amend(entry: Entry): void {
     this.#unsaved.add(entry);
     this.needsSaving = true;
   }
 
-  /** Moves a call along with the replayed one that encloses it. */
+  /** Ends the entry of a call inside a replayed call, as if this attempt had made it. */
   endChild(child: Entry, parent: Entry): void {
     const { owed } = child;
     this.end(child);
     this.noteEffect(child.call);
-    if (hasFailed(parent)) child.owed = owed; // Its function may still run again.
+    if (hasFailed(parent)) child.owed = owed; // The parent may be tried again, so the child stays owed.
   }
 
   /** Records that the attempt has come to an effect. */
@@ -276,7 +284,8 @@ export class Journal {
 
   /** Records that the attempt has come to a call before which an earlier one may have stopped. */
   reachStop(group: string): void {
-    if (this.stops.get(group)?.token !== this.token) this.forgetStop(group);
+    const isOwnStop = this.stops.get(group)?.token === this.token;
+    if (!isOwnStop) this.forgetStop(group);
   }
 
   forgetStop(group: string): void {
@@ -323,9 +332,11 @@ export class Journal {
     if (overlaps) return false;
     if (later.after === entry.label) return true;
     if (!entry.bare) return true;
-    // Without arguments, only the call before a step shows whether it is for the same item.
-    const before = this.entries.get(entry.after);
-    return before !== undefined && before.group === this.entries.get(later.after)?.group && !this.isConcurrent;
+    // A bare step does not name its item. It is a retry if both tries follow identical calls, in a sequential handler.
+    if (this.isConcurrent) return false;
+    const beforeEntry = this.entries.get(entry.after);
+    const beforeLater = this.entries.get(later.after);
+    return beforeEntry !== undefined && beforeEntry.group === beforeLater?.group;
   }
 
   /** Lets the next attempt try these calls again, and makes it owe the calls that have followed them. */

@@ -39,6 +39,7 @@ export class UnreachedRequests {
     if (!first) return false;
     if (!entry) return true;
     if (first.token === entry.token) return first.ended < entry.started;
-    return first.token > entry.token; // The entries that an attempt has not reached stay behind those that it has.
+    // An entry has the token of the last attempt that reached it. A newer attempt has reached only the earlier call.
+    return first.token > entry.token;
   }
 }

@@ -73,7 +73,8 @@ export class Entry {
 
   /** Describes why the call did not finish. Its first failure stands. */
   fail(error: unknown, state = this.log.stateAfter(error)): void {
-    if (this.state !== CallState.FAILED && this.state !== state) {
+    const isAlreadyDescribed = this.state === CallState.FAILED || this.state === state;
+    if (!isAlreadyDescribed) {
       const text = shorten(errorText(error), ERROR_BYTES_MAX);
       const traceback = formatStack(error, this.sites);
       this.state = state;
@@ -148,7 +149,7 @@ export class CallLog {
     return run ? this.storage.run({ ...run, entry }, work) : work();
   }
 
-  /** Runs a step, an effect or a model's turn. */
+  /** Runs and reports a step, an effect or a model's turn. A tool's own step or effect reuses the tool's entry. */
   record<T>(shown: Shown, work: () => Promise<T>): Promise<T> {
     const { current } = this;
     const { isWrapper } = current;
@@ -239,7 +240,8 @@ export class CallLog {
   noteError(entry: Entry, error: unknown): void {
     const isNewPrimitive = Object(error) !== error && this.#primitive.value !== error;
     if (isNewPrimitive) this.#primitive = { value: error };
-    if (!this.#thrower(error)?.isInside(entry)) this.#thrown.set(this.#keyOf(error), entry);
+    const isFromInnerCall = this.#thrower(error)?.isInside(entry);
+    if (!isFromInnerCall) this.#thrown.set(this.#keyOf(error), entry);
   }
 
   /** Reports the running calls as unfinished at once, because they may never return. */
@@ -256,13 +258,15 @@ export class CallLog {
    */
   blame(error: unknown, waits: boolean): void {
     const found = this.#fatal ?? this.#findInnermostThrower(error);
-    if (found) found.failure.traceback = formatStack(error, found.sites);
-    else {
+    if (found) {
+      found.failure.traceback = formatStack(error, found.sites);
+      this.#fatal = found;
+    } else {
       this.#handler.fail(error);
       if (waits || this.#handler.state === CallState.DEFERRED) return;
-      this.#handler.number = ++this.#count;
+      this.#handler.number = ++this.#count; // Only a numbered entry is sent.
+      this.#fatal = this.#handler;
     }
-    this.#fatal = found ?? this.#handler;
     this.publish(this.#fatal);
   }
 
@@ -296,7 +300,8 @@ export class CallLog {
     let found: Entry | undefined;
     for (const cause of listCauses(error)) {
       const entry = this.#thrower(cause);
-      if (entry && (!found || entry.isInside(found))) found = entry;
+      if (!entry) continue;
+      if (!found || entry.isInside(found)) found = entry;
     }
     return found;
   }

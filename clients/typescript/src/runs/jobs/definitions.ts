@@ -40,7 +40,7 @@ export function defaultActor(): string {
   }
 }
 
-/** Applies one definition, and logs each warning once. `others` are about to be defined, so they are not missing. */
+/** Applies one definition, and logs each warning once. Skips a warning that a job among `others` is missing. */
 export async function applyDefinition(
   session: Session,
   log: Logger,

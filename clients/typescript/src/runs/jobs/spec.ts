@@ -111,10 +111,12 @@ function nameOf(path: string): string {
 function* optionsOf(schema: DescMessage, at = ""): Generator<Option> {
   for (const field of schema.fields) {
     const path = at + field.name;
-    if (path !== "retry" && !SCHEDULE_KINDS.includes(path)) {
+    const hasOwnOption = path !== "retry" && !SCHEDULE_KINDS.includes(path);
+    const isFlattened = path === "schedule" || path === "retry";
+    if (hasOwnOption) {
       yield { name: nameOf(path), path, convert: OWN_CONVERSIONS[path] ?? conversion(field, path) };
     }
-    if (field.message && (path === "schedule" || path === "retry")) yield* optionsOf(field.message, `${path}.`);
+    if (field.message && isFlattened) yield* optionsOf(field.message, `${path}.`);
   }
 }
 
@@ -171,5 +173,8 @@ const QUOTED_OR_PATH = /(?<!\w)'[^']*'|"[^"]*"|(?:jobs\[0\]\.(?:spec\.)?)?(\w+(?
 export function inOptionTerms(message: string): string {
   return message
     .replace(ENUM_NAME, (_, chosen: string) => `"${chosen.toLowerCase()}"`)
-    .replace(QUOTED_OR_PATH, (all, path?: string) => (path ? (OPTION_OF_FIELD.get(path) ?? path) : all));
+    .replace(QUOTED_OR_PATH, (quotedText, path?: string) => {
+      if (!path) return quotedText;
+      return OPTION_OF_FIELD.get(path) ?? path;
+    });
 }

@@ -20,9 +20,11 @@ export class Begins {
   /** Notes the response to a call. A new record counts as started only if its caller was still waiting. */
   answered(call: number, outcome: OperationResult["outcome"], hasCaller: boolean): void {
     if (outcome.case !== "beginRecord") return;
-    const record = outcome.value.outcome === BeginOutcome.NEW ? outcome.value.record : undefined;
-    if (record && !hasCaller) return; // The record has begun, and nobody will do its work.
-    if (record) this.#working.set(record.key.normalize("NFC"), record.attempt);
+    const { record } = outcome.value;
+    if (record && outcome.value.outcome === BeginOutcome.NEW) {
+      if (!hasCaller) return; // Nobody will do the work, so the key stays listed as never started.
+      this.#working.set(record.key.normalize("NFC"), record.attempt);
+    }
     this.#unanswered.delete(call);
   }
 

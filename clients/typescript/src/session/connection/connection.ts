@@ -48,12 +48,14 @@ export class SidecarConnection implements Connection, SessionHost {
   async session(options: CallOptions = {}): Promise<Session> {
     const expiresAt = now() + timeoutOf(options, this.settings);
     // Usually two rounds: one opens the session, and the next returns it if it is still valid.
-    for (let left = options; ; left = { ...options, timeoutMs: expiresAt - now() }) {
+    let left = options;
+    for (;;) {
       options.signal?.throwIfAborted();
       if (this.closing) throw closed();
       if (this.current?.remainingMs()) return this.current;
       if (!this.current || this.current.signal.aborted) this.current = new ThreadSession(this);
       await this.current.opened(left);
+      left = { ...options, timeoutMs: expiresAt - now() };
     }
   }
 
@@ -96,7 +98,10 @@ export class SidecarConnection implements Connection, SessionHost {
     this.sendLate();
   }
 
-  /** Opens a session for the late outcomes, because an agent that stops or serves no jobs might never do so. */
+  /**
+   * Sends the late outcomes.
+   * If the session has ended, opens a new one, which an idle or stopping agent would not do.
+   */
   sendLate(): void {
     if (this.closing) this.lateOutcomes.giveUp(closed().message);
     if (!this.lateOutcomes.size) return;

@@ -122,11 +122,11 @@ export class Operations {
       }
       const timeoutMs = BigInt(call.abandoned ? UNDO_TIMEOUT_MS : Math.max(Math.floor(call.expiresAt - now()), 1));
       if (call.body.case === "acquireLease" && call.body.value.waitMs) {
-        // Only the rest of the wait, but not 0, which would mean "do not queue".
+        // Each try asks only for the rest of the wait. That is at least 1 ms, because 0 means "do not queue".
         call.body.value.waitMs = BigInt(Math.max(Math.ceil(call.waitsUntil - now()), 1));
       }
       message.operations.push(create(OperationSchema, { id: call.id, timeoutMs, body: call.body }));
-      // Its cancellation may have been lost with an earlier stream.
+      // The cancellation of an abandoned acquire may have been lost with an earlier stream, so it is sent again.
       if (call.abandoned && call.body.case === "acquireLease") this.cancelled.add(call.id);
       call.sent += 1;
       size += call.size;
@@ -149,7 +149,8 @@ export class Operations {
     const failure = fromDetail(code, message, detail, isReadOnly(String(call.body.case)));
     const isSessionAlive = failure.kind !== "SessionLost";
     const isFirstTry = call.sent === 1;
-    // The outcome of an earlier try was kept in the session, so the end of the session decides about a repeated call.
+    // "Session lost" does not say whether an earlier try has happened.
+    // So a repeated call is left open here, and the main thread rejects it when the session ends.
     if (isSessionAlive || isFirstTry) this.retryOrFail(call, failure);
     return isSessionAlive;
   }
@@ -169,19 +170,34 @@ export class Operations {
     const repeat = mayHaveHappened && (inTime || needsUndo(call));
     const retry = failure.kind === "Unavailable" && inTime;
 
-    if (!repeat) this.forget(call);
-    if (repeat || retry) {
-      const sent = call.sent;
-      setTimeout(() => {
-        // Meanwhile the call may have been answered, or sent again on a new stream.
-        if (repeat && call.id && call.sent === sent) this.repeats.add(call);
-        if (retry && !call.abandoned) this.unsent.add(call);
-        this.wake();
-      }, delayMs);
+    if (repeat) {
+      this.repeatLater(call, delayMs);
+      return;
+    }
+    this.forget(call);
+    if (retry) {
+      this.retryLater(call, delayMs);
     } else if (!call.abandoned) {
       this.stopWaiting(call);
       this.post({ type: "failure", call: call.number, failure });
     }
+  }
+
+  private repeatLater(call: Call, delayMs: number): void {
+    const sentBefore = call.sent;
+    setTimeout(() => {
+      const isAnswered = call.id === 0n;
+      const wasSentOnNewStream = call.sent !== sentBefore;
+      if (!isAnswered && !wasSentOnNewStream) this.repeats.add(call);
+      this.wake();
+    }, delayMs);
+  }
+
+  private retryLater(call: Call, delayMs: number): void {
+    setTimeout(() => {
+      if (!call.abandoned) this.unsent.add(call);
+      this.wake();
+    }, delayMs);
   }
 
   /** Takes the next call to send: a repeat with its old id, or else an unsent call, which gets a new one. */

@@ -79,7 +79,8 @@ function parseAddresses(given: unknown): Address[] {
 
 function isRemote(address: Address): boolean {
   if ("path" in address || ["localhost", "::1"].includes(address.host)) return false;
-  return !(isIP(address.host) && address.host.startsWith("127."));
+  const isLoopback = isIP(address.host) && address.host.startsWith("127.");
+  return !isLoopback;
 }
 
 function readPem(value: unknown, field: string): string {
@@ -119,12 +120,14 @@ function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; k
 function readCredentials(options: ConnectionOptions, addresses: Address[]) {
   const usesTcp = addresses.some((address) => "host" in address);
   // A Unix socket needs no TLS, so the environment's files are read only for TCP.
-  const tls = options.tls !== false && (usesTcp || options.tls) ? readTls(options.tls) : undefined;
+  const mayUseTls = usesTcp || Boolean(options.tls);
+  const tls = options.tls !== false && mayUseTls ? readTls(options.tls) : undefined;
   const token = (options.token ?? process.env.TENURE_TOKEN ?? "").trim();
   if (!/^[!-~]*$/.test(token)) throw wrong("token", "must be the output of `tenure auth token create`");
   // An address on another machine that would be reached in plain text.
   const exposed = tls ? undefined : addresses.find(isRemote);
-  if (exposed && (token || options.tls !== false)) {
+  const allowsPlainText = !token && options.tls === false;
+  if (exposed && !allowsPlainText) {
     const remedy = token ? "a token is never sent there in plain text" : "or pass tls: false for plain text";
     throw wrong("address", `${exposed.text} is not on this machine: set tls or TENURE_TLS_CA; ${remedy}`);
   }

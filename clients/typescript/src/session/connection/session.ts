@@ -134,7 +134,8 @@ export class ThreadSession implements Session {
     const record = request as { key: string; attempt?: number; lostSessionId?: string };
     if (options.startsWork) this.begins.sent(call, record.key);
     const response = await this.wait(call, caller, options.signal);
-    if ((name === "completeRecord" || name === "failRecord") && !record.lostSessionId) this.begins.ended(record);
+    const endsRecord = name === "completeRecord" || name === "failRecord";
+    if (endsRecord && !record.lostSessionId) this.begins.ended(record);
     return response as OperationResponse<N>;
   }
 
@@ -195,9 +196,7 @@ export class ThreadSession implements Session {
         this.problem = message.failure;
         break;
       case "clock":
-        // Keep this observation only if it bounds cluster time at least as tightly as the last one.
-        if (message.clusterMs > 0n && message.sentAt >= (this.localTime(message.clusterMs) ?? 0))
-          this.observed = message;
+        if (this.isTighterBound(message)) this.observed = message;
         break;
       case "event":
         this.dispatch(message.event);
@@ -206,7 +205,7 @@ export class ThreadSession implements Session {
         this.deliver(message);
         break;
       case "failure":
-        // After these two, the record may have been begun all the same.
+        // Only a definite failure shows that the call has begun no record.
         if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.rejected(message.call);
         this.take(message.call)?.reject(toError(message.failure));
         this.leases.sweep();
@@ -217,6 +216,12 @@ export class ThreadSession implements Session {
       case "ended":
         this.end(toError(message.failure), { retire: message.abandoned });
     }
+  }
+
+  /** Returns whether an observation bounds cluster time at least as tightly as the last one. */
+  private isTighterBound({ sentAt, clusterMs }: FromThread & { type: "clock" }): boolean {
+    if (clusterMs <= 0n) return false; // An older sidecar sends no cluster time.
+    return sentAt >= (this.localTime(clusterMs) ?? 0);
   }
 
   private dispatch(event: SessionEvent): void {
@@ -243,7 +248,7 @@ export class ThreadSession implements Session {
       this.leases.add(lease.normalize("NFC"), outcome.value.token);
     } else if (outcome.case === "beginRecord" && !caller && outcome.value.outcome === BeginOutcome.NEW) {
       const { key, attempt, placement } = outcome.value.record ?? {};
-      // A hold must not become retryable, because later attempts would take that for an operator's permission.
+      // A record with `standsFor` was begun only to ask an operator. Making it retryable would pass for their consent.
       const end = placement?.standsFor ? { inDoubt: true } : { retryable: true };
       this.undo("failRecord", { key, attempt, ...end, error: "the caller left before the work began" });
     }
@@ -252,8 +257,8 @@ export class ThreadSession implements Session {
   /** Repeats a call until the sidecar has answered it or the session has ended. */
   private undo<N extends "releaseLease" | "failRecord">(name: N, request: OperationRequest<N>): void {
     this.call(name, request).catch((error: TenureError) => {
-      if (!this.signal.aborted && (error instanceof Indefinite || error instanceof Unavailable))
-        this.undo(name, request);
+      const isUnanswered = error instanceof Indefinite || error instanceof Unavailable;
+      if (isUnanswered && !this.signal.aborted) this.undo(name, request);
     });
   }
 
@@ -269,7 +274,7 @@ export class ThreadSession implements Session {
   private end(error: TenureError, { retire }: { retire: boolean }): void {
     if (this.closing) return;
     const closed = error instanceof AgentClosed;
-    // Deferred, so that the abort below reaches the holders first.
+    // This block is deferred, so that `ending.abort` below stops the holders of leases and runs first.
     this.closing = Promise.resolve().then(async () => {
       // Without a sidecar, `close` does not wait for one. The session then expires.
       const isLeftToExpire = closed && this.problem !== undefined;

@@ -27,6 +27,8 @@ const TICK_MS = 500;
 /** A refusal this soon after a direct stream broke shows that the sidecar's exit broke it. */
 const EXIT_NOTICED_MS = 250;
 const UNANSWERED_MAX = 16;
+/** As `Link.keptAliveAt`, this makes the next tick send a keepalive. */
+const LONG_AGO = Number.NEGATIVE_INFINITY;
 
 const { settings, port, safeUntil, addressIndex, proven } = workerData as ThreadData;
 const { addresses, ttlMs, tenant, info } = settings;
@@ -108,7 +110,9 @@ class Keeper {
 
   private needsStream(): boolean {
     const { link } = this;
-    return !link || now() >= this.stallsAt(link) || (link.draining && addresses.length > 1);
+    if (!link || now() >= this.stallsAt(link)) return true;
+    const hasOtherSidecar = addresses.length > 1;
+    return link.draining && hasOtherSidecar;
   }
 
   /** Sends what is due, and returns the time at which to look again. */
@@ -156,7 +160,8 @@ class Keeper {
   private dialFailed(failure: Failure): void {
     if (failure.kind === "SessionLost") {
       if (this.sessionId) this.lose("the cluster has ended it", { needsClosing: false });
-      this.openingId = randomUUID(); // An earlier request without an answer opened a session that has since ended.
+      // An unanswered request may have opened a session that has since ended. A new request id opens a new session.
+      this.openingId = randomUUID();
     } else if (failure.reason === "SESSION_TAKEN_OVER") {
       this.lose("another process has taken it over", { needsClosing: false });
     } else if (!proven && !this.sessionId && /^(InvalidArgument|PermissionDenied|NotFound)$/.test(failure.kind)) {
@@ -204,8 +209,9 @@ class Keeper {
       const fail = (failure: Failure) => {
         clearInterval(timer);
         stream.close();
-        // Without a rejection, the attach may have moved the session to this stream.
-        if (this.sessionId && ["", "NO_SIDECAR"].includes(failure.reason)) this.assumeCut();
+        // An unanswered attach may have moved the session to this stream, whose end then starts the grace period.
+        const isUnanswered = failure.reason === "" || failure.reason === "NO_SIDECAR";
+        if (this.sessionId && isUnanswered) this.assumeCut();
         resolve(failure.reason ? failure : { ...failure, message: `${address.text}: ${failure.message}` });
       };
       const giveUp = () => fail(unreachable(address, "connected, but the sidecar did not attach the session"));
@@ -228,8 +234,9 @@ class Keeper {
   private adopt(stream: Stream, index: number, attached: Attached, sentAt: number): void {
     const session = attached.session as NonNullable<Attached["session"]>;
     const rule = attached.disconnectRule;
-    // On a resumed session, the grace rule starts with the first message after the attach.
-    const keptAliveAt = attached.resumed ? Number.NEGATIVE_INFINITY : sentAt;
+    // A resumed session needs a keepalive at once, because its grace rule starts with the first
+    // message after the attach.
+    const keptAliveAt = attached.resumed ? LONG_AGO : sentAt;
     const { generation } = this;
     const link: Link = { stream, index, generation, rule, unanswered: new Map(), keptAliveAt, draining: false };
     stream.onEnd = (failure) => this.streamEnded(link, failure);
@@ -284,18 +291,18 @@ class Keeper {
   /** Decides whether the end of a stream ends the session or starts its grace period. */
   private streamEnded(link: Link, failure: Failure): void {
     this.link = undefined;
-    // If this thread has sent a newer attach since, that may be what has taken the session over.
     const takenOver = failure.reason === "SESSION_TAKEN_OVER";
     if (failure.kind === "SessionLost") {
       this.lose("the cluster has ended it", { needsClosing: false });
     } else if (takenOver && link.generation === this.generation) {
       this.lose("another process has taken it over", { needsClosing: false });
     } else if (takenOver) {
+      // This thread has sent a newer attach, which may itself have taken the session from this stream.
       this.assumeCut();
     } else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") {
       this.lose(failure.message, { needsClosing: true });
     } else if (link.rule !== DisconnectRule.TTL) {
-      // An older sidecar states no rule, and may cut the session too.
+      // The sidecar may cut the session: its rule is GRACE, or it is too old to state a rule.
       const at = this.assumeCut();
       if (link.rule === DisconnectRule.GRACE) this.broken = { index: link.index, at };
       // Dial the same sidecar first. A refusal then shows that it has exited.
@@ -304,9 +311,9 @@ class Keeper {
     this.wake();
   }
 
-  /** Starts the grace period. If a stream still carries the session, its next keepalive ends that period. */
+  /** Starts the grace period, and returns its start. An open stream gets a keepalive at once, to end that period. */
   private assumeCut(): number {
-    if (this.link) this.link.keptAliveAt = Number.NEGATIVE_INFINITY;
+    if (this.link) this.link.keptAliveAt = LONG_AGO;
     this.wake();
     return this.validity.disconnected();
   }

@@ -19,6 +19,8 @@ import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
 import type { CallOptions } from "./types.js";
 
+const isTransient = ({ kind }: Failure): boolean => kind === "Unavailable" || kind === "Indefinite";
+
 export class UnaryCalls {
   private index = 0;
   private client: Client | undefined;
@@ -65,7 +67,7 @@ export class UnaryCalls {
         if (Buffer.isBuffer(answer)) return fromBinary(method.output, answer);
         inDoubt ||= answer.kind === "Indefinite";
         if (stop.signal.aborted) break;
-        if (answer.kind !== "Indefinite" && answer.kind !== "Unavailable") throw toError(answer);
+        if (!isTransient(answer)) throw toError(answer);
         cause = answer;
         // The delay grows only after each round through all addresses.
         const delayMs = retryDelayMs(answer, Math.floor(tries / this.settings.addresses.length));
@@ -103,6 +105,7 @@ export class UnaryCalls {
     const { index, settings } = this;
     // A channel that has lost its connection is replaced, so that a failure to connect is never in doubt.
     if (this.client?.getChannel().getConnectivityState(false) !== connectivityState.READY) this.dropClient();
+    // This is a client, or the failure to connect.
     const opened = this.client ?? (await this.dial(settings.addresses[index] as Address, signal));
     let answer: Buffer | Failure;
     if (opened instanceof Client) {
@@ -114,7 +117,7 @@ export class UnaryCalls {
       answer = opened;
     }
 
-    const failed = !Buffer.isBuffer(answer) && (answer.kind === "Unavailable" || answer.kind === "Indefinite");
+    const failed = !Buffer.isBuffer(answer) && isTransient(answer);
     // If the index has changed, a concurrent call has already moved on.
     if (failed && index === this.index) this.moveTo((index + 1) % settings.addresses.length);
     return answer;

@@ -20,11 +20,10 @@ export class Validity {
     this.renewed(sentAt, ttlMs);
   }
 
-  /**
-   * Extends the session from when a confirmed renewal was sent. One after the last disconnect ends the grace period.
-   */
+  /** Extends the session by its TTL, counted from when the confirmed renewal was sent. */
   renewed(sentAt: number, ttlMs: number): void {
-    if (this.cut && sentAt > this.cut.latest) this.cut = undefined;
+    const wasSentAfterDisconnect = this.cut && sentAt > this.cut.latest;
+    if (wasSentAfterDisconnect) this.cut = undefined;
     this.renewedUntil = Math.max(this.renewedUntil, sentAt + safe(ttlMs));
     this.publish();
   }
@@ -37,9 +36,10 @@ export class Validity {
     return at;
   }
 
-  /** Ends the grace period if the sidecar's exit caused its only disconnect: a dead sidecar cuts no session. */
+  /** Notes that the disconnect at this time was the sidecar's exit. A dead sidecar cannot start a grace period. */
   sidecarExited(at: number): void {
-    if (this.cut?.first === at && this.cut.latest === at) this.cut = undefined;
+    const isOnlyDisconnect = this.cut?.first === at && this.cut.latest === at;
+    if (isOnlyDisconnect) this.cut = undefined;
     this.publish();
   }
 

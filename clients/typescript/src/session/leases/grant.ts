@@ -24,7 +24,8 @@ export async function requestLease(
       else if (value.token === lease.token) lease.lose(value.cause || "lost");
     } else if (kind === "attached" && value.heldComplete) {
       // After a reconnect, a lease that the sidecar does not list was lost in the meantime.
-      if (value.held.some((each) => each.name === name && each.token === lease?.token)) return;
+      const isStillHeld = value.held.some((each) => each.name === name && each.token === lease?.token);
+      if (isStillHeld) return;
       const all = value.switches?.switches ?? [];
       const isKilled = all.some((each) => kills(each) && appliesTo(each, name));
       lease?.lose(isKilled ? "killed" : "lost");
@@ -33,7 +34,7 @@ export async function requestLease(
 
   try {
     let grant = await session.call("acquireLease", request, options);
-    // The session may be releasing a lease that it held without a handle, so only a new grant is safe.
+    // A lease that is already held is left over from an abandoned request, and the session may be about to release it.
     if (grant.alreadyHeld) {
       await persist(session, () => session.call("releaseLease", { name, token: grant.token }));
       grant = await session.call("acquireLease", request, options);

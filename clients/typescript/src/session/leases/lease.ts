@@ -77,10 +77,11 @@ export class HeldLease implements Lease {
   /** Polls the session's remaining time, and stops the holder a margin before the TTL or a grace period ends. */
   #watchExpiry(): void {
     const remainingMs = this.#session.remainingMs();
-    // The end of the TTL. A disconnect lowers `remainingMs` to the grace period, which gets a smaller margin.
+    // A disconnect lowers `remainingMs` to the grace period, so the end of the TTL is the latest end seen so far.
     this.#renewedUntil = Math.max(this.#renewedUntil, now() + remainingMs);
-    const beforeCutMs = remainingMs - Math.min(this.#marginMs, MARGIN_AFTER_CUT_MS);
-    const leftMs = Math.min(this.#renewedUntil - this.#marginMs - now(), beforeCutMs);
+    const leftOfGraceMs = remainingMs - Math.min(this.#marginMs, MARGIN_AFTER_CUT_MS);
+    const leftOfTtlMs = this.#renewedUntil - this.#marginMs - now();
+    const leftMs = Math.min(leftOfTtlMs, leftOfGraceMs);
     if (leftMs <= 0) this.lose("expiring");
     else this.#timer = setTimeout(() => this.#watchExpiry(), Math.min(leftMs, CHECK_MS)).unref();
   }
@@ -98,10 +99,11 @@ export class HeldLease implements Lease {
       const { name, token } = this;
       const message = `the release of lease ${JSON.stringify(name)} is not confirmed yet, and is being retried`;
       const onDelay = (): void => reject(new Indefinite(message, { reason: "CLIENT_TIMEOUT" }));
-      // The holder hears of the release before the sidecar does.
+      // The request is deferred, so that `lose` below stops the holder before the cluster can pass the lease on.
       void Promise.resolve().then(async () => {
         const answer = await persist(this.#session, () => this.#session.call("releaseLease", { name, token }), onDelay);
-        // The cluster also confirms the release of a lease that a kill has ended.
+        // The cluster confirms a release even after a kill.
+        // So the lease was held only if this agent itself has ended it.
         const { cause = "" } = (this.signal.reason as LeaseLost).facts;
         const wasHeld = answer !== undefined && ["released", "expiring", "closing"].includes(cause);
         // `onDelay` may have rejected the first promise. Later calls get the real answer.

@@ -94,7 +94,8 @@ export async function acquireLease(
   const { waits, isStopping } = stateOf(connection);
   if (isStopping) throw shutDown();
   return withAny([options.signal], async (wait) => {
-    // A sidecar that is connected, or is being dialed, may still answer. Otherwise a short wait would miss a free lease.
+    // After the deadline, this aborts only if a try to connect has failed. Otherwise a short wait could end while the
+    // agent is still dialing, and miss a free lease.
     const endIfUnreachable = (): void => {
       const { problem } = connection;
       if (!problem || now() < deadline) return;
@@ -129,9 +130,8 @@ async function acquire(connection: Connection, wanted: Wanted, log: Logger | und
       return await acquireIn(await connection.session({ signal }), stateOf(connection), wanted);
     } catch (error) {
       signal.throwIfAborted();
-      // These errors may be over by the next try.
-      const canPass = isOutage(error) || error instanceof LeaseHeld || error instanceof LeaseLost;
-      if (!canPass || !waitLeftMs(wanted)) throw error;
+      const isTransient = isOutage(error) || error instanceof LeaseHeld || error instanceof LeaseLost;
+      if (!isTransient || !waitLeftMs(wanted)) throw error;
       if (error instanceof Unavailable && now() - warnedAt >= WARN_AGAIN_MS) {
         warnedAt = now();
         log?.warn(`cannot acquire lease ${JSON.stringify(request.name)} yet, retrying: ${error.message}`);
@@ -144,7 +144,7 @@ async function acquire(connection: Connection, wanted: Wanted, log: Logger | und
 /** Waits until no other caller of this agent uses the name. Throws `LeaseHeld` if the wait ends first. */
 async function takeTurn(session: Session, { queue, undoing }: State, wanted: Wanted): Promise<void> {
   const { name } = wanted.request;
-  // An abandoned request is no holder, so even a caller that does not wait lets its turn end.
+  // If the name is only taken by an abandoned request, even a caller with `wait: 0` waits until that is undone.
   const turnMs = Math.max(waitLeftMs(wanted), undoing.has(name) ? RESPONSE_TIMEOUT_MS : 0);
   const hasTurn = await withAny([wanted.signal, session.signal], (over) => {
     const timer = setTimeout(() => over.abort(), turnMs);

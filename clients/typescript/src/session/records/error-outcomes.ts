@@ -22,6 +22,8 @@ const INTERRUPTED_NAME = /Timeout|Abort|Cancell?ed|HTTPParserError/;
 const UNREADABLE_NAME = /^AI_(EmptyResponseBody|InvalidResponseData|JSONParse|TypeValidation|No\w+Generated)Error$/;
 /** The errors of these clients carry the status that a server sent. */
 const HTTP_CLIENT_NAME = /^(APIError|AI_APICallError|AxiosError|ResponseStatusCodeError|ResponseError)$/;
+/** Redirects that ask to send the request again, an unsupported method or HTTP version, and overload. */
+const UNPROCESSED_STATUSES = [307, 308, 501, 503, 505, 529];
 /** INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, RESOURCE_EXHAUSTED and the like. */
 const GRPC_REJECTIONS = [3, 5, 6, 7, 8, 9, 10, 11, 12, 16];
 const GRPC_UNAVAILABLE = 14;
@@ -46,12 +48,16 @@ export function classifyError(error: unknown, strict = false): ErrorOutcome | un
   }
 }
 
-/** A proxy can send a 503 after it has forwarded the request. So with `headers`, a 503 needs Retry-After. */
+/** Returns what an error status means for its request. If `headers` are given, a 503 is judged by them. */
 export function outcomeOfStatus(status: number, headers?: unknown): ErrorOutcome {
-  if (status === 503 && headers && !headerNames(headers).some((name) => /^retry-after$/i.test(name))) return "inDoubt";
+  if (status === 503 && headers) {
+    // A proxy can send a 503 after it has forwarded the request. Only Retry-After shows a deliberate rejection.
+    const hasRetryAfter = headerNames(headers).some((name) => /^retry-after$/i.test(name));
+    return hasRetryAfter ? "notDone" : "inDoubt";
+  }
   // 408 and 499 report a timeout or a closed connection, after which the server may still have acted.
   const rejected = status >= 400 && status < 500 && status !== 408 && status !== 499;
-  return rejected || [307, 308, 501, 503, 505, 529].includes(status) ? "notDone" : "inDoubt";
+  return rejected || UNPROCESSED_STATUSES.includes(status) ? "notDone" : "inDoubt";
 }
 
 function headerNames(headers: unknown): string[] {
@@ -92,7 +98,8 @@ function relatedErrors(first: unknown): unknown[] {
     // The client's own errors already say whether the call had an effect, whatever their gRPC cause suggests.
     if (error instanceof TenureError) continue;
     for (const other of [...causes(error), get(error, "error"), get(error, "suppressed")]) {
-      if (typeof get(other, "stack") === "string") found.add(other);
+      const isError = typeof get(other, "stack") === "string";
+      if (isError) found.add(other);
     }
   }
   return [...found];
@@ -106,8 +113,10 @@ function causes(error: unknown): unknown[] {
 /** Returns whether the error itself shows that nothing was done, or each of its causes does. */
 function isNotDone(error: unknown, depth: number): boolean {
   if (classifyOne(error) === "notDone") return true;
-  const inner = error instanceof TenureError ? [] : causes(error);
-  return depth > 0 && inner.length > 0 && inner.every((each) => isNotDone(each, depth - 1));
+  if (error instanceof TenureError) return false;
+  const inner = causes(error);
+  if (depth <= 0 || !inner.length) return false;
+  return inner.every((each) => isNotDone(each, depth - 1));
 }
 
 /** Classifies one error by the rules for its library. Returns undefined if no rule knows it. */
@@ -132,7 +141,9 @@ function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (hasName(error, /^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
   if (code === "slack_webapi_platform_error" && SLACK_UNKNOWN.test(text(get(error, "data"), "error"))) return "inDoubt";
 
-  return classifyHttp(error, message, strict) ?? (isCutOff(error, code, message) ? "inDoubt" : undefined);
+  const httpOutcome = classifyHttp(error, message, strict);
+  if (httpOutcome) return httpOutcome;
+  return isCutOff(error, code, message) ? "inDoubt" : undefined;
 }
 
 /** Classifies an error with an HTTP status, or one of an HTTP client. Returns undefined if that decides nothing. */

@@ -48,31 +48,30 @@ export class RequestLog {
   readonly #outer = current.getStore();
   readonly #inner: RequestLog[] = [];
 
-  /** True if a request, also of a nested call, has neither succeeded nor got what `run.once` takes for a rejection. */
+  /** True if a request of this call or a nested one has an unclear outcome, by the lenient rules of `run.once`. */
   get hasDoubt(): boolean {
-    const settled = ({ status, rejected }: Request) => rejected || status === 503 || (status > 0 && status < 300);
-    return this.#deciding.some((each) => each.redirected || !settled(each)) || this.#inner.some((log) => log.hasDoubt);
+    return this.#deciding.some(isUnclear) || this.#inner.some((log) => log.hasDoubt);
   }
 
   /** True if a request that is more than a read was not clearly rejected, or if a command was started. */
   get hasWritten(): boolean {
-    return this.#hasCommand || this.all.some((each) => each.kind === "write" && (!each.rejected || each.redirected));
+    return this.#hasCommand || this.all.some((each) => each.kind === "write" && !isClearlyRejected(each));
   }
 
   /** True if no command was started, and every deciding request was clearly rejected. That includes having none. */
   get allRejected(): boolean {
-    return !this.#hasCommand && this.#deciding.every((each) => each.rejected && !each.redirected);
+    return !this.#hasCommand && this.#deciding.every(isClearlyRejected);
   }
 
   /** True if the function has sent a write, or has got no further than a failed login. */
   get hasTriedToAct(): boolean {
-    const [first] = this.#deciding;
-    if (first) return first.kind === "write";
-    // Only logins are left.
+    if (this.all.some((each) => each.kind === "write")) return true;
+    if (this.all.some((each) => each.kind === "read")) return false;
+    // Every request was a login.
     return this.all.length > 0 && !this.all.some(hasSucceeded);
   }
 
-  /** The last request that was to change something, if none has succeeded. */
+  /** The last write or login, if no deciding request has succeeded. Logins decide only if nothing else was sent. */
   get failedWrite(): Request | undefined {
     const requests = this.#deciding.length ? this.#deciding : this.all;
     if (requests.some((each) => hasSucceeded(each) || ALREADY_DONE.includes(each.status))) return undefined;
@@ -108,7 +107,7 @@ export class RequestLog {
     return current.run(this, work);
   }
 
-  /** Tells the enclosing effects that `error` makes no statement about them. */
+  /** Marks `error` as foreign in the enclosing effects, so that they do not take this effect's `NotDone` as theirs. */
   disown(error: unknown): void {
     for (let log = this.#outer; log; log = log.#outer) log.foreign.add(error);
   }
@@ -175,5 +174,12 @@ function noteEnd(request: object, outcome: Pick<Request, "status" | "rejected">)
   observed.delete(request);
 }
 
+function isUnclear({ status, rejected, redirected }: Request): boolean {
+  if (redirected) return true;
+  if (rejected || status === 503) return false; // `run.once` takes any 503 for a rejection.
+  return status === NO_ANSWER || status >= 300;
+}
+
+const isClearlyRejected = ({ rejected, redirected }: Request): boolean => rejected && !redirected;
 const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isErrorStatus(status);
 const isUnknownWrite = (each: Request): boolean => each.kind === "write" && !each.rejected && !hasSucceeded(each);

@@ -141,9 +141,12 @@ export class Attempt {
         `${this} repeated a request whose outcome is unknown, so it may have happened twice. Turn off retries`,
       );
     }
-    // Programs rely on `run.once` and `idempotent` to store a rejection that a further try would meet again.
-    const isLastingRejection = failure?.status && failure.status < 500 && failure.status !== 429;
-    if (!failure || isLastingRejection) return this.keep(value, policy);
+    if (!failure) return this.keep(value, policy);
+
+    // `run.once` and `idempotent` return a failed response as a value. They store a rejection such as a 404 as the
+    // result, because another try would get the same answer. Any other failure is recorded as an error.
+    const isLastingRejection = failure.status && failure.status < 500 && failure.status !== 429;
+    if (isLastingRejection) return this.keep(value, policy);
     this.returnedFailure = failure;
     await this.recordError(failure, policy);
     return value;
@@ -223,7 +226,8 @@ export class Attempt {
   private classify(error: unknown, policy: Policy, requests: RequestLog): Verdict {
     try {
       if (isTurnedBack(error, requests, policy.isTool)) return { outcome: "notDone" };
-      const thrown = !(error instanceof ResponseError); // the caller's own rules know only the function's errors
+      // A `ResponseError` stands for a returned value. The user's `isFinal` and `classify` get only thrown errors.
+      const thrown = !(error instanceof ResponseError);
       if (thrown && policy.isFinal?.(error) === true) return { outcome: "final" };
       const proven = provesNotDone(error, requests, policy.isTool);
       if (policy.repeat) return { outcome: "notDone", certain: proven };
@@ -232,7 +236,8 @@ export class Attempt {
       if (policy.decorated) return { outcome: proven ? "notDone" : "inDoubt" };
 
       // Only `run.once` and `idempotent` come here. They can free the key without proof.
-      if (proven && (!thrown || error instanceof NotDone)) return { outcome: "notDone" };
+      const isStatedByFunction = !thrown || error instanceof NotDone;
+      if (proven && isStatedByFunction) return { outcome: "notDone" };
       const outcome = lenientOutcome(error, requests) ?? policy.otherErrors ?? "notDone";
       if (outcome === "notDone" && !proven) {
         const risk = `${this} may be tried again, although its error does not prove that it has not happened`;

@@ -23,22 +23,34 @@ export type Kind = "telemetry" | "login" | "read" | "write";
 export function kindOf(request: Outgoing): Kind {
   const path = String(request.path).replace(/\?.*/s, "");
   if (TELEMETRY.test(path) || header(request, "user-agent").startsWith("OTel-OTLP")) return "telemetry";
-  if (request.method !== "DELETE" && (LOGIN.test(path) || GRANT.test(bodyOf(request)))) return "login";
+  if (isLogin(request, path)) return "login";
   return /^(GET|HEAD|OPTIONS)$/.test(request.method) ? "read" : "write";
+}
+
+function isLogin(request: Outgoing, path: string): boolean {
+  if (request.method === "DELETE") return false; // Revoking an access token is a write.
+  return LOGIN.test(path) || GRANT.test(bodyOf(request));
 }
 
 export function isIdempotent(request: Outgoing): boolean {
   return /^(PUT|DELETE)$/.test(request.method) || header(request, "idempotency-key") !== "";
 }
 
-/** Returns a text that is equal for repeats, or "". Node shows only the length of most bodies, which stands for them. */
+/** Returns a digest that a request shares with its repeats, or "" if nothing is known about its body. */
 export function identityOf(request: Outgoing): string {
   const target = `${request.method} ${request.origin ?? header(request, "host")}${request.path}`;
   // These replace or remove their target, so the body does not matter.
   if (/^(PUT|DELETE)$/.test(request.method)) return callId(target);
+  const content = describeContent(request);
+  return content ? callId(`${target} ${content}`) : "";
+}
+
+/** Returns the best available stand-in for a request's content. For most bodies, Node shows only the length. */
+function describeContent(request: Outgoing): string {
   const length = request.contentLength ?? (request.body === null ? 0 : header(request, "content-length"));
-  const content = header(request, "idempotency-key") || bodyOf(request) || String(length);
-  return content && callId(`${target} ${content}`);
+  const idempotencyKey = header(request, "idempotency-key");
+  if (idempotencyKey) return idempotencyKey;
+  return bodyOf(request) || String(length);
 }
 
 function bodyOf({ body }: Outgoing): string {

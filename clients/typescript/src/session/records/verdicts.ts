@@ -44,7 +44,10 @@ export function failureIn(result: unknown, requests: RequestLog, isTool = false)
   return status === undefined ? undefined : new ResponseError(result, status);
 }
 
-/** Returns whether a function that has sent nothing was ended by an approval, or is a tool that defers its run. */
+/**
+ * Returns whether the function was stopped before any write: by a nested call whose approval is pending or rejected,
+ * or, in a tool, by `NotNow`.
+ */
 export function isTurnedBack(error: unknown, requests: RequestLog, isTool = false): boolean {
   if (requests.hasWritten) return false;
   if (isWaiting(error) || error instanceof ApprovalRejected) return true;
@@ -53,20 +56,28 @@ export function isTurnedBack(error: unknown, requests: RequestLog, isTool = fals
 
 /** Returns whether the call that threw `error` is certain to have had no effect. */
 export function provesNotDone(error: unknown, requests: RequestLog, isTool = false): boolean {
-  // The function's own `NotDone` is proof. A foreign one, from a nested effect, speaks only for that effect.
+  // `NotDone` is the user's own statement. If a nested effect has thrown it, it says nothing about this effect.
   if (error instanceof NotDone) return !requests.foreign.has(error);
   const cause = get(error, "cause");
-  if (cause instanceof NotDone && !requests.foreign.has(cause) && requests.allRejected) return true;
-  if (!requests.allRejected || isUnreportedFailure(error)) return false;
-  // `fetch` does not throw for a status, so an observed rejection usually comes with an error of the function's own.
+  // A request that was not clearly rejected, or a command, may have had an effect.
+  if (!requests.allRejected) return false;
+  const wrapsOwnNotDone = cause instanceof NotDone && !requests.foreign.has(cause);
+  if (wrapsOwnNotDone) return true;
+  if (isUnreportedFailure(error)) return false;
+
+  // The rejected requests are the proof, unless the error itself raises a doubt, as a timeout does.
   if (requests.hasTriedToAct) return error instanceof ResponseError || classifyError(error) !== "inDoubt";
-  // An unmarked tool may only read. An effect acts, perhaps by SQL after a 404, and a bug says nothing about a request.
-  const isFailedLookup =
-    isTool && requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
-  if (isFailedLookup) return classifyError(error) !== "inDoubt";
-  // No observed request has tried to act, so the error alone must be the proof.
+  // The same holds for a tool whose read was rejected. An `effect()` may have acted after its read, such as by SQL.
+  if (isTool && isFailedRead(error, requests)) return classifyError(error) !== "inDoubt";
+
+  // The requests prove nothing, so the error alone must be the proof.
   const isStrict = true;
   return classifyError(error, isStrict) === "notDone" && !mayHaveUnseenTries(error, requests);
+}
+
+/** Returns whether the function has sent a read, and its error is not a bug such as a `TypeError`. */
+function isFailedRead(error: unknown, requests: RequestLog): boolean {
+  return requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
 }
 
 /** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */
@@ -77,6 +88,10 @@ export function lenientOutcome(error: unknown, requests: RequestLog): ErrorOutco
   return outcome;
 }
 
+/**
+ * Returns whether the function has returned normally after a failed write.
+ * It may have done the work in another way.
+ */
 function isUnreportedFailure(error: unknown): boolean {
   return error instanceof ResponseError && !error.reported;
 }

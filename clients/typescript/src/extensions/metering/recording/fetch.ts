@@ -29,9 +29,9 @@ export function withRecording(send: typeof fetch): typeof fetch {
     const isFetch = method === "GET" && url.searchParams.get("stream") !== "true";
     // Set if this polls a background response of this attempt: its waiting step, or its stored result.
     const known = isFetch ? memoryOf(run).background.get(endpoint) : undefined;
-    // An enclosing step, effect or turn of the adapter stores its own result.
-    const isRecorded = known || (kindOf(method, path) === "model" && run.state.scope.inside.length === 0);
-    if (!isRecorded) return send(input, init);
+    // A nested request is not recorded, because the enclosing step, effect or turn stores its own result.
+    const isTopLevelModelCall = () => kindOf(method, path) === "model" && run.state.scope.inside.length === 0;
+    if (!known && !isTopLevelModelCall()) return send(input, init);
     const headers = new Headers(init?.headers ?? original?.headers);
     const signal = init?.signal ?? original?.signal;
     signal?.throwIfAborted();

@@ -77,7 +77,8 @@ export class RequestStep {
     const call = { ...this.#call(work), isWrapped: true, shown: { kind: CallKind.MODEL } };
     await this.#enter(call);
 
-    // A stream outlasts its step, so the step only borrows the entry that people see.
+    // The reported call must stay open until a stream ends.
+    // With `isWrapper`, the step uses this entry without ending it.
     this.shown = context.callLog.start({ ...call.description, ...call.shown });
     this.shown.isWrapper = true;
     const perform = () => performInTurn(state, call, this.key, this.#turn);
@@ -136,7 +137,10 @@ export class RequestStep {
     replay.noteUnreplayable(why);
   }
 
-  /** Returns the start of the key. A date counts only where it tells two requests of the handler apart. */
+  /**
+   * Returns the request's key without its number. The key omits the system prompt's dates, so that a retry on the next
+   * day replays. If several requests differ only in those dates, all but the first get a key that includes them.
+   */
   async #chooseGroup(): Promise<string> {
     const { message } = this.run.context;
     const { digest, dates } = this.identity;
