@@ -88,6 +88,7 @@ class ResultSerializer:
 
     def dumps(self, value: Any, /) -> bytes:
         if not self._exact:
+            # Try the format that older clients can read. If it cannot hold the value, use the codec below.
             with suppress(Exception):  # pydantic raises many kinds
                 data = self._released.dumps(value)
                 self._released.loads(data)  # raises if a replay could not read it
@@ -96,7 +97,9 @@ class ResultSerializer:
 
     def loads(self, data: bytes, /) -> Any:
         try:
-            return codec.decode(data, self._hint) if codec.is_tagged(data) else self._released.loads(data)
+            if codec.is_tagged(data):
+                return codec.decode(data, self._hint)
+            return self._released.loads(data)
         except (ValueError, TypeError):
             return codec.decode(data)  # The result does not fit the function's annotation.
 
@@ -166,7 +169,11 @@ def _is_plain(hint: Any) -> bool:
         return all(_is_plain(each) for each in get_args(hint))
     if origin is Annotated:
         return _is_plain(get_args(hint)[0])
-    return origin is Literal or not isinstance(hint, type) or hint in _PLAIN or is_typeddict(hint)
+    if origin is Literal:
+        return True
+    if not isinstance(hint, type):  # The hint is no class, such as a type variable.
+        return True
+    return hint in _PLAIN or is_typeddict(hint)
 
 
 def encode_value(value: object, what: str) -> bytes:

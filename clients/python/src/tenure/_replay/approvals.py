@@ -97,8 +97,9 @@ class Approval:
         try:
             verdict = self._find_subject().verdict
         except (TypeError, ValueError, RecursionError):
-            return  # Nobody can have seen these arguments.
-        if decisions.decide_approval(verdict, is_needed=False).action is Action.REPLAY:
+            return  # These arguments cannot be shown to an approver, so nobody has rejected them.
+        is_rejected = decisions.decide_approval(verdict, is_needed=False).action is Action.REPLAY
+        if is_rejected:
             assert verdict is not None
             raise _rejection(self._call, verdict)
 
@@ -123,9 +124,12 @@ class Approval:
         self_data = plain_data(public_attributes(instance))
         key = digest([effect, named])
         if self_data:
-            # The first half omits the values of ``self``, so `_check_self_is_stable` can find verdicts about other
-            # values.
-            key = digest([key, sorted(self_data)])[:KEY_PART_DIGITS] + digest(self_data)[:KEY_PART_DIGITS]
+            # Only the second part depends on the values of ``self``. `_check_self_is_stable` uses the first part to
+            # find the verdicts about the same call with other values.
+            attribute_names = sorted(self_data)
+            call_part = digest([key, attribute_names])[:KEY_PART_DIGITS]
+            values_part = digest(self_data)[:KEY_PART_DIGITS]
+            key = call_part + values_part
         verdict = verdicts.get(key)
         # An older release may have asked for the same call of a method under another key.
         if verdict is None and instance is not None:
@@ -138,7 +142,8 @@ class Approval:
     def _check_self_is_stable(self, key: str) -> None:
         """Raise if people keep deciding this call, and each verdict is voided by new values of ``self``."""
         answers = filter(decisions.is_from_a_person, self._state.decisions.values())
-        count = sum(each.key.startswith(key[:KEY_PART_DIGITS]) for each in answers)
+        call_part = key[:KEY_PART_DIGITS]  # the same for any values of ``self``
+        count = sum(each.key.startswith(call_part) for each in answers)
         if count >= CHANGES_OF_SELF_MAX:
             message = (
                 f"{self._call.name} was decided {count} times, but the public attributes of its object differ again. "

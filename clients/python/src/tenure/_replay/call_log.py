@@ -121,11 +121,12 @@ class Entry:
         self.message.state = job_pb2.CALL_STATE_REUSED
 
     def fail(self, error: BaseException | str, state: job_pb2.CallState.ValueType | None = None) -> None:
-        """Describe why the call did not finish. Its first failure stands."""
+        """Record why the call did not finish. A call that is already marked as failed keeps its description."""
         message = self.message
         if message.state != job_pb2.CALL_STATE_FAILED:
             state = state or self._state_after(error)
-            if state != message.state:  # The cause of an interrupt says more than the cancellation that follows it.
+            # Keep the first text for a state. An interrupt explains more than the CancelledError that follows it.
+            if state != message.state:
                 message.error = describe_error(error)
                 message.state = state
             if self.log.is_on:
@@ -212,9 +213,10 @@ class CallLog:
     @contextmanager
     def recording(self, kind: Any, name: str, detail: str, key: str, arguments: object) -> Iterator[Entry]:
         """Enclose a step, an effect or a model's turn."""
-        tool = self.current()
-        # A tool and the step or effect that does its work are shown as one call.
-        if tool.is_wrapper:
+        enclosing = self.current()
+        if enclosing.is_wrapper:
+            # The enclosing call is a tool that only wraps this call. Reuse the tool's entry, to show both as one call.
+            tool = enclosing
             tool.is_wrapper = False
             tool.message.kind = kind
             tool.message.key = shorten(key, KEY_BYTES_MAX)
@@ -277,11 +279,10 @@ class CallLog:
                 return
             if entry in self.running or entry is self._handler:
                 message.duration_ms = round(age_s * 1000)
-            # A brief wait and the handler's own entry are left out, unless they are fatal or have been shown before.
-            is_brief = message.kind == job_pb2.CALL_KIND_WAIT and age_s < WAIT_MIN_S
-            is_left_out = is_brief or entry is self._handler
+            is_brief_wait = message.kind == job_pb2.CALL_KIND_WAIT and age_s < WAIT_MIN_S
+            is_worth_showing = not is_brief_wait and entry is not self._handler
             was_queued_before = bool(message.number)
-            if was_queued_before or entry is self._fatal or not is_left_out:
+            if is_worth_showing or was_queued_before or entry is self._fatal:
                 self._enqueue(entry)
             # Only the first change starts the timer that sends the queue.
             was_armed = self._is_armed
@@ -314,7 +315,7 @@ class CallLog:
             if not has_inner_call:
                 self._raised[which] = entry
             if len(self._raised) > CALLS_MAX:
-                self._raised.popitem(last=False)
+                self._raised.popitem(last=False)  # Forget the oldest error.
 
     def blame(self, error: BaseException | None) -> None:
         """Mark the call that the handler's ``error`` came from as fatal. None means that the handler has succeeded."""
@@ -343,10 +344,11 @@ class CallLog:
         shown = error
         for cause in list_causes(error):
             entry = self._raised.get(identify_error(cause))
-            if entry is None or not entry.message.number:
+            if entry is None or not entry.message.number:  # A call without a number was never reported.
                 continue
             if found is None or entry.is_inside(found):
                 found = entry
+                # The traceback of ``error`` normally includes those of its causes.
                 shown = cause if hides_causes else error
         return found, shown
 

@@ -130,7 +130,7 @@ class Call:
     # ---- HTTP requests -------------------------------------------------------------------------------------------
 
     def observe_requests(self) -> None:
-        """Start to record the requests of this call. Those of steps and effects inside it are their own."""
+        """Start to record the requests of this call. The requests of inner steps and effects are not included."""
         watch_requests(_observe_request)
         self.is_observed = True
 
@@ -141,7 +141,7 @@ class Call:
 
     @property
     def has_written(self) -> bool:
-        """True if one of those requests was more than a read, or if the call has started a command."""
+        """True if a writing request was not clearly rejected, or if the call has started a command."""
         return self.requests.has_written or bool(self.commands)
 
 

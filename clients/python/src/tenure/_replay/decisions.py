@@ -97,7 +97,10 @@ _WAIT = Decision(Action.WAIT)
 
 
 def is_still_in_doubt(facts: Facts, entry: Entry, key: str) -> bool:
-    """Return whether a failed effect goes to its record, because the cluster must learn that this run has met it."""
+    """Return whether an effect's failure has left it in doubt, and nobody has settled that doubt yet.
+
+    Such a call asks its record instead of replaying its error, so that the cluster learns that this run has met it.
+    """
     record = facts.effects.get(key)
     return entry.doubt and record is not None and record.state in (RECORD_STATE_IN_PROGRESS, RECORD_STATE_UNKNOWN)
 
@@ -111,25 +114,31 @@ def decide_failed_call(facts: Facts, entry: Entry, call: FailedCall) -> Decision
     # The error cannot be raised, and running the call could add its work to that of its fallback (Caught error).
     if not call.is_rebuilt:
         return Decision(Action.HOLD, holds_path=True)
-    if call.is_rejection and entry.owed >= Owed.CALL:
-        return _RUN  # A retry may have changed the arguments. If not, the verdict still rejects the call.
+    follows_retried_call = entry.owed >= Owed.CALL
+    if call.is_rejection and follows_retried_call:
+        return _RUN  # That retry may have changed the arguments. If not, the verdict still rejects the call.
     return _REPLAY
 
 
 def must_try_again(facts: Facts, entry: Entry, call: FailedCall) -> bool:
-    """Return whether the recorded error cannot be raised, and another try is allowed."""
+    """Return whether a failed call runs again, because its recorded error cannot or must not be raised."""
     outdated = is_outdated(facts, entry, is_overcome=call.is_overcome)
     if outdated and call.is_in_effect:
         return True  # Raising it would stop the attempt, and leave the enclosing effect in doubt.
     # An operator has allowed another try, or an earlier attempt has already made one that succeeded.
     is_allowed = outdated or facts.is_cleared(entry.failed_token) or call.has_later_result
-    return is_allowed and entry.outcome == Outcome.ERROR and not call.is_rebuilt
+    cannot_be_raised = entry.outcome == Outcome.ERROR and not call.is_rebuilt
+    return cannot_be_raised and is_allowed
 
 
 def is_outdated(facts: Facts, entry: Entry, *, is_overcome: bool) -> bool:
-    """Return whether an operator has settled the recorded error since, or has retried the success that had it."""
+    """Return whether an operator's action has made a recorded error obsolete (Outdated error)."""
+    if entry.doubt:
+        return True  # The doubt has been settled. `is_still_in_doubt` handles a doubt that is still open.
+    # The occurrence has succeeded despite the error, and an operator has then retried it.
     was_retried = entry.failed_token <= facts.run.succeeded_token
-    return entry.doubt or (was_retried and not is_overcome)
+    # If the handler's own retry loop has overcome the error, nothing is left to try again.
+    return was_retried and not is_overcome
 
 
 # ---- a step ----------------------------------------------------------------------------------------------------------
@@ -175,10 +184,13 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
 
 
 def may_repeat_doubt(facts: Facts, call: EffectCall) -> bool:
-    """Return whether a new effect stops the attempt: it looks like the next try of a doubt, and not the next item."""
-    # A key tells a retry from the next item. The older forms have no digests of their arguments to compare.
-    if not facts.doubts or call.key_definition or not call.arguments:
+    """Return whether a new effect may be the handler's retry of an effect that this attempt has left in doubt."""
+    if not facts.doubts:
         return False
+    if call.key_definition:
+        return False  # With ``key=``, a retry would have the same key, so a new effect is other work.
+    if not call.arguments:
+        return False  # The older forms have no digests of their arguments to compare.
     own_arguments = set(call.arguments.split(".")[:-1])  # The last digest is that of ``self``.
     for doubt in list(facts.doubts.values()):
         shares_argument = not own_arguments.isdisjoint(doubt.arguments.split("."))
@@ -198,7 +210,10 @@ def decide_after_stop(facts: Facts, *, is_in_effect: bool) -> Decision:
 
 def needs_approval(key: str, verdicts: Iterable[ActionDecision], *, is_required: bool) -> bool:
     """Return whether an effect needs a verdict. ``is_required`` is the answer of its own ``approval`` option."""
-    return is_required or any(each.effect == key and is_from_a_person(each) for each in verdicts)
+    if is_required:
+        return True
+    # Once a person has decided about this effect, other arguments need a verdict too (Approval).
+    return any(each.effect == key and is_from_a_person(each) for each in verdicts)
 
 
 def is_from_a_person(verdict: ActionDecision) -> bool:
@@ -214,7 +229,7 @@ def decide_approval(verdict: ActionDecision | None, *, is_needed: bool) -> Decis
 
 
 def decide_beside_requests(*, has_requests: bool, is_in_effect: bool) -> Decision:
-    """Decide whether a new call waits for other calls' approvals. An effect that does not wait itself may finish."""
+    """Decide whether a new call waits for other calls' approvals. A call inside a running effect does not wait."""
     return _WAIT if has_requests and not is_in_effect else _RUN
 
 
@@ -240,7 +255,10 @@ def is_earlier_doubt(facts: Facts, call: EffectCall) -> bool:
     """Return whether a record that answers "in doubt" stops the attempt."""
     if facts.run.restored:
         return False  # Each new effect is put in doubt anyway, and a person can settle them together.
-    return call.decorated and call.key not in facts.doubts
+    if not call.decorated:
+        return False
+    is_doubt_of_this_attempt = call.key in facts.doubts
+    return not is_doubt_of_this_attempt
 
 
 def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: int) -> Decision:
@@ -249,9 +267,11 @@ def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: in
         return _RUN
     if answer is Lookup.FOUND:
         return _REPLAY
+    # The answer is unclear, so a person has to decide, unless one has already done so.
     record = facts.effects.get(call.key)
-    if record is not None and record.resolved and record.attempt == try_number - 1:
-        return _RUN  # A person has answered for the last try, so asking again would never end.
+    is_last_try_settled = record is not None and record.resolved and record.attempt == try_number - 1
+    if is_last_try_settled:
+        return _RUN  # Otherwise the same answer would hold the effect again after every decision.
     return Decision(Action.HOLD)
 
 
@@ -295,7 +315,7 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
         if before:
             return [_hold_half_done(before[-1], hand_over)]
 
-    # The rule Abandoned try. Its hold begins the record without a fingerprint, which a record with one would reject.
+    # The rule Abandoned try. A record with a fingerprint cannot be held, because the hold's request has no fingerprint.
     abandoned = [each for each in skipped if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
     return [_hold_abandoned(each) for each in abandoned]
 
@@ -310,16 +330,7 @@ def list_skipped(facts: Facts) -> list[Record]:
 
 def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
     """Yield the earlier effects that the attempt must still reach before ``call`` may start."""
-    # `_is_excused` depends on nothing else of the call, so such calls share one cached list.
-    kind = (call.name, call.key_definition, call.is_retry)
-    blockers = facts.blockers.get(kind)
-    if blockers is None:
-        blockers = deque(each for each in facts.list_possible() if not _is_excused(facts, each, call))
-        facts.blockers[kind] = blockers
-    # An effect stays reached, so the cache can drop it for good.
-    while blockers and _is_reached(facts, blockers[0]):
-        blockers.popleft()
-
+    blockers = _list_blockers(facts, call)
     call_id = facts.id_of(call.key)
     last_try = facts.effects.get(call.key)
     for record in blockers:
@@ -330,6 +341,20 @@ def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
             yield record
 
 
+def _list_blockers(facts: Facts, call: EffectCall) -> deque[Record]:
+    """Return the cached list of the earlier effects that no rule excuses for ``call``. Some may be reached already."""
+    # `_is_excused` reads only these three fields, so calls that agree in them share one list.
+    kind = (call.name, call.key_definition, call.is_retry)
+    blockers = facts.blockers.get(kind)
+    if blockers is None:
+        blockers = deque(each for each in facts.list_possible() if not _is_excused(facts, each, call))
+        facts.blockers[kind] = blockers
+    # An effect stays reached, so the cache can drop it for good.
+    while blockers and _is_reached(facts, blockers[0]):
+        blockers.popleft()
+    return blockers
+
+
 def _is_reached(facts: Facts, record: Record) -> bool:
     """Return whether the attempt has called an effect, replayed a call around it, or loaded a later checkpoint."""
     if record.key in facts.reached:
@@ -337,7 +362,8 @@ def _is_reached(facts: Facts, record: Record) -> bool:
     # The enclosing call has since succeeded without this effect, so replaying that call does not reach it.
     if facts.left_out and facts.id_of(record.key) in facts.left_out:
         return False
-    if not facts.replayed.isdisjoint(enclosing_ids(record)):
+    is_inside_replayed_call = not facts.replayed.isdisjoint(enclosing_ids(record))
+    if is_inside_replayed_call:
         return True
     has_ended = record.state != RECORD_STATE_IN_PROGRESS
     return facts.has_loaded_checkpoint and has_ended and record.ended_revision <= facts.run.checkpoint_revision
@@ -345,8 +371,11 @@ def _is_reached(facts: Facts, record: Record) -> bool:
 
 def _is_excused(facts: Facts, record: Record, call: EffectCall) -> bool:
     """Return whether ``call`` may start although ``record`` is not reached (Owed effects, Keys)."""
+    # No new effect waits for one that followed a retried error (CALL). The retried task also does not wait for the
+    # effects that other tasks made in parallel to its error (BESIDE).
     owed_min = Owed.BESIDE if call.is_retry else Owed.CALL
-    if facts.owes(record) >= owed_min and not _follows_loss(facts, record):
+    is_owed = facts.owes(record) >= owed_min
+    if is_owed and not _follows_loss(facts, record):
         return True
     return _is_known_by_key(facts, record, call)
 
@@ -355,7 +384,8 @@ def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
     """Return whether the present code would give the record's work the same key, so that it cannot be repeated."""
     if not facts.has_decorated_call:
         return False
-    # A loss that was known before this attempt has already erased the record's definition.
+    # After a loss, the same work may get another key (Loss). A record with ``after_loss`` needs no check here, because
+    # it has no key definition, and so fails the last test.
     if record.begun_ms >= facts.lost_step_ms or facts.follows_unreached_request(record):
         return False
     definition = record.placement.key_definition
@@ -366,9 +396,13 @@ def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
 
 
 def _is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
-    """Return whether the handler may come to ``record`` only after the effect that it now tries again."""
+    """Return whether an effect that is tried again need not wait for ``record``, which may come later in the handler.
+
+    ``last_try`` is the record of the effect that is tried again.
+    """
     was_tried = not last_try.placement.stands_for  # A hold has a record, but has never started.
-    # The attempts up to that of a doubtful try may have passed it, and made effects that come later (Another try).
+    # An attempt may have continued past a try with an unknown outcome, and made later effects (Another try). That
+    # covers all attempts up to that of the last try, or none if the try was clearly rejected.
     passed_token = 0 if last_try.rejected else last_try.run_token
     if record.run_token <= passed_token:
         # After a loss, the effects before this one have to show that the handler still has the same answers.

@@ -50,8 +50,8 @@ _keyed: dict[str, dict[tuple[str, str], Definition]] = {}
 
 def is_current(name: str, key_definition: str) -> bool:
     """Return whether this process has an effect of this name that derives its key as a record's did."""
-    recorded = key_definition.partition(".")[0]
-    return any(each.key_source == recorded for each in list(_keyed.get(name, {}).values()))
+    recorded_source = key_definition.partition(".")[0]
+    return any(each.key_source == recorded_source for each in list(_keyed.get(name, {}).values()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,11 +105,12 @@ class Definition:
 
         self.function = function
         self._kind = kind
-        self._class = qualified.split(".")[-2:-1]  # the name of a method's class, in a list that may be empty
+        *enclosing_names, _ = qualified.split(".")
+        self._class_name = enclosing_names[-1] if enclosing_names else None
         self._signature = inspect.signature(function)
         self._stabilize: Callable[[Any], Any] = stabilize
         self._key = [key] if isinstance(key, str) else key
-        if not (self._key is None or callable(self._key)):
+        if self._key is not None and not callable(self._key):
             self._check_names(self._key)
         # A replay checks here whether the code still defines a recorded effect's key in the same way.
         if kind == "effect" and key is not None:
@@ -127,7 +128,7 @@ class Definition:
         return self._key is not None
 
     def with_generated_ids(self) -> Definition:
-        """Return a definition for which the generated IDs of messages count."""
+        """Return a copy that keeps the generated IDs of messages in a call's identity, as an older release did."""
         other = copy.copy(self)
         other._stabilize = lambda value: value
         return other
@@ -140,8 +141,14 @@ class Definition:
     def key_definition(self, value: object) -> str:
         """Identify how a key was derived. A field that a deploy adds to the key's value changes the definition too."""
         parts = value if isinstance(value, list | tuple) else [value]
-        shape = [sorted(map(str, fields)) for fields in map(_named_parts, parts) if fields is not None]
-        return f"{self.key_source}.{digest(shape)[:8]}" if shape else self.key_source
+        field_names = []
+        for part in parts:
+            fields = _named_parts(part)
+            if fields is not None:
+                field_names.append(sorted(map(str, fields)))
+        if not field_names:
+            return self.key_source
+        return f"{self.key_source}.{digest(field_names)[:8]}"
 
     def _bind(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -150,15 +157,7 @@ class Definition:
 
         Parts that differ in every attempt, such as a framework's context or a generated ID, get stable stand-ins.
         """
-        try:
-            bound = self._signature.bind(*args, **kwargs)
-        except TypeError:
-            # Another decorator may supply arguments. Parameter names then no longer match the positions.
-            key_names_parameters = self._key is not None and not callable(self._key)
-            has_no_other_decorator = self._inner is self.function
-            if has_no_other_decorator or key_names_parameters:
-                raise
-            bound = inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
+        bound = self._bind_to_signature(args, kwargs)
         bound.apply_defaults()
 
         # Inside an agent loop, a framework passes its own context object, which differs in every attempt.
@@ -174,6 +173,19 @@ class Definition:
         instance = named.pop("self") if takes_self else getattr(self.function, "__self__", None)
         return bound, named, instance
 
+    def _bind_to_signature(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+        """Match the arguments to the function's parameters, or else to those of another decorator's wrapper."""
+        try:
+            return self._signature.bind(*args, **kwargs)
+        except TypeError:
+            has_other_decorator = self._inner is not self.function
+            if not has_other_decorator:
+                raise
+            if self._key is not None and not callable(self._key):
+                raise  # ``key=`` names parameters of the function, which the wrapper may not have.
+            # The other decorator may supply the missing arguments, such as a database session.
+            return inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
+
     def list_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[dict[str, object], object]:
         """Return a call's arguments by name, and its ``self`` or None."""
         _, named, instance = self._bind(args, kwargs)
@@ -183,7 +195,8 @@ class Definition:
         """Return `Placement.arguments`: a digest of each of the first arguments, and one of ``self`` and the rest."""
         bound, named, instance = self._bind(args, kwargs)
         hashes = [_digest_loosely(each, COMPARED_DEPTH_MAX) for each in _list_values(bound.signature, named)]
-        rest = digest([hashes[DIGESTS_MAX:], comparable_fields(instance) or _naming_attributes(instance)])
+        self_data = comparable_fields(instance) or _naming_attributes(instance)
+        rest = digest([hashes[DIGESTS_MAX:], self_data])
         return ".".join(each[:DIGEST_DIGITS] for each in (*hashes[:DIGESTS_MAX], rest))
 
     def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
@@ -196,7 +209,8 @@ class Definition:
             which: object = self._list_identifying(instance, fields, values)
             detail = summarize(fields | named)
             arguments = _list_distinguishing(instance, fields, values)
-            if self._kind == "effect":  # Two threads must not share an effect, even if their IDs do not count.
+            if self._kind == "effect":
+                # The identity omits a generated LangGraph thread ID, but two such threads must not share an effect.
                 arguments += list_threads([*args, *kwargs.values()])
         else:
             which = self._evaluate_key(bound, args, kwargs)
@@ -234,9 +248,9 @@ class Definition:
     def _list_identifying(self, instance: object, fields: Mapping[str, object], values: list[object]) -> list[object]:
         """Return the parts that identify a call without a key: its object's subclass and fields, and its arguments."""
         parts: list[object] = []
-        # Subclasses share an inherited method's name. The ``__self__`` of a built-in function is only its module.
-        is_subclass = instance is not None and [type(instance).__name__] != self._class
-        if is_subclass and not inspect.ismodule(instance):
+        # An inherited method has the same name in all subclasses, so add the subclass to tell their calls apart.
+        is_subclass = instance is not None and type(instance).__name__ != self._class_name
+        if is_subclass and not inspect.ismodule(instance):  # The ``__self__`` of a built-in function is its module.
             parts.append(type(instance).__name__)
         if fields:
             parts.append(fields)
@@ -258,7 +272,7 @@ class Definition:
 def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list[object]:
     """Return the arguments in order, without trailing defaults, so that a new optional parameter is harmless."""
     values: list[object] = []
-    length = 0
+    length = 0  # up to the last argument that differs from its default
     for name, value in named.items():
         parameter = signature.parameters[name]
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
@@ -272,6 +286,7 @@ def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list
 def _list_distinguishing(instance: object, fields: Mapping[str, object], values: list[object]) -> list[str]:
     """Return what can still tell apart two calls without a key that have the same identity."""
     if not values and not fields:
+        # The call has no identifying data at all, so only the attributes of its object can differ.
         attributes = getattr(instance, "__dict__", {})
         return _digest_each(list(attributes.values()))
     # Models and enums are hashed without their classes, so two classes with equal data would share a record.
@@ -279,7 +294,10 @@ def _list_distinguishing(instance: object, fields: Mapping[str, object], values:
 
 
 def _naming_attributes(instance: object) -> dict[str, object]:
-    """Return the names, numbers and IDs of an object that declares no fields. Its clocks and collections change."""
+    """Return the texts, numbers and IDs among an object's public attributes.
+
+    Other attributes, such as times and collections, are left out because they change between attempts.
+    """
     attributes = public_attributes(instance).items()
     return plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
 
@@ -314,7 +332,8 @@ def _digest_loosely(value: object, depth: int) -> str:
     if parts is None:
         parts = {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
         depth = 1
-    return digest([type(value).__name__, [_digest_loosely(each, depth - 1) for each in list(parts.values())]])
+    hashes = [_digest_loosely(each, depth - 1) for each in list(parts.values())]
+    return digest([type(value).__name__, hashes])
 
 
 def _describe_code(value: object, seen: set[CodeType], scope: Mapping[str, object] | None = None) -> object:

@@ -91,18 +91,19 @@ class Effect:
             raise state.reject(errors.InvalidArgument(message))
         try:
             with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
-                # Only a call of `tenure.effect` has digests of its arguments.
-                self._turn = await Turn(state, call.key, is_decorated=bool(call.arguments)).enter(driver)
+                is_decorated = bool(call.arguments)  # Only a call of `tenure.effect` has digests of its arguments.
+                self._turn = await Turn(state, call.key, is_decorated=is_decorated).enter(driver)
                 try:
                     return await self._turn.run(driver, call, lambda: self._finish(driver, check))
                 except errors.AwaitingApproval:
-                    # The replay after the verdict must take the same branch. The exception may cancel the run's other
-                    # calls, so they finish first.
+                    # Keep the errors that led here, so that the attempt after the verdict takes the same branch.
                     self._turn.bind_earlier_errors()
+                    # Let the run's other calls finish first, because this exception may cancel them.
                     await state.path.wind_down(driver, call, state.time_left)
                     state.has_raised_wait = True
                     raise
         finally:
+            # If the run must stop, withhold the outcome until its other begun effects have ended.
             await wait_for_cancellation(state, driver, call)
 
     async def _finish(self, driver: Driver, check: Callable[[], None]) -> Any:
@@ -112,8 +113,10 @@ class Effect:
         try:
             value = await self._replay_or_perform(driver, check)
         except errors.ApprovalRejected as error:
-            # A fallback may rest on it, even if a replay comes with other arguments. A stopped attempt starts none.
-            if error.actor and not state.facts.why_no_effects:
+            # Have the journal keep a person's rejection as the call's error, because the handler may now start a
+            # fallback. That is needless in a stopped attempt, which starts no further effect.
+            is_from_a_person = bool(error.actor)
+            if is_from_a_person and not state.facts.why_no_effects:
                 call.own_error = error
             raise
         finally:
@@ -142,7 +145,7 @@ class Effect:
         may_wait = self._approval is not None or bool(state.requests)
         if may_wait and await state.path.is_new(driver, call):
             await self._check_approval(driver, is_after_request=True)
-        # An effect that has come this far before the first request may continue.
+        # Read this now: a request for approval that another call makes from here on does not stop this effect.
         is_after_request = bool(state.requests)
 
         admission = await state.admit(driver, call)
@@ -156,7 +159,8 @@ class Effect:
         state = self._state
         earlier = state.facts.effects.get(admission.key)
         is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
-        if not state.facts.has_answer(admission.key):
+        may_run_function = not state.facts.has_answer(admission.key)
+        if may_run_function:
             await self._turn.wait_for_state(driver, self._call)
             await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
         # A stored result may belong ahead of the outcomes that already wait, so they wait for this read.
@@ -169,7 +173,7 @@ class Effect:
     async def _start(
         self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_after_request: bool
     ) -> Any:
-        """Perform the effect as one that has begun, which a shutdown waits for."""
+        """Register the effect as running, so that a shutdown waits for it, and perform it."""
         state = self._state
         call = self._call
         attempt.owner = current_owner()
@@ -234,7 +238,7 @@ class Effect:
             )
 
     def _check_tools_are_running(self) -> None:
-        """Reject an effect inside a tool whose failure the model has been given, because it may try that work again."""
+        """Raise if the model was told that an enclosing tool has failed. The model may repeat that tool's work."""
         call = self._call
         for tool in call.with_parents():
             if tool.is_abandoned:
@@ -264,10 +268,12 @@ class Effect:
         state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
 
     async def _find_in_job(self, driver: Driver) -> Known | None:
-        """Return the outcome that another occurrence has, before this one would ask a person or be held for it."""
+        """Return the outcome of this effect in another occurrence of the job, or None.
+
+        Beginning the record would find that outcome too. This earlier check only avoids a needless approval or hold.
+        """
         state = self._state
-        # Only an occurrence with earlier effects can be held. Without that risk, beginning the record finds the
-        # outcome.
+        # Only an occurrence with earlier effects can be held.
         may_need_a_person = self._approval is not None or state.message.has_effects
         if not may_need_a_person or not await state.path.is_new(driver, self._call):
             return None
@@ -340,7 +346,9 @@ class Effect:
             state.raise_if_cancelled()
             raise
         except errors.TenureError as error:
-            if error.reason == "EFFECT_CLAIMED":  # This is the call's answer, so the handler may skip the item.
+            if error.reason == "EFFECT_CLAIMED":
+                # Another occurrence has claimed the effect. Count that as the call's own error, so that the handler
+                # may catch it, skip the item and still succeed.
                 self._call.own_error = error
                 state.facts.note_not_begun(self._call.key)
             raise
@@ -353,8 +361,9 @@ class Effect:
         state = self._state
         attempt.persistent = True
         state.last_tries[attempt.key] = attempt.number
-        # A restore may have erased the record of an earlier try.
-        attempt.may_repeat |= state.message.restored and self._options.owner_loss == "retry"
+        if state.message.restored and self._options.owner_loss == "retry":
+            attempt.may_repeat = True  # A restore may have erased the record of an earlier try.
+        # Forget the run's other tries that have left ``connection.attempts``, because their outcomes are reported.
         reported = [each for each in list(state.open_effects) if each not in state.connection.attempts]
         state.open_effects.difference_update(reported)
         state.open_effects.add(attempt)
@@ -367,7 +376,7 @@ class Effect:
         """Return the result of an earlier try, or None if the effect has not happened."""
         if self._lookup is None or not attempt.may_repeat:
             return None
-        # Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
+        # Run the lookup inside a call with a new key. Otherwise its steps would replay the previous lookup's answers.
         token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
         found, self._call.own_error, cancelled = await driver.call(self._turn.changes.watch(self._lookup))
         current_call.reset(token)

@@ -57,13 +57,14 @@ class ProofPolicy:
 
     def error_in(self, value: object, call: Call | None) -> BaseException | None:
         """Return the failure behind a normal return: a rejected inner call, an error response or a failed request."""
-        assert call is not None
         status = status_of(value)
-        if call.rejection is not None:
+        if call is not None and call.rejection is not None:
             return call.rejection
         # 307 and 308 ask for the same request at another address, so it has not been processed.
         if status >= 400 or status in (307, 308):
             return error_for(value)
+        if call is None:
+            return None
         # A tool that has only read may describe the failure to the model, as its ordinary result.
         may_report_error = self._is_tool and not call.has_written
         if call.requests.has_only_failures and not may_report_error:
@@ -98,6 +99,7 @@ def judge_declined(error: BaseException, call: Call | None, *, defers: bool = Fa
     has_written = call is not None and call.has_written
     has_stopped_itself = awaits_approval or defers or has_declined
     if has_stopped_itself and not has_written:
+        # Nothing has happened, so the effect may be tried again.
         return Failure(errors.format_error(error), retryable=True, rejected=True)
     if call is not None and isinstance(error, answers) and not call.requests.has_unconfirmed_write:
         return Failure(errors.format_error(error))  # The function has acted, and this error is its result.
@@ -107,7 +109,7 @@ def judge_declined(error: BaseException, call: Call | None, *, defers: bool = Fa
 def repeatable_failure(error: BaseException, *, is_not_done: bool) -> Failure:
     """Return the outcome of a function that may be tried again even if it has acted."""
     text = errors.format_error(error)
-    if not isinstance(error, Exception):
+    if not isinstance(error, Exception):  # a cancellation, KeyboardInterrupt or SystemExit
         text = mark_interrupted(text)
     return Failure(text, retryable=True, rejected=is_not_done)
 

@@ -102,11 +102,12 @@ class Facts:
         self.effects = {each.key: each for each in oldest_first}
 
     def note_call(self, call: EffectCall) -> None:
-        """Reach an effect. The first decorated one lets keys excuse earlier effects, which outdates the cache."""
+        """Record that this attempt has called an effect, and so has reached it."""
         self.reached.add(call.key)
         self._admitted.add(call.key)
         if call.decorated and not self.has_decorated_call:
             self.has_decorated_call = True
+            # From now on, earlier effects with a key need not be reached, so the cached lists are outdated.
             self.blockers.clear()
 
     def note_record(self, key: str) -> None:
@@ -139,7 +140,8 @@ class Facts:
         self.reached.update(self._keys[each] for each in inner_ids if each in self._keys)
 
     def note_checkpoint_loaded(self) -> None:
-        self.has_loaded_checkpoint = self.run.checkpoint_revision > 0
+        has_checkpoint = self.run.checkpoint_revision > 0
+        self.has_loaded_checkpoint = has_checkpoint
 
     def note_step_lost(self, saved_ms: int) -> None:
         self.lost_step_ms = min(self.lost_step_ms, saved_ms)
@@ -203,12 +205,16 @@ class Facts:
         return any(each.begun_ms > since_ms and call_id not in each.placement.inside for each in self.effects.values())
 
     def is_same_work_confirmed(self, token: int) -> bool:
-        """Return whether a person has said that a call of this run, or of a later one, was an effect from before it."""
+        """Return whether an operator has confirmed that a held call was the same work as an earlier effect.
+
+        The effect must be from before the run with this token, and the hold from that run or a later one.
+        """
         for hold in self.effects.values():
-            # A record that is no hold stands for nothing, and finds no effect here.
             effect = self.effects.get(hold.placement.stands_for)
+            if effect is None:
+                continue  # This record is not the hold for an effect.
             is_confirmed = hold.state == RECORD_STATE_COMPLETED and not hold.cleared
-            if effect is not None and is_confirmed and effect.run_token < token <= hold.run_token:
+            if is_confirmed and effect.run_token < token <= hold.run_token:
                 return True
         return False
 

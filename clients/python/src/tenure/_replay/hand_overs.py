@@ -39,7 +39,8 @@ async def check_may_start(run: RunState, driver: Driver, call: Call, turn: Turn)
     is_stopping = stopping.wants_hand_over or stopping.is_overdue
     if not is_stopping or stopping.is_inside_effect(call):
         return
-    if stopping.stopped_before or (stopping.wants_hand_over and _can_continue_elsewhere(run, call)):
+    is_already_handed_over = bool(stopping.stopped_before)
+    if is_already_handed_over or (stopping.wants_hand_over and _can_continue_elsewhere(run, call)):
         await _hand_over(run, driver, call, turn)
     # The run is cancelled as soon as its begun effects have ended. Wait for that instead of starting more work.
     while stopping.is_overdue:
@@ -50,12 +51,15 @@ async def check_may_start(run: RunState, driver: Driver, call: Call, turn: Turn)
 
 
 async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> None:
-    """Withhold a call's outcome while the worker delays a cancellation. An error could cancel the begun effects."""
+    """If the run must stop but still has begun effects, wait until the worker cancels the handler.
+
+    Otherwise this call's error could make the handler cancel those effects, as a task group does.
+    """
     stopping = run.stopping
     if not stopping.effects and not run.cancelled:
         return
     if stopping.is_inside_effect(call) or _blocks_event_loop(driver):
-        return
+        return  # Waiting would keep the begun effects from finishing.
     # The wait ends when the worker really cancels the handler (_runs/begun_effects.py).
     while stopping.spares_effects and run.facts.has_path and not run.valid and not run.ended:
         await driver.wait(Future(), POLL_S)
@@ -69,7 +73,7 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
     """Raise HandedOver, unless it turns out that the run has to finish here."""
     stopping = run.stopping
     replay = run.replay
-    # A task that may have got the exception takes branches that the next attempt does not.
+    # A task that has caught an earlier HandedOver may be in a branch that the next attempt does not take.
     may_have_caught_stop = bool(stopping.stopped_before) and turn.may_follow(stopping.stopped_tasks)
     is_on_path = not may_have_caught_stop
 
@@ -81,9 +85,9 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
         is_busy = functools.partial(stopping.is_another_busy, current_owner())
         await run.path.wind_down(driver, call, run.time_left, is_busy)
         if not stopping.stopped_before:
-            await replay.save(driver)  # A full store shows only now.
+            await replay.save(driver)  # If the store is full, this marks the run as unreplayable.
     except BaseException:
-        # The handler's own timeout must not lead to a fallback that only this wait has caused.
+        # The handler's own timeout may have ended this wait. Make the hand-over final, so that no fallback starts.
         _stop_before(run, call, turn, is_on_path=is_on_path)
         raise
 
@@ -99,7 +103,8 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
 def _stop_before(run: RunState, call: Call, turn: Turn, *, is_on_path: bool) -> HandedOver:
     """Make the hand-over final, and return its exception. ``is_on_path`` means that a replay comes to this call."""
     stopping = run.stopping
-    stopping.stopped_before = stopping.stopped_before or call.name
+    if not stopping.stopped_before:
+        stopping.stopped_before = call.name
     stopping.stopped_tasks.update(turn.lineage)
     if is_on_path:
         turn.bind_earlier_errors()
@@ -113,8 +118,10 @@ def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     is_written_for_replays = call.decorated or run.facts.has_path or run.stopping.has_loop
     if not is_written_for_replays:
         return False
+    if run.replay.why_unreplayable:
+        return False
     # A doubt, a stop or a request for approval has to end the attempt with its own report.
-    if run.replay.why_unreplayable or run.facts.doubts or run.facts.why_no_effects or run.requests:
+    if run.facts.doubts or run.facts.why_no_effects or run.requests:
         return False
     owner = current_owner()
     # An idempotency key that this task has begun itself would be interrupted in the middle of its work.

@@ -119,9 +119,8 @@ async def perform(
     call: Call | None = None,
 ) -> Any:
     """Call the function of an attempt, and record its outcome. Return or raise what the function did."""
-    # The tracker finds the threads that outlive the function. An exception that the caller is already handling becomes
-    # the context of the function's error, but says nothing about its outcome.
-    tracker = SpawnTracker()
+    tracker = SpawnTracker()  # finds the threads that outlive the function
+    # An exception that the caller is already handling says nothing about the function, so the policy must ignore it.
     handled = sys.exception()
     leave = tracker.enter()
     if call is not None:
@@ -129,7 +128,8 @@ async def perform(
     value, error, cancelled = await driver.call(function)
     leave()
 
-    # The caller gets ``error``. The record goes by ``judged_error``, which may also stand for a returned failure.
+    # A function can also fail without raising, such as by returning an HTTP 500 response. ``judged_error`` covers both
+    # cases and decides what is recorded. ``error`` is the exception for the caller.
     judged_error = options.policy.error_in(value, call) if error is None else error
     if call is not None and call.requests.may_have_written_twice:
         log.warning(
@@ -151,6 +151,7 @@ async def perform(
     if call is not None:
         _note_failure(call, failure, judged_error)
 
+    # This raises ``error``. Without one, the caller gets the failed response as a value.
     await _end_failed_attempt(driver, attempt, failure, tracker, error=error, cancelled=cancelled)
     return value
 

@@ -142,9 +142,12 @@ class ObservedRequests:
 
     @property
     def may_have_written_twice(self) -> bool:
-        """True if only a repeat has confirmed a write, and the receiver cannot tell that the two are the same."""
+        """True if a write that is not idempotent had an unknown outcome, and was then repeated with success."""
         unknown = (each for each in self._list(_Purpose.WRITE) if not each.has_succeeded and not each.is_rejected)
-        return any(not each.is_idempotent for each in unknown) and not self.has_unconfirmed_write
+        if all(each.is_idempotent for each in unknown):
+            return False
+        # If no write is left unconfirmed, a repeat of each unknown one has succeeded.
+        return not self.has_unconfirmed_write
 
     def _list_deciding(self) -> list[_Request]:
         """Return the requests that decide the outcome: the writes, or the reads if there is no write."""

@@ -82,7 +82,10 @@ class Order:
         self.in_use = ""  # the label of the last outcome, until its task makes its next call
 
     def expect(self, positions: Iterable[int], timed: Iterable[int]) -> None:
-        """Set what is to come. A timer leads to the positions in ``timed``, even while all tasks seem to wait."""
+        """Set the positions of the journal that later outcomes wait for.
+
+        ``timed`` has the starts that followed a timeout of the handler. They may still come while all tasks wait.
+        """
         self._timed = set(timed)
         self._expected = OrderedDict.fromkeys(positions)
 
@@ -237,10 +240,10 @@ class Order:
             states[threading.get_ident()] = ThreadState.WAITING
         if {ThreadState.RUNNING, ThreadState.TIMED} & set(states.values()):
             return True
-        # A pool may also run a function that has not made its first call yet.
+        # A thread is known only from its first call. If pools run more functions than are known to wait, one can run.
         handler = None if self._path.handler_thread is None else self._path.handler_thread.ident
-        waiting = [each for each, state in states.items() if state is ThreadState.WAITING and each != handler]
-        return count_running_calls() > len(waiting)
+        waiting_in_pools = [each for each, state in states.items() if state is ThreadState.WAITING and each != handler]
+        return count_running_calls() > len(waiting_in_pools)
 
     async def _let_threads_rest(self, driver: Driver, threads: set[int]) -> None:
         """Wait briefly until the other threads have used their outcomes, and charge that to the run's allowance."""
@@ -252,6 +255,7 @@ class Order:
                 return
             await driver.wait(Future(), POLL_MIN_S)
             waited_s += POLL_MIN_S
+        # The usual short wait is free, so that a run with many calls does not use up its allowance.
         self._handover_allowance_s -= max(waited_s - HANDOVER_USUAL_S, 0.0)
 
     def _wake(self) -> None:

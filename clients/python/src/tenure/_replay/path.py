@@ -80,6 +80,7 @@ class Path:
                 self.facts.tried_again.discard(call_id(call.key))
 
     def find_open_effect(self, inside: Call, besides: Call | None) -> Call | None:
+        """Return a decorated effect that is still working within the call ``inside``, other than ``besides``."""
         for call in list(self._working):
             if call.decorated and call is not besides and inside in call.with_parents():
                 return call
@@ -189,9 +190,12 @@ class Path:
 
     def place(self, call: Call) -> dedup_pb2.Placement:
         """Return the effect's place on the path, for later attempts."""
-        # Later attempts repeat a step that was not stored, and must then reach this effect, whatever its form or key.
-        placement = dedup_pb2.Placement(decorated=True, inside=call.inside)
-        if not self._has_unstored_step:
+        placement = dedup_pb2.Placement(inside=call.inside)
+        if self._has_unstored_step:
+            # Later attempts repeat that step and may get another result, so they must reach this effect. Recording it
+            # as decorated and without a key definition enforces that.
+            placement.decorated = True
+        else:
             placement.decorated = call.decorated
             placement.key_definition = call.key_definition
         if Feature.JOURNAL.is_in(self._message):
@@ -228,9 +232,9 @@ class Path:
     async def wind_down(
         self, driver: Driver, call: Call, remaining: Callable[[], float], is_busy: Callable[[], bool] = lambda: False
     ) -> None:
-        """Wait until the attempt's other calls have finished or wait too. A step that does not move is given up.
+        """Wait until the attempt's other calls have finished or wait too. Stop waiting for a stalled step.
 
-        ``is_busy`` returns whether there is other work that gets as much time as a step.
+        ``is_busy`` returns whether there is other work, such as an open stream, to wait for as long as for a step.
         """
         if driver is IN_THREAD and asyncio._get_running_loop() is not None:
             return  # Waiting would block the tasks that it waits for.

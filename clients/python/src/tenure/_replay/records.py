@@ -47,8 +47,10 @@ def report_never_started(run: RunState, key: str) -> None:
     async def send() -> None:
         with suppress(errors.NotFound):
             found = await send_in_any_session(run.connection, GET_RECORD, dedup_pb2.GetRecordRequest(key=key))
-            # The request may as well have waited for a try that another call has really started.
-            if found.record.run_token == run.token and found.record.attempt != run.last_tries.get(key):
+            is_of_this_run = found.record.run_token == run.token
+            # Another call of this run may have begun the record's try, and really have started the effect.
+            is_known_try = found.record.attempt == run.last_tries.get(key)
+            if is_of_this_run and not is_known_try:
                 request = dedup_pb2.FailRecordRequest(key=key, retryable=True, lost_session_id=run.session.id)
                 request.error = "its agent lost the session before the effect started"
                 await send_in_any_session(run.connection, FAIL, request)

@@ -130,7 +130,7 @@ class Replay:
             self._path.note_step_not_stored()
 
     async def _run_alone(self, driver: Driver, work: Callable[[], Awaitable[None]]) -> None:
-        """Run ``work`` on the I/O thread, after that of earlier callers, who may already have done it."""
+        """Run a load or a save on the I/O thread, one at a time. ``work`` must check whether it is still needed."""
 
         async def in_turn() -> None:
             async with self._io:

@@ -144,6 +144,7 @@ class RunState(RunRight):
     def reject(self, error: E) -> E:
         """Keep the run from succeeding because a call was not made. Return the error, for the caller to raise."""
         for each in self._enclosing(current_call.get()):
+            # No call has the empty key, so repeating a call never removes this rejection (`calling`).
             each.rejections.setdefault("", error)
         return error
 
@@ -202,12 +203,14 @@ class RunState(RunRight):
         except errors.RunEnded as ended:
             self.reject(ended)
             return
-        # A stored failure is the call's answer. The released forms have always let a handler catch its own mistakes.
-        answers = (errors.RecordFailed, errors.ApprovalRejected, errors.InvalidArgument)
-        answered = error is call.own_error or isinstance(error, answers)
-        if isinstance(error, errors.TenureError) and not answered:
-            for each in self._enclosing(call.parent):
-                each.rejections[call.key] = error
+        if not isinstance(error, errors.TenureError) or error is call.own_error:
+            return  # The error comes from the user's code, or is the call's own outcome.
+        if isinstance(error, errors.RecordFailed | errors.ApprovalRejected):
+            return  # A stored failure or a rejection is the call's answer.
+        if isinstance(error, errors.InvalidArgument):
+            return  # The older forms have always let a handler catch this error and still succeed.
+        for each in self._enclosing(call.parent):
+            each.rejections[call.key] = error
 
     async def admit(self, driver: Driver, call: Call) -> Admission:
         """Return the record to begin. What has led to a new effect is committed before that effect can happen."""
@@ -218,9 +221,11 @@ class RunState(RunRight):
             self.replay.journal.note_effect(call_id(call.key))
         record = self.facts.effects.get(admission.key)
         is_completed = record is not None and record.state == dedup_pb2.RECORD_STATE_COMPLETED
-        may_start = not admission.hold and not is_completed
-        if may_start and not await self.replay.save(driver):
-            # The journal was not stored. Place the effect again, now as one that follows a loss.
+        if admission.hold or is_completed:
+            return admission  # The function will not start, so the journal need not be saved yet.
+        is_journal_saved = await self.replay.save(driver)
+        if not is_journal_saved:
+            # Place the effect again, now as one that follows a loss.
             return Admission(admission.key, self.path.place(call))
         return admission
 
@@ -245,5 +250,6 @@ async def _list_effects(
     fetch = functools.partial(list_records, connection, request, connection.options.timeout)
     records = await driver.io(connection.io_thread, lambda: persist(run, lambda: session.ended is None, fetch))
     sequence = run.sequence if run.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER else 0
+    # The prefix can also match records that belong to another occurrence, or to none.
     own = (run.job, run.due_wall_ms, sequence)
     return [each for each in records if (each.job, each.due_wall_ms, each.sequence) == own]

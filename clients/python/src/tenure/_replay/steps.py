@@ -81,7 +81,7 @@ class Step:
         """
         try:
             with self._state.calling(self._call, self.kind, self.arguments):
-                if self.kind is None:
+                if self.kind is None:  # Tenure's own steps bypass the journal.
                     return await self._load_or_perform(driver, check)
                 if self.turn is None:
                     self.turn = await Turn(self._state, self._key).enter(driver)
@@ -155,7 +155,10 @@ class Step:
         return value, await self.turn.changes.load(driver, changes)
 
     async def _load_repeat(self, driver: Driver, lost_ms: int, why: str) -> Any:
-        """Return the result that has replaced one whose changes are lost, or MISSING."""
+        """Move on to the step's next key, because the changes under the present one are lost.
+
+        Return the result that an earlier repeat has stored under the new key, or MISSING.
+        """
         assert self.turn is not None
         self._state.path.note_step_lost(lost_ms)
         self._repeats += 1
@@ -211,7 +214,8 @@ class Step:
             return value
         request = self._make_save_request(value, started_at)
         if self.turn is not None and self.turn.changes.is_lost:
-            request.key = self._key  # A repeat that is no better than the first result takes no space.
+            # A repeat whose changes are lost again is useless. Under the original key, it takes no further space.
+            request.key = self._key
         if not self.is_dropped:
             arguments.warn_if_changed()
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
@@ -272,7 +276,8 @@ class Step:
             self._state.saved_steps.add(self._key)
             # Repeating a lost step, or saving one without its result, is no progress (_runs/endings.py).
             was_lost = bool(self.lost_ms)
-            self._state.replay.has_new_step |= not was_lost and not self.is_dropped
+            if not was_lost and not self.is_dropped:
+                self._state.replay.has_new_step = True
 
     async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
         """Send a request until it is answered. ``fallback`` replaces it in a cluster that has no steps."""

@@ -42,7 +42,8 @@ def format_traceback(error: BaseException) -> str:
 def identify_error(error: BaseException) -> object:
     """Return a key for an exception. A later one may get the same address, so the key includes where it was raised."""
     places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    return id(error), type(error), *places[-1:]
+    raised_at = places[-1:]  # empty if it was never raised
+    return id(error), type(error), *raised_at
 
 
 def list_causes(error: BaseException) -> list[BaseException]:

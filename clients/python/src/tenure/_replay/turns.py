@@ -100,6 +100,7 @@ class Turn:
             journal.note_site(self._site)
             # If an earlier attempt was handed over before this call, its item is no longer half done.
             journal.note_reached(self._group, before=journal.token)
+            # Prefer the entry from exactly this place, then the most likely one, and else add a new one.
             entry = journal.find(self._group, self._trail.place, self._site)
             if entry is None:
                 entry = journal.guess(self._group, self._trail, self._site)
@@ -109,7 +110,8 @@ class Turn:
                 entry = journal.add(self._group)
             else:
                 journal.claim(entry)
-                self._run.path.has_swapped_steps |= journal.follows_other_step(entry, self._trail)
+                if journal.follows_other_step(entry, self._trail):
+                    self._run.path.has_swapped_steps = True
 
             self.entry = entry
             entry.site = self._site
@@ -129,7 +131,8 @@ class Turn:
         entry = self.entry
 
         def is_reserved(number: int) -> bool:
-            # A failed call has passed its number on to its next try, whose stored result it may now take.
+            """Return whether the journal keeps this number for another call."""
+            # A failed call shares its number with its next try, and may now take the result of that try.
             is_own = number == entry.number and (self._owns_number or entry.has_failed)
             return not is_own and self._journal.is_reserved(self._group, number)
 
@@ -141,7 +144,8 @@ class Turn:
             if follows_identical_call:
                 self._journal.needs_saving = True
                 facts = self._run.facts
-                facts.has_repeated_step_since_doubt |= bool(facts.doubts)
+                if facts.doubts:
+                    facts.has_repeated_step_since_doubt = True
         return entry.number
 
     @property
@@ -227,11 +231,11 @@ class Turn:
         with replay.lock:
             self.entry.call = call_id(call.key)
             self.entry.handling = sys.exception() is not None
-            # If no outcome has just woken this task, and its subtasks are still at work, a timeout has ended its wait.
-            # A replay then has to wait for that timer too.
-            is_unprompted = self._opened_at - replay.last_outcome_at > REACTION_S
+            was_woken_by_outcome = self._opened_at - replay.last_outcome_at <= REACTION_S
             has_open_subtasks = replay.open_below[self._task] > 0
-            self.entry.timed_out |= is_unprompted and has_open_subtasks
+            if has_open_subtasks and not was_woken_by_outcome:
+                # A timeout has ended the task's wait for its subtasks. A replay has to wait for that timer too.
+                self.entry.timed_out = True
             replay.open_below.update(self._parent_tasks)
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
@@ -256,7 +260,10 @@ class Turn:
         replay.last_starts[self._task] = self._started
 
     async def wait_for_state(self, driver: Driver, call: Call) -> None:
-        """Let the calls that ended before this one restore their changes, which would overwrite its own."""
+        """Wait until the earlier replayed calls have restored their changes to the agent loop's state.
+
+        If they did that later, they would overwrite the changes that this call is about to make.
+        """
         order = self._replay.order
         can_change_state = self.changes.has_state and not call.is_wrapper
         if not can_change_state:
@@ -265,9 +272,11 @@ class Turn:
         if has_nothing_to_restore:
             return
 
-        inner_start = self._journal.find_first_start_inside(self.entry.call)  # Later outcomes wait for this start.
-        latest: Position = (Rank.GUESS,) if inner_start is None else (Rank.JOURNAL, inner_start)
-        # Wait for all stored outcomes at most, and never for new ones, which restore nothing.
+        inner_start = self._journal.find_first_start_inside(self.entry.call)
+        latest: Position = (Rank.GUESS,)  # behind all stored outcomes, but before new ones, which restore nothing
+        if inner_start is not None:
+            # The outcomes after the start of an inner call wait for that start, so this call cannot wait for them.
+            latest = (Rank.JOURNAL, inner_start)
         position = min(self._position, latest)
         with self._run.path.blocked(call):
             await order.take_turn(driver, position, act=lambda: None, remaining=self._patience_s)
@@ -407,7 +416,8 @@ class Turn:
             self._journal.end_child(child, entry)
         owed = entry.owed
         self._journal.end(entry, self._started)
-        if self._run.facts.why_no_effects:  # A stopped attempt takes branches that the next one does not.
+        if self._run.facts.why_no_effects:
+            # `end` has cleared ``owed``. Restore it, because a stopped attempt may take other branches than the next.
             entry.owed = owed
         if error is not None:
             self._replay.raised.setdefault(identify_error(error), []).append(entry)
@@ -415,9 +425,11 @@ class Turn:
 
     def _classify(self, call: Call, error: BaseException | None) -> Outcome:
         """Return the outcome for the journal. OPEN keeps nothing, so the next attempt makes the call again."""
+        if error is None:
+            return Outcome.RESULT
         # The cluster gives such an answer again in every attempt, so the journal treats it like a result.
         is_stored_answer = isinstance(error, errors.RecordFailed | errors.ApprovalRejected)
-        if error is None or (is_stored_answer and error is not call.own_error):
+        if is_stored_answer and error is not call.own_error:
             return Outcome.RESULT
         # An error that follows from Tenure's rejection, or from the end of the run, is not the call's own outcome.
         if not self.records_errors or call.rejection is not None or not self._run.valid:
@@ -455,5 +467,6 @@ class Turn:
             for inner in self._replay.raised.get(identify_error(cause), ()):
                 # If the function made another call after the error, that call may rest on it, so the error stays.
                 was_followed = last_call is not None and last_call.started > inner.ended
-                if inner.has_failed and inner.started > self._started and not was_followed:
+                has_started_during_this_call = inner.started > self._started
+                if inner.has_failed and has_started_during_this_call and not was_followed:
                     self._journal.discard_error(inner)

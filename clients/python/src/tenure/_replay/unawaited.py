@@ -31,7 +31,8 @@ class Unawaited:
 
     def track(self, coroutine: Coroutine[Any, Any, T], description: str) -> Coroutine[Any, Any, T]:
         if len(self._calls) >= self._prune_at:
-            self._prune_at = 2 * len(self.list()) + SLACK
+            unstarted = self.list()  # This also forgets the calls that have started.
+            self._prune_at = 2 * len(unstarted) + SLACK
         self._calls[coroutine] = description
         return coroutine
 
@@ -43,8 +44,8 @@ class Unawaited:
         return dict(self._calls)
 
     def reject(self, value: object) -> None:
-        """Raise InvalidArgument if ``value`` has a call in place of its result: itself, in a container or in text."""
-        # Usually every call has started, and a few calls are cheaper to check than a long conversation.
+        """Raise InvalidArgument if ``value`` contains a call that was not awaited, even if formatted into a text."""
+        # Skip the search of a large value in the usual case, in which all calls have started.
         if len(self._calls) <= SLACK and not self.list():
             return
         for each in _leaves(value):

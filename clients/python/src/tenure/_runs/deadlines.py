@@ -79,7 +79,9 @@ def needs_confirmation(run: ActiveRun) -> bool:
     """Return whether the handler must wait for `confirm`. Any thread may call this."""
     if run.cancelled or run.session.ended is not None:
         return False
-    return _is_imprecise(run) or _slept_since_confirmation(run) or run.connection.switches.stops()
+    if _is_imprecise(run) or _slept_since_confirmation(run):
+        return True
+    return run.connection.switches.stops()  # True if the switch state is too old to rely on
 
 
 def _is_imprecise(run: ActiveRun) -> bool:
@@ -87,7 +89,8 @@ def _is_imprecise(run: ActiveRun) -> bool:
     if run.confirmed_at >= run.received_at:
         return False
     tolerance = min(max(run.message.remaining_ms / 1000 * TOLERANCE_FRACTION, TOLERANCE_MIN_S), TOLERANCE_MAX_S)
-    return run.latest_deadline - run.deadline > tolerance
+    time_lost = run.latest_deadline - run.deadline
+    return time_lost > tolerance
 
 
 def _slept_since_confirmation(run: ActiveRun) -> bool:
@@ -151,7 +154,8 @@ async def _fetch_run(run: ActiveRun) -> None:
     except errors.RunEnded:
         run.cancel(causes.LOST)
         return
-    if found.remaining_ms:  # Once the deadline has passed, the two fields no longer give the cluster time.
+    # The deadline minus the remaining time is the cluster's present time, unless the deadline has passed.
+    if found.remaining_ms:
         cluster_ms = found.deadline_ms - found.remaining_ms if found.deadline_ms else 0
         session.cluster_clock.observe(sent_at, cluster_ms)
     _record_confirmation(run, sent_at)

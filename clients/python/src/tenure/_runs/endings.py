@@ -151,12 +151,15 @@ def _guess_causes(run: ActiveRun, failures: _Failures) -> set[Entry]:
     """Return the caught errors that may explain a handler's own failure, which refers to none of them."""
     journal = run.replay.journal
     caught = failures.caught
-    # An error that has a fallback comes last, because any other is more likely to be why the handler fails.
+    # Suspect the errors without a fallback first, because the handler has dealt with the others.
     fallbacks = journal.find_fallbacks(journal.list_own())
     without_fallback = (caught | failures.new) - set(fallbacks.values())
     suspects = {each for each in without_fallback if each.has_failed}
+    if not suspects:
+        return caught
     # The suspects may fail forever without being the cause, so an operator's retry releases all caught errors.
-    if not suspects or run.message.retries:
+    is_retried_by_operator = run.message.retries > 0
+    if is_retried_by_operator:
         return caught
     return caught & suspects
 
@@ -166,11 +169,11 @@ def _is_uncounted(run: ActiveRun, error: BaseException, failures: _Failures, rel
     follows_uncounted = run.replay.journal.last_page.uncounted
     if follows_uncounted and failures.new:
         return False  # Calls that keep failing must use up the attempts.
-    will_retry_replayed_errors = bool(released or failures.replayed & failures.ending)
+    will_retry_replayed_errors = bool(released) or bool(failures.replayed & failures.ending)
     if will_retry_replayed_errors:
         return True
     if follows_uncounted:
-        return False
+        return False  # The last case below must not give two free attempts in a row.
     return _is_partly_retried_batch(run, failures) and not run.is_deferred(error)
 
 
@@ -187,7 +190,8 @@ def _classify_failures(run: ActiveRun, error: BaseException) -> _Failures:
     replay = run.replay
     ending = _find_ending(replay, error)
     uncaught = _list_uncaught(replay, ending)
-    # A step that collects the failures of the calls inside it is like a handler that does, so its error is left out.
+    # A collector is a call that encloses replayed errors, such as a step that runs a batch. Its error only sums up
+    # those errors, so it counts as the handler's own failure, and not as a call's.
     collectors = {call for each in replay.replayed for call in _enclosing_calls(each)}
     raised = {each for entries in replay.raised.values() for each in entries}
     new = {each for each in raised if each not in replay.replayed and each.call not in collectors}
@@ -211,10 +215,14 @@ def _list_caught(run: ActiveRun, error: BaseException, ending: set[Entry], uncau
     replayed = set(run.replay.replayed) - uncaught
     overcome = set(run.replay.journal.find_overcome()) - ending
     caught = replayed - overcome
-    if not caught and run.message.retries and not run.is_deferred(error):
-        # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
+    if caught:
+        return caught
+    is_retried_by_operator = run.message.retries > 0
+    if is_retried_by_operator and not run.is_deferred(error):
+        # If each item of a batch starts with the same step without arguments, the next item's success looks like a
+        # retry that has overcome the error. After an operator's retry, such errors count as caught after all.
         return {each for each in replayed if each.bare}
-    return caught
+    return set()
 
 
 def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
@@ -222,7 +230,7 @@ def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
     found: set[Entry] = set()
     pending = [error]
     seen: set[int] = set()
-    for each in pending:
+    for each in pending:  # The list grows while it is read.
         if id(each) in seen:
             continue
         seen.add(id(each))
@@ -238,9 +246,10 @@ def _list_sources(replay: Replay, error: BaseException, *, is_from_a_call: bool)
         return list(error.exceptions)
     if error.__cause__ is not None:
         return [error.__cause__]
-    # A fallback call runs in an `except` block, so its context is an error that the handler has caught.
-    if error.__context__ is None or is_from_a_call:
+    if error.__context__ is None:
         return []
+    if is_from_a_call:
+        return []  # The call was a fallback in an `except` block, so the handler has already caught the context.
     context_calls = replay.raised.get(identify_error(error.__context__), [])
     was_handled = any(entry.bound for entry in context_calls)  # An effect has followed a bound error.
     return [] if was_handled else [error.__context__]
@@ -262,14 +271,16 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
     if not uncaught:
         return uncaught
     # Parallel calls that failed or were cancelled after that, as in a task group, were not caught either.
-    first = min(each.ended for each in uncaught)
-    later = [each for each in replay.lineages if each.has_failed and each.ended > first]
+    first_uncaught_at = min(each.ended for each in uncaught)
+    raising_calls = replay.lineages.keys()
+    later = [each for each in raising_calls if each.has_failed and each.ended > first_uncaught_at]
     return uncaught | {each for each in later if not is_followed(each)}
 
 
 def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
-    """Return whether an `except` block has made its calls, for example to report the error, and then let it pass."""
+    """Return whether the handler has caught a call's error, made calls in that `except` block, and raised it again."""
     own = replay.journal.list_own()
+    # Walk back over the calls of the `except` block, of which there must be at least one, to the failed call.
     for entry in reversed(own):
         if entry in ending:
             is_last_call = entry is own[-1]
@@ -295,7 +306,8 @@ def _has_progressed(run: ActiveRun) -> bool:
     replay = run.replay
     if replay.has_new_effect or run.checkpoint != run.message.checkpoint:
         return True
-    # A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
+    # A new step is no progress if a call of the previous attempt was skipped. It may be the same step, with arguments
+    # that differ in every attempt, such as a timestamp.
     previous_token = replay.journal.last_page.token
     # An entry that this attempt has reached has this attempt's token.
     has_skipped_a_call = any(each.token == previous_token for each in replay.expected)

@@ -61,7 +61,8 @@ class EveryReplica:
         context = contextvars.copy_context()
 
         def call(due: datetime) -> None:
-            dispatcher.post(context.copy().run, _start_task if is_async(function) else _call, job, function, due)
+            start = _start_task if is_async(function) else _call
+            dispatcher.post(context.copy().run, start, job, function, due)
 
         self._calls[job] = call
         self._connection.io_thread.post(self._include, job)
@@ -100,7 +101,7 @@ class EveryReplica:
         from_revision = FROM_NOW
         while True:
             events = self._events = Watch(self._connection, tenant, from_revision, kinds, self._prefix or "")
-            from_revision = FROM_NOW
+            from_revision = FROM_NOW  # After an error, the next watch skips the missed events.
             try:
                 async for event in events:
                     if event.attempt == 1:

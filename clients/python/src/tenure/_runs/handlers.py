@@ -184,7 +184,6 @@ class Handlers:
     def _start_in_thread(self, handler: Handler, run: RunView, call: HandlerCall) -> None:
         """Queue a thread for a plain handler. If that returns an awaitable, it continues in the caller's event loop."""
         context = call.context
-        mailbox = call.caller.mailbox
 
         def work() -> None:
             value: Any = None
@@ -192,13 +191,8 @@ class Handlers:
             try:
                 value = context.run(_run_sync, handler, run)
                 if inspect.isawaitable(value):
-                    if mailbox is None:
-                        raise _reject_awaitable(value)
-                    # The handler was only a plain wrapper, and its coroutine expects to await the run's methods.
-                    make_asynchronous(run)
-                    if mailbox.post(_start_in_loop, lambda _: value, run, call, value):
-                        return  # The new task settles the call.
-                    raise RuntimeError("the event loop of this handler is closed")
+                    _continue_in_loop(value, run, call)
+                    return  # The new task settles the call.
             except BaseException as error:  # noqa: BLE001  becomes the run's outcome
                 failure = error
             finally:
@@ -273,7 +267,7 @@ async def _run_async(handler: Callable[[RunView], Awaitable[Any]], run: RunView)
     state = state_of(run)
     try:
         enter(run)
-        if not state.started:  # A plain function may have returned the coroutine.
+        if not state.started:  # `_run_sync` has already done this if a plain handler has returned the coroutine.
             state.extensions.before_handler(state, handler)
         while deadlines.needs_confirmation(state):
             await state.connection.io_thread.run_async(lambda: deadlines.confirm(state))
@@ -310,6 +304,18 @@ def _run_sync(handler: Handler, run: RunView) -> Any:
         if end.code in SUCCESS:
             return None
         raise
+
+
+def _continue_in_loop(awaitable: Awaitable[Any], run: RunView, call: HandlerCall) -> None:
+    """Have the caller's event loop await what a plain handler has returned. Raise if there is no open loop."""
+    mailbox = call.caller.mailbox
+    if mailbox is None:
+        raise _reject_awaitable(awaitable)
+    # The handler was only a plain wrapper, and its coroutine expects to await the run's methods.
+    make_asynchronous(run)
+    is_posted = mailbox.post(_start_in_loop, lambda _: awaitable, run, call, awaitable)
+    if not is_posted:
+        raise RuntimeError("the event loop of this handler is closed")
 
 
 def _reject_awaitable(value: object) -> Permanent:

@@ -171,18 +171,22 @@ class _Campaign:
         while not self.is_stopped:
             if not self._may_queue():
                 await self._wait_for_change(POLL_S)
-            elif (lease := await self._acquire()) is not None:
-                await self._lead(lease)
-                # A function that has ended without being asked to must not restart in a tight loop.
-                if lease.dismissal is None:
-                    await self._back_off()
+                continue
+            lease = await self._acquire()
+            if lease is None:
+                continue
+            await self._lead(lease)
+            was_asked_to_stop = lease.dismissal is not None
+            if not was_asked_to_stop:
+                await self._back_off()  # A function that ends by itself must not restart in a tight loop.
 
     def _may_queue(self) -> bool:
         if (switch := self._switches.strongest(self.leader.name)) is not None:
             self._log_obstacle(switch.switch_id, f"switched off ({switch.mode}) by {switch.actor}: {switch.reason}")
             return False
-        # The current switches arrive with the session.
-        return bool(self._connection.session.id) and not self.leader.is_running
+        if not self._connection.session.id:
+            return False  # Without a session, the current switches are unknown.
+        return not self.leader.is_running
 
     async def _acquire(self) -> LeaseState | None:
         """Wait for the lease. Return None if the campaign has left the queue, or after an error and a backoff."""
@@ -233,6 +237,7 @@ class _Campaign:
             log.warning("cannot lead %s for now: %s", self.leader.name, message)
 
     async def _back_off(self) -> None:
+        """Sleep for the backoff, or until the campaign is stopped."""
         with suppress(TimeoutError):
             async with asyncio.timeout(positive_jitter(BACKOFF_S)):
                 while not self.is_stopped:

@@ -60,7 +60,7 @@ class Leftovers:
         last_checked_at = call.ended_at
         reserved_s = REPORT_S
         has_cancelled_tasks = False
-        was_interrupted: bool | None = None  # An interrupt changes the time left, so `reserved_s` is computed again.
+        was_interrupted: bool | None = None
         while unfinished := call.tracker.list_unfinished(last_checked_at):
             last_checked_at = time.perf_counter()
             # Cancel the tasks only once, so that they can clean up, and not while begun effects may still finish.
@@ -68,6 +68,7 @@ class Leftovers:
                 has_cancelled_tasks = True
                 call.cancel()
 
+            # Reserve time for the report in the first round, and again after an interrupt has changed the time left.
             if was_interrupted != run.interrupted_by_sidecar:
                 was_interrupted = run.interrupted_by_sidecar
                 reserved_s = min(REPORT_S, run.remaining() / 2)
@@ -111,7 +112,10 @@ class Leftovers:
         # The next attempt must not overlap with a thread of this one.
         if has_calls:
             return True
-        return tasks_have_time and (has_time or run.cancelled)
+        # Only tasks are left. Those of a cancelled run get their time to clean up, even past the run's deadline.
+        if run.cancelled:
+            return tasks_have_time
+        return tasks_have_time and has_time
 
     def _is_last_attempt(self) -> bool:
         """Return whether the outcome is final, so that no further attempt will follow."""

@@ -20,6 +20,7 @@ def choose_requests(run: RunState) -> list[job_pb2.ActionRequest]:
     requests = list(run.requests.values())
     if not replay.why_unreplayable or not replay.is_on:
         return requests
+    # A replay may differ, so file only the requests that the previous attempt has made too, and has withheld.
     rehearsed = [each for each in requests if call_id(each.key) in replay.journal.last_page.withheld]
     if not rehearsed:
         with replay.lock:

@@ -374,6 +374,7 @@ def _is_disturbed(run: ActiveRun, unwrapped: Sequence[BaseException]) -> bool:
     if run.interrupt_cause is not None:
         return run.interrupt_cause in EXTERNAL_CAUSES
     is_blameless = all(isinstance(each, (errors.RunEnded, *NOT_ANSWERED)) for each in unwrapped)
+    # A handler that has used up its time is at fault, even if it then fails with one of these errors.
     return is_blameless and run.remaining() > 0
 
 

@@ -167,7 +167,7 @@ class Term:
         try:
             if self._may_begin():
                 await begin()
-        except SystemExit as end:  # It would stop the user's event loop.
+        except SystemExit as end:  # Return it as the result, because raising it would stop the user's event loop.
             if not self._connection.owner.is_current:
                 raise  # This is a child process that the function forked, so let it exit.
             return end

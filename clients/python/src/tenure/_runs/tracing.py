@@ -39,8 +39,9 @@ def _build_parent_context(trace: Any, run: ActiveRun, name: str, attributes: dic
     if not run.message.parent_traceparent:
         return no_parent
     _, trace_id, span_id, flags = (int(part, 16) for part in run.message.parent_traceparent.split("-"))
-    # A parent-based sampler would follow the sidecars, and never apply its own ratio. So if no caller has decided, ask
-    # it as for a new trace. Ratio samplers decide by the trace id, so all attempts and all agents agree.
+    # If a sidecar has started the trace, let the application's sampler decide as it would for a new trace. Given the
+    # parent, it would copy the sidecar's decision and ignore its own ratio. Ratio samplers decide by the trace id, so
+    # all attempts and all agents agree.
     sampler = getattr(trace.get_tracer_provider(), "sampler", None)
     if sampler is not None and run.message.sidecar_started_trace:
         result = sampler.should_sample(no_parent, trace_id, name, trace.SpanKind.CONSUMER, attributes)

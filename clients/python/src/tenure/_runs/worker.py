@@ -173,7 +173,9 @@ class Worker(Feed):
 
     def has_ended(self, run_id: str) -> bool:
         """Return whether a run was started here and has been reported."""
-        return run_id in self._started and all(each != run_id for _, each in self._runs)
+        if run_id not in self._started:
+            return False
+        return all(running_id != run_id for _session, running_id in self._runs)
 
     # ---- serving and shutdown ----------------------------------------------------------------------------------
 
@@ -215,10 +217,13 @@ class Worker(Feed):
         def on_signal(number: int) -> None:
             """Handle SIGTERM and Ctrl-C, so that no KeyboardInterrupt is raised outside the ``try`` below."""
             nonlocal has_ctrl_c
-            has_ctrl_c |= number == signal.SIGINT
             self.hand_over()
-            # Passing a signal allows a forced exit. Ctrl-C must instead reach the caller, as `Interrupted`.
-            self._request_stop(None if number == signal.SIGINT else number)
+            if number == signal.SIGINT:
+                has_ctrl_c = True
+                # Passing the signal would allow a forced exit, but Ctrl-C must reach the caller as `Interrupted`.
+                self._request_stop()
+            else:
+                self._request_stop(number)
 
         try:
             with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT):
@@ -243,7 +248,7 @@ class Worker(Feed):
                 wait(ended)
             except BaseException as error:
                 if ended.done():
-                    break
+                    break  # The error is that of `work` itself, or has come too late to matter.
                 interrupt = interrupt or error
                 if self._stop_requests >= STOP_REQUESTS_MAX:
                     raise
@@ -569,7 +574,8 @@ class Worker(Feed):
                 self._lose(running, causes.LOST)
         for message in attached.runs:
             self._on_assigned(session, message)
-        if self._stopping is not None:
+        is_work_running = self._stopping is not None
+        if is_work_running:
             self._announce()
 
     def on_push(self, session: Session, push: session_pb2.Push) -> None:
@@ -619,7 +625,9 @@ class Worker(Feed):
         """Stop runs, guards and leaders if the switch state is too old. Return when to check again, or infinity."""
         is_too_old = self._switches.stops()
         if not is_too_old:
-            return float("inf") if self._switches.fail_open else self._switches.stops_at()
+            if self._switches.fail_open:  # With this setting, an old switch state never stops any work.
+                return float("inf")
+            return self._switches.stops_at()
         for run in runs:
             # A run that has just arrived continues, because the cluster checked the switches before assigning it.
             if now >= run.received_at + JUST_ASSIGNED_S:
@@ -645,7 +653,8 @@ class Worker(Feed):
 
     def _adjust_keepalives(self, session: Session) -> None:
         """Send keepalives often enough to keep the switch state fresh, but only while any work depends on it."""
-        needed = self._stopping is not None or bool(self._runs) or bool(self.guards)
+        is_work_running = self._stopping is not None
+        needed = is_work_running or bool(self._runs) or bool(self.guards)
         within = self._switches.staleness / KEEPALIVES_PER_STALENESS if needed else float("inf")
         session.renew_within(within)
 
@@ -774,8 +783,9 @@ class Worker(Feed):
 
     @staticmethod
     def _cancel_handler(running: _Running) -> None:
-        """Cancel a handler only once. ``spares_effects`` is true until then."""
-        if running.active and running.run.stopping.spares_effects:
+        """Cancel a handler that is still active, at most once."""
+        was_cancelled_before = not running.run.stopping.spares_effects
+        if running.active and not was_cancelled_before:
             running.call.cancel()
             running.leftovers.wake()
         running.run.stopping.spares_effects = False
@@ -786,12 +796,12 @@ class Worker(Feed):
             running.lost = True
             running.run.cancel(cause)
             if self._slots:
-                self._announce()
+                self._announce()  # The handler keeps its slot until it has stopped, so offer one slot fewer.
 
     def _cancel_all(self, cause: str) -> None:
         for running in list(self._runs.values()):
             running.run.cancel(cause)
-            self._cancel_handler(running)
+            self._cancel_handler(running)  # `cancel` alone would wait for the run's begun effects.
 
     @staticmethod
     def _log_stuck(running: _Running) -> None:
@@ -856,4 +866,4 @@ def _ran_out_of_time(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
     error = first_error(outcome.exception(), run.root.rejection)
     if error is None or isinstance(error, (Retry, Permanent)):
         return False
-    return not run.cancelled and not run.remaining()
+    return not run.cancelled and run.remaining() == 0

@@ -65,9 +65,7 @@ class Decoder:
             return form.build(cls, state)
 
         # The class may have changed since the value was stored, so check that the data still fits it.
-        if cls not in self._layouts:
-            self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
-        layout = self._layouts[cls]
+        layout = self._find_layout(cls)
         if layout is None or layout.base is not base or not _is_same_kind(cls, state):
             return self._substitute_instance(stored)
         items = _in_field_order(cls, names, parts) if names else parts
@@ -78,6 +76,12 @@ class Decoder:
         object_state.add_defaults(cls, state)
         layout.write(value, state)
         return value
+
+    def _find_layout(self, cls: type) -> object_state.Layout | None:
+        """Return the layout of a class, or None if its instances cannot be stored."""
+        if cls not in self._layouts:
+            self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
+        return self._layouts[cls]
 
     def _substitute_instance(self, stored: Stored) -> Any:
         """Return a replacement for an instance whose class is not loaded, or no longer fits the stored data."""
@@ -90,9 +94,12 @@ class Decoder:
 
         # The content is the value that the object wraps or derives from, such as the items of a list subclass.
         is_root_model = set(state) == {"root", "__pydantic_fields_set__"}
-        content = fields.get("root") if is_root_model else None
         if base.cls is not object:
             content = base.build(base.cls, *parts)
+        elif is_root_model:
+            content = fields.get("root")
+        else:
+            content = None
         if isinstance(content, list | tuple | dict | set):
             return self._stand_in(stored, fields, content)
         stand_in = self._stand_in(stored, fields)  # This also reports the missing class.
@@ -142,11 +149,13 @@ class Decoder:
         if from_buffer is None:
             return self._stand_in(stored, {"dtype": dtype, "shape": shape, "data": data})
         array = from_buffer(data, dtype)
-        return array[0] if shape is None else array.reshape(shape).copy()
+        is_scalar = shape is None
+        return array[0] if is_scalar else array.reshape(shape).copy()
 
     def _build_url(self, stored: Stored) -> Any:
         (text,) = stored.parts
-        cls = find_loaded("pydantic_core", "Url" if stored.reference[1] == "Url" else "MultiHostUrl")
+        class_name = stored.reference[1]
+        cls = find_loaded("pydantic_core", "Url" if class_name == "Url" else "MultiHostUrl")
         return text if cls is None else cls(text)
 
     def _stand_in(self, stored: Stored, fields: dict[str, Any], content: Any = None) -> StandIn:

@@ -123,7 +123,8 @@ class Encoder:
         if cls in BY_CLASS:
             standard = BY_CLASS[cls]
             form = "[{}]" if cls in (list, tuple) else ""
-            return [standard.tag, *[self._encode(each, form, at) for at, each in enumerate(standard.split(value))]]
+            parts = [self._encode(each, form, index) for index, each in enumerate(standard.split(value))]
+            return [standard.tag, *parts]
         if cls is _Private:
             return {name: self._encode_private(name, each, optional=True) for name, each in value.items()}
         if issubclass(cls, Enum):
@@ -153,7 +154,9 @@ class Encoder:
             is_plain = base.cls in object_state.PLAIN_BASES and not object_state.declares_fields(cls)
             # A container's failure may lie in its items. Trying them again at each level would take exponential time.
             is_in_items = self._path[depth : depth + 1] == [_STEP_TO_ITEMS]
-            if not is_plain or is_in_items or object_state.holds_access(value) or self._count > VALUES_MAX:
+            if not is_plain or is_in_items:
+                raise
+            if object_state.holds_access(value) or self._count > VALUES_MAX:
                 raise
 
         # Forget where the first try has failed, and encode a copy that has only the base type.
@@ -235,7 +238,10 @@ def _select_private(model: Any, private: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_default_code(model: Any, private: dict[str, Any]) -> dict[str, Any]:
-    """Omit the private classes and functions that the decoder restores as defaults, as in a prompt template."""
+    """Omit each private attribute whose value is still its default class or function.
+
+    Code cannot be stored, and the decoder restores defaults anyway.
+    """
     defaults = {name: each.default for name, each in model.__private_attributes__.items()}
     return {name: each for name, each in private.items() if not (callable(each) and each is defaults.get(name))}
 

@@ -37,10 +37,16 @@ def import_library(module: str) -> None:
 
 
 def reference_to_error(cls: type) -> Reference:
-    """Name a class. One that has taken the name of a base class, as those of pydantic-ai do, also lists its bases."""
+    """Return the reference to an error's class.
+
+    If the class has the same name as one of its bases, as in pydantic-ai, the reference also lists the bases.
+    """
     reference = reference_to(cls)
     shares_name_with_base = reference in map(reference_to, cls.__mro__[1:])
-    if not shares_name_with_base or reference == vars(cls).get(_COMBINED):
+    if not shares_name_with_base:
+        return reference
+    # A combined class is stored under the reference for which it was created.
+    if reference == vars(cls).get(_COMBINED):
         return reference
     return (*reference, *map(reference_to_error, cls.__bases__))
 
@@ -68,7 +74,8 @@ def find_error_class(reference: Reference) -> Any:
 
 
 def _find_aws_class(reference: Reference) -> type:
-    # botocore creates the classes of each session and service when a client first needs one.
+    """Return a class that matches an AWS error. Each botocore session and service has its own error classes."""
+    # Reading ``exceptions`` makes a client create its classes, so that the search below finds them.
     for client in list_instances(find_loaded("botocore.client", "BaseClient")):
         getattr(client, "exceptions", None)
     definitions = _list_definitions(reference)
@@ -79,14 +86,19 @@ def _find_aws_class(reference: Reference) -> type:
 
 def _list_definitions(reference: Reference) -> list[type]:
     """Return the exception classes of this name, latest first."""
-    # Walk all exception classes. The list grows while it is read.
+    name = reference[1]
+    named = (each for each in _list_exception_classes() if each.__qualname__ == name)
+    return [each for each in named if reference_to_error(each) == reference and _COMBINED not in vars(each)]
+
+
+def _list_exception_classes() -> list[type]:
+    """Return every exception class of this process once, latest first."""
     classes: list[type] = [BaseException]
-    for cls in classes:
+    for cls in classes:  # The list grows while it is read.
         subclasses: list[type] = type.__subclasses__(cls)
         # The first test spares most classes the slow search of the list. Duplicates are removed below.
         classes += [each for each in subclasses if each.__base__ is cls or each not in classes]
-    named = (each for each in dict.fromkeys(reversed(classes)) if each.__qualname__ == reference[1])
-    return [each for each in named if reference_to_error(each) == reference and _COMBINED not in vars(each)]
+    return list(dict.fromkeys(reversed(classes)))
 
 
 def _combine(reference: Reference, bases: list[type]) -> type:

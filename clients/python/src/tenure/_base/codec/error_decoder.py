@@ -36,7 +36,8 @@ class ErrorDecoder(Decoder):
     def __init__(
         self, classes: list[Any], records: list[dict[str, Any]], known: Mapping[Reference, type] | None = None
     ) -> None:
-        super().__init__(classes, EllipsisType)  # `NotNow` has this type, whose name no module defines.
+        # A `NotNow` can hold the value ``...``. No module has its class by name, so pass that class as the hint.
+        super().__init__(classes, hint=EllipsisType)
         self._records = records
         self._known = dict(known or {})
         self._built: dict[int, BaseException] = {}
@@ -68,7 +69,7 @@ class ErrorDecoder(Decoder):
 
     def _fill(self, error: BaseException, record: dict[str, Any]) -> None:
         """Give a new error its arguments, causes and attributes, and the facts that came from its traceback."""
-        # The descriptors also work for a frozen dataclass.
+        # Assign through the descriptors of BaseException, because a frozen dataclass rejects `setattr`.
         fields = vars(BaseException)
         fields["args"].__set__(error, self.decode(record["args"]))
         for link in record.keys() & {"__cause__", "__context__"}:

@@ -120,11 +120,12 @@ class ErrorEncoder(Encoder):
             return self._omit(value)
 
         # These settings apply to this part and to those inside it, and are restored afterwards.
-        content = self._content
-        may_omit = self._may_omit
+        outer_content = self._content
+        outer_may_omit = self._may_omit
         depth = len(self._path)
         self._content = self._content_of(name)
-        self._may_omit |= self._content is _Content.SECRET
+        if self._content is _Content.SECRET:
+            self._may_omit = True
         try:
             return super()._encode(self._mask_and_cut(value), form, key)
         except (Unsupported, Unbounded):
@@ -136,8 +137,8 @@ class ErrorEncoder(Encoder):
                 return self._omit(value)
             raise
         finally:
-            self._content = content
-            self._may_omit = may_omit
+            self._content = outer_content
+            self._may_omit = outer_may_omit
 
     def _encode_private(self, name: str, value: object, *, optional: bool) -> Any:
         """Encode a private attribute like any other, because `_encode` already masks and omits by name."""
@@ -173,7 +174,7 @@ class ErrorEncoder(Encoder):
         return super()._encode_compound(value, cls)
 
     def _omit(self, value: object) -> Any:
-        """Keep of an object only what the error's message shows."""
+        """Replace an object with its text if the error's message quotes that text, and otherwise with None."""
         with suppress(Exception):
             for text in (repr(value), str(value)):
                 if text and text in self._message:
@@ -225,6 +226,7 @@ class ErrorEncoder(Encoder):
         return self._mask(text[: self._limit + CUT_MARGIN])[: self._limit]
 
     def _mask(self, text: str) -> str:
+        # Mask the longest secret first, because it may contain a shorter one.
         for secret in sorted(self._secrets, key=len, reverse=True):
             if len(secret) >= QUOTED_SECRET_MIN or secret == text:
                 text = text.replace(secret, MASK)
@@ -232,7 +234,10 @@ class ErrorEncoder(Encoder):
 
 
 def _is_client(name: str, value: object) -> bool:
-    """Return whether an object is a client by its name. A customer is also called a client, but holds no credential."""
+    """Return whether a field with a name such as ``client`` or ``session`` holds the client of a service.
+
+    Such a field can also hold data, such as a customer. The object must therefore be a library's or have a credential.
+    """
     cls = type(value)
     if value is None or base_of(cls).cls is not object or not _CLIENT.fullmatch(name):
         return False

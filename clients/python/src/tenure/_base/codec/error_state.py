@@ -44,8 +44,8 @@ def create_error(cls: Any, parts: list[Any]) -> Any:
 def _create_validation_error(cls: Any, parts: list[Any]) -> Any:
     title, lines, hides_input = parts
     details = list(map(_validation_line, lines))
+    # pydantic words its messages differently for Python and JSON input. The kind is not stored, so try Python first.
     error = cls.from_exception_data(title, details, "python", hides_input)
-    # Only the wording shows whether the input was JSON.
     has_same_wording = [each["msg"] for each in error.errors()] == [each["msg"] for each in lines]
     return error if has_same_wording else cls.from_exception_data(title, details, "json", hides_input)
 
@@ -69,7 +69,8 @@ def read_state(error: BaseException) -> dict[str, Any]:
         with suppress(AttributeError):
             value = slot.__get__(error)
             # An unset built-in field reads as None, but assigning None would add it to the message.
-            if value is not None or "__slots__" in vars(slot.__objclass__):
+            is_unset_builtin = value is None and "__slots__" not in vars(slot.__objclass__)
+            if not is_unset_builtin:
                 state[name] = value
     return state
 

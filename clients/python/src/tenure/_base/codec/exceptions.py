@@ -51,7 +51,8 @@ def _encode(error: Exception) -> str:
     for limit in TEXT_LIMITS:
         encoder = ErrorEncoder(limit, secrets)
         records = encoder.encode_error(error)
-        if secrets:  # A message may quote a credential that was only found after it.
+        if secrets:
+            # Encode again, because an early text may quote a credential that the first pass has found only later.
             encoder = ErrorEncoder(limit, secrets)
             records = encoder.encode_error(error)
         stored = json.dumps([list(encoder.classes), records], allow_nan=False, separators=(",", ":"))
@@ -64,7 +65,7 @@ def _encode(error: Exception) -> str:
 def _check_message(error: Exception, stored: str, encoder: ErrorEncoder, secrets: set[str]) -> None:
     """Raise if the rebuilt error has another message, which shows that it has state that was not stored."""
     classes, records = json.loads(stored)
-    for record in records:  # Restoring them takes time, and does not affect the message.
+    for record in records:  # Restoring the outcomes takes time, and does not affect the message.
         record.pop("outcomes", None)
     rebuilt = ErrorDecoder(classes, records, encoder.error_classes).build(0)
     # If texts were cut, only the start of the message can still be equal.

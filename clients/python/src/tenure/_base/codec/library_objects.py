@@ -36,7 +36,7 @@ def find_form(cls: type) -> tuple[type, Form] | None:
 
 
 def find_result_form(cls: type) -> Form | None:
-    """Return the form of a class that is also an ordinary result. Its only part is a dict of attributes."""
+    """Return the form of a Slack response, which can be a step's result too, or None for any other class."""
     is_slack = cls.__name__.endswith("SlackResponse") and find_form(cls) == (cls, _SLACK_RESPONSE)
     return _SLACK_RESPONSE if is_slack else None
 
@@ -82,11 +82,13 @@ def _split_http_response(response: Any) -> list[Any]:
     body = response.read()
     if body:
         _put_body(response, body)
-    return [body, *_select("status", "code", "reason", "headers", "msg", "url", "version")(response)]
+    (attributes,) = _select("status", "code", "reason", "headers", "msg", "url", "version")(response)
+    return [body, attributes]
 
 
 def _build_http_response(cls: Any, body: bytes, attributes: dict[str, Any]) -> Any:
-    response = cls(SimpleNamespace(makefile=lambda _: None))
+    fake_socket = SimpleNamespace(makefile=lambda _: None)
+    response = cls(fake_socket)
     _put_body(response, body)
     return _assign(response, attributes)
 
@@ -107,7 +109,8 @@ def _build_multidict(cls: Any, items: list[tuple[str, str]]) -> Any:
 
 
 def _build_request_info(cls: Any, method: str, url: Any) -> Any:
-    return cls(url, method, _build_multidict(find_loaded("multidict", "CIMultiDictProxy"), []), url)
+    no_headers = _build_multidict(find_loaded("multidict", "CIMultiDictProxy"), [])
+    return cls(url, method, no_headers, url)
 
 
 def _split_future(future: Any) -> list[Any]:

@@ -115,10 +115,15 @@ class ClassFinder:
         for each in self._hinted_classes:
             if reference_to(each) == reference and issubclass(each, cls):
                 return each
-        # If this fails, use the class without type arguments. pydantic ignores them when it compares instances.
+        # Build the variant, such as ``Model[int]``. That fails if a type argument is not loaded.
         with suppress(Exception):
             return cls[tuple(map(self._build_type_argument, arguments))]
-        return next((each for each in type.__subclasses__(cls) if reference_to(each) == reference), cls)
+        existing_variants: list[type] = type.__subclasses__(cls)
+        for variant in existing_variants:
+            if reference_to(variant) == reference:
+                return variant
+        # The class without type arguments works too, because pydantic ignores them when it compares instances.
+        return cls
 
     def _build_type_argument(self, reference: Reference) -> Any:
         """Rebuild one type argument of a generic model. Raise LookupError if its class is not loaded."""
@@ -170,7 +175,7 @@ class ClassFinder:
         """Every class by name, including those defined in functions. The latest definition of a name wins."""
         classes: list[type] = [object]
         seen: set[int] = set()
-        for cls in classes:
+        for cls in classes:  # The list grows while it is read.
             subclasses: list[type] = type.__subclasses__(cls)
             new = [each for each in subclasses if id(each) not in seen]
             seen.update(map(id, new))

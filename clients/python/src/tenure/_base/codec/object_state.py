@@ -39,8 +39,9 @@ def obstacle(cls: type) -> str | None:
     The decoder makes this check too. Otherwise, stored data could name a class with a finalizer and so cause that
     finalizer to run.
     """
-    # A file is an iterator too. Its ``__enter__`` leaves it to the next test, which has the better advice.
-    if any(has(cls, name) for name in ("__next__", "__anext__", "__await__")) and not has(cls, "__enter__"):
+    is_lazy = any(has(cls, name) for name in ("__next__", "__anext__", "__await__"))
+    # An iterator with ``__enter__``, such as a file, is reported as a resource below.
+    if is_lazy and not has(cls, "__enter__"):
         return "produces its values later. Await it, or collect its items in a list"
     if _is_resource(cls):
         return "is a client or an open resource. Return the data that you read from it"
@@ -90,8 +91,11 @@ def _is_native(cls: Any) -> bool:
         return False
     if issubclass(cls, BaseException) and cls.__module__ == "builtins":
         return False
-    compiled = not cls.__flags__ & _HEAP_TYPE or cls.__flags__ & _IMMUTABLE_TYPE
-    return bool(compiled) or isinstance(vars(cls).get("__new__"), BuiltinFunctionType)
+    # A class that is written in Python is always a mutable heap type.
+    is_heap_type = cls.__flags__ & _HEAP_TYPE
+    if not is_heap_type or cls.__flags__ & _IMMUTABLE_TYPE:
+        return True
+    return isinstance(vars(cls).get("__new__"), BuiltinFunctionType)
 
 
 class Layout:

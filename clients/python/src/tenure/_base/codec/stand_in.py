@@ -48,6 +48,7 @@ class StandIn:
         )
 
     def _data(self) -> Any:
+        """Return the value that the original wrapped, such as a list's items, or else its public fields."""
         if self._content is not None:
             return self._content
         return {name: each for name, each in self._fields.items() if not name.startswith("_")}

@@ -75,8 +75,10 @@ def _split_defaultdict(value: defaultdict[Any, Any]) -> list[object]:
 
 
 def _build_defaultdict(cls: Any, factory: Any, items: dict[Any, Any]) -> Any:
-    if factory is not None:
-        factory = _FACTORIES[factory] if isinstance(factory, str) else _Default(*factory)
+    if isinstance(factory, str):
+        factory = _FACTORIES[factory]
+    elif factory is not None:  # The stored form is ``[default]``.
+        factory = _Default(*factory)
     return _build_with_init(defaultdict)(cls, factory, items)
 
 
@@ -131,8 +133,10 @@ def _build_with_zone(base: Any) -> Callable[..., Any]:
     count = 7 if base is datetime else 4  # the numbers from the year, or from the hour, to the microsecond
 
     def build(cls: Any, *parts: Any) -> Any:
-        fold, *zone = parts[count:]
-        return base.__new__(cls, *parts[:count], _build_zone(*zone) if zone else None, fold=fold)
+        numbers = parts[:count]
+        fold, *zone_parts = parts[count:]
+        zone = _build_zone(*zone_parts) if zone_parts else None
+        return base.__new__(cls, *numbers, zone, fold=fold)
 
     return build
 
@@ -152,10 +156,12 @@ def _build_with_init(base: Any) -> Callable[..., Any]:
 
 
 def _collection(tag: str, base: Any, builder: Callable[[Any], Callable[..., Any]]) -> Standard:
+    """Return the codec of a type whose parts are its items. ``builder`` is `_build_with_new` or `_build_with_init`."""
     return Standard(tag, base, base.__iter__, lambda cls, *items: builder(base)(cls, items))
 
 
 def _binary(tag: str, base: Any, builder: Callable[[Any], Callable[..., Any]]) -> Standard:
+    """Return the codec of a type that is stored in base64. ``builder`` is `_build_with_new` or `_build_with_init`."""
     return Standard(
         tag, base, lambda value: [b64encode(value).decode()], lambda cls, text: builder(base)(cls, b64decode(text))
     )
@@ -179,7 +185,8 @@ def _exception(base: Any) -> Standard:
         base.__init__(error, *arguments)
         return error
 
-    return Standard(base.__name__, base, lambda error: base.__reduce__(error)[1], build)
+    # The second item of ``__reduce__`` has the arguments for the constructor.
+    return Standard(base.__name__, base, split=lambda error: base.__reduce__(error)[1], build=build)
 
 
 # An instance of a subclass of these types is stored together with its class and its attributes.

@@ -248,12 +248,13 @@ def restore_outcomes(error: BaseException, outcomes: list[Outcome | None]) -> No
 
 
 def _restored_outcome(error: BaseException, retries_known: bool, strict: bool) -> Outcome | None:
-    outcome: Outcome | None = vars(error)[_RESTORED][_MODES.index((retries_known, strict))]
-    return outcome
+    outcomes: list[Outcome | None] = vars(error)[_RESTORED]  # in the order of _MODES
+    return outcomes[_MODES.index((retries_known, strict))]
 
 
 def _has_doubt(first: BaseException, handled: BaseException | None, retries_known: bool, strict: bool) -> bool:
     """Return whether ``first``, or any error linked to it, suggests that the effect may have happened."""
+    # Each item is an error, and whether it was reached through a failure to connect.
     pending = [(first, False)]
     seen: set[tuple[int, bool]] = set()
     while pending:
@@ -276,10 +277,10 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
             continue
         if not connecting:
             outcome = _classify(error, handled, strict)
-            # A budget or a limit can stop the retry of a request whose first try was processed.
-            rejected = outcome == NOT_DONE or Mark.STOPPED_A_REQUEST.is_on(error)
             if outcome == IN_DOUBT:
                 return True
+            # A rejection, by the server or by a budget or a limit, says nothing about earlier tries of the request.
+            rejected = outcome == NOT_DONE or Mark.STOPPED_A_REQUEST.is_on(error)
             if rejected and not retries_known and _may_hide_earlier_request(error, strict):
                 return True
             if _states_not_done(error):  # The function's statement overrides the errors behind it.
@@ -355,7 +356,7 @@ def _classify_by_protocol(
     if "resend.ResendError" in classes and _get(error, "error_type") == "HttpClientError":
         # The SDK makes up status 500 for any error of its HTTP client.
         inner = error.__context__
-        if inner is not None and depth and _is_not_done(inner, handled, strict, depth - 1):
+        if inner is not None and depth > 0 and _is_not_done(inner, handled, strict, depth - 1):
             return NOT_DONE
         return IN_DOUBT
     return _classify_http(error, classes, handled, strict, depth)
@@ -372,9 +373,9 @@ def _classify_http(
     if status is not None:
         outcome = _outcome_of_answer(status, error, strict)
         packages = {name.partition(".")[0] for name in classes}
-        # Any other library may have retried unseen, so its status can show a doubt, but cannot prove a rejection.
         if packages & HTTP_CLIENTS or isinstance(error, ErrorResponse):
             return outcome
+        # An unknown library may have retried unseen, so its status can show a doubt, but cannot prove a rejection.
         if status >= 400 and outcome == IN_DOUBT:
             return IN_DOUBT
     elif isinstance(error, ErrorResponse) or _has_unreadable_status(error, classes):
@@ -438,10 +439,17 @@ def _http_status(error: BaseException, classes: set[str]) -> int | None:
 
 
 def _has_unreadable_status(error: BaseException, classes: set[str]) -> bool:
-    """Return whether a library raised ``error`` for an HTTP status, given that no status was found."""
-    if "stripe.StripeError" in classes:  # The status is None if there was no response.
+    """Return whether an error in which the caller has found no HTTP status should have had one."""
+    if "stripe.StripeError" in classes:
+        # Stripe always sets this attribute, to None if there was no response.
         return not hasattr(error, "http_status")
-    return any(name.partition(".")[0] in _libraries(error) for name in classes & STATUS_ERRORS)
+    for name in classes & STATUS_ERRORS:
+        library = name.partition(".")[0]
+        # The library always gives this class a status. An application may raise the same class without one.
+        is_raised_by_library = library in _libraries(error)
+        if is_raised_by_library:
+            return True
+    return False
 
 
 def outcome_of_status(status: int) -> Outcome:
@@ -458,7 +466,8 @@ def outcome_of_response(response: object, *, strict: bool) -> Outcome:
 
 
 def _outcome_of_answer(status: int, error: BaseException | None, strict: bool) -> Outcome:
-    """Judge a status together with the headers in ``error``. A proxy can answer 503 after forwarding the request."""
+    """Return the outcome for an HTTP status. ``error`` has the headers of the response, if they are known."""
+    # A proxy can answer 503 after it has forwarded the request, so a 503 alone proves no rejection.
     if strict and status == 503 and not _has_retry_after(error):
         return IN_DOUBT
     return outcome_of_status(status)
@@ -529,18 +538,26 @@ def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
 
 def _may_library_have_retried(error: BaseException) -> bool:
     """Return whether a library has counted an earlier try, or has raised the error without a readable count."""
-    # slack_sdk and tenacity count as raisers too, because they pass on the errors of other libraries.
-    raisers = {name.partition(".")[0] for name in _class_names(error)} | {"slack_sdk", "tenacity"}
-    for library in _libraries(error) | (raisers & {"stripe"}):
-        signs = [sign for sign in _signs_of_earlier_tries(error, library) if sign is not None]
-        is_unreadable = not signs and library in raisers
-        if any(signs) or is_unreadable:
+    defining_packages = {name.partition(".")[0] for name in _class_names(error)}
+    # slack_sdk and tenacity must show a count too, because they pass on the errors of other libraries.
+    must_have_count = defining_packages | {"slack_sdk", "tenacity"}
+    libraries = _libraries(error)
+    if "stripe" in defining_packages:  # Stripe's errors can be judged without a traceback, by their status.
+        libraries.add("stripe")
+    for library in libraries:
+        readable_signs = [sign for sign in _signs_of_earlier_tries(error, library) if sign is not None]
+        if any(readable_signs):
+            return True
+        if not readable_signs and library in must_have_count:
             return True
     return False
 
 
 def _signs_of_earlier_tries(error: BaseException, library: str) -> list[object]:
-    """Return the library's counters and histories, which are false during the first try. None is an unreadable one."""
+    """Return the values in which a library records its retries and redirects, such as counters and histories.
+
+    A true value shows an earlier try, a false one shows the first try, and None could not be read.
+    """
     frames = [frame.f_locals for frame in _frames(error) if _frame_package(frame) == library]
 
     def local(name: str, *path: str) -> list[Any]:
@@ -569,7 +586,8 @@ def _signs_of_earlier_tries(error: BaseException, library: str) -> list[object]:
             return local("num_retries")
         case "tenacity":
             return [number > 1 for number in local("retry_state", "attempt_number")]
-        case "urllib3":  # The caller judges each entry of a history.
+        case "urllib3":
+            # Report only that a history is readable. The callers of `_urllib3_history` judge its entries.
             return [False for _ in local("retries", "history")]
     # No hidden retries are known for any other case.
     return [False]
@@ -589,7 +607,8 @@ def _urllib3_history(error: BaseException) -> list[Any]:
 def _slack_may_have_retried(error: Any) -> bool:
     """Return whether Slack may have processed an earlier try of the request that it has now rejected.
 
-    The error does not record whether there was a retry. Only rate limits and overload reject one try and not another.
+    The error does not record whether there was a retry. That matters only for a rate limit or overload, because any
+    other cause would have rejected the earlier try too.
     """
     is_limit_or_overload = error.response.status_code >= 429 or "limited" in error.response.data["error"]
     if not is_limit_or_overload:
@@ -676,7 +695,10 @@ def _frame_package(frame: FrameType) -> str:
 
 
 def _libraries(error: BaseException) -> set[str]:
-    """Return the packages that ``error`` has passed through. A bare transport of httpx follows no redirect."""
+    """Return the packages in the traceback of ``error``.
+
+    The frames of httpx's transports do not count, because only its clients follow redirects.
+    """
     return {_frame_package(frame) for frame in _frames(error) if "._transports" not in _frame_module(frame)}
 
 

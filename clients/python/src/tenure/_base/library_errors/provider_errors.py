@@ -153,7 +153,10 @@ class _Facts:
 
 
 def is_own_error(status: int | None, headers: Mapping[str, str]) -> bool:
-    """Return whether a model's response is the provider's own 500, which is not billed. A web page is a gateway's."""
+    """Return whether a model's response is the provider's own 500, which is not billed.
+
+    A 500 with an HTML page does not count, because it comes from a gateway in front of the provider.
+    """
     return status == 500 and "html" not in headers.get("content-type", "").lower()
 
 
@@ -258,11 +261,15 @@ def _describe(provider: Provider, facts: _Facts) -> str:
 
 
 def _best_delay(chain: Sequence[_Facts]) -> Delay | None:
-    # The headers of a stream were sent before its error, so they say nothing about it.
+    """Return the innermost delay that the provider has asked for, or else the innermost guessed delay."""
+    # An error with status 200 arose inside a stream. The headers were sent before the error, so they are ignored.
     in_stream = any(each.status == 200 for each in chain)
-    delays = [read_delay(each.status, {} if in_stream else each.headers, each.text) for each in reversed(chain)]
-    # A delay that the provider has asked for comes before a guessed one.
-    return min(filter(None, delays), key=lambda each: each.guessed, default=None)
+    found = [read_delay(each.status, {} if in_stream else each.headers, each.text) for each in reversed(chain)]
+    delays = [each for each in found if each is not None]
+    for delay in delays:
+        if not delay.guessed:
+            return delay
+    return delays[0] if delays else None
 
 
 def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
@@ -280,7 +287,8 @@ def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
         raise errors.UnsupportedType(message)
     if verdict is not None and verdict.after is not None:
         return Delay(verdict.after, verdict.guessed), verdict
-    # A successful response can ask its caller to poll again later.
+    # A successful response can ask its caller to poll again later. Clear its status, because `_best_delay` takes a 200
+    # for a stream and ignores its headers.
     chain = [replace(each, status=0) if each.status == 200 else each for each in chain]
     return _best_delay(chain), verdict
 
@@ -313,7 +321,8 @@ def has_left_limit(error: BaseException) -> bool:
 def _causes_of(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception and its causes, up to a group or one of Tenure's own exceptions."""
     for _ in range(ERRORS_MAX):
-        if any(each.__module__ in ("tenure", "tenure.errors", "tenure.run") for each in type(error).__mro__):
+        is_from_tenure = any(cls.__module__ in ("tenure", "tenure.errors", "tenure.run") for cls in type(error).__mro__)
+        if is_from_tenure:
             return
         yield error
         cause = _find_cause(error)
@@ -328,8 +337,10 @@ def _find_cause(error: BaseException) -> object:
     A context that the application has caught is unrelated to the later error.
     """
     cause = first_error(error.__cause__, attribute(error, "original_exception"))
-    if cause is not None or error.__context__ is None:
+    if cause is not None:
         return cause
+    if error.__context__ is None:
+        return None
     catching_module = _frame_modules(error.__context__)[0]
     return error.__context__ if _FRAMEWORK.match(catching_module) else None
 
@@ -339,10 +350,10 @@ def _read_error(error: BaseException) -> _Facts:
     facts = _read(error, attribute(error, "response"))
     codes = set(facts.codes)
     text = str(error)[:TEXT_MAX]
-    raiser = _frame_modules(error)[-1]
     if facts.text not in text:
         text = f"{facts.text} {text}"
-    module = raiser if _FRAMEWORK.match(raiser) else type(error).__module__
+    raising_module = _frame_modules(error)[-1]
+    module = raising_module if _FRAMEWORK.match(raising_module) else type(error).__module__
 
     # Search the text only in an HTTP error or a framework's error. Any other message could match by chance.
     if facts.status is not None or _FRAMEWORK.match(module):
@@ -388,11 +399,18 @@ def _read(answer: object, response: object) -> _Facts:
     if status is not None:
         # Unrelated exceptions have these attributes too, so they count only beside an HTTP status.
         codes += [attribute(answer, "code"), attribute(answer, "type")]
+    url = _find_url(answer, response)
+    return _Facts(status, headers_of(answer) or {}, _normalize(codes), _format_body(body), url)
+
+
+def _find_url(answer: object, response: object) -> str:
+    """Return the host and the path of the request, or "" if they are unknown."""
     requests = (attribute(response, "request"), attribute(answer, "request_info"), attribute(answer, "request"), answer)
-    url = next(filter(None, (attribute(each, "url") for each in requests)), "")
-    # LiteLLM makes up the request of its exceptions.
-    known = "" if type(answer).__module__.startswith("litellm") else _format_url(url)
-    return _Facts(status, headers_of(answer) or {}, _normalize(codes), _format_body(body), known)
+    urls = (attribute(each, "url") for each in requests)
+    url = next(filter(None, urls), "")
+    if type(answer).__module__.startswith("litellm"):  # LiteLLM makes up the request of its exceptions.
+        return ""
+    return _format_url(url)
 
 
 def _format_url(url: object) -> str:
@@ -426,10 +444,12 @@ def _format_body(body: object) -> str:
 
 def _codes_in(body: object, depth: int = NESTING_MAX) -> Iterator[object]:
     """Yield the values of all fields of a body that may hold an error code, including None for missing ones."""
-    if isinstance(body, list) and depth:
+    if depth == 0:
+        return
+    if isinstance(body, list):
         for each in body[:ERRORS_MAX]:
             yield from _codes_in(each, depth - 1)
-    elif isinstance(body, Mapping) and depth:
+    elif isinstance(body, Mapping):
         yield from (body.get(name) for name in _CODE_FIELDS)
         for name in _NESTED_FIELDS:
             yield from _codes_in(body.get(name), depth - 1)
@@ -441,7 +461,7 @@ def _normalize(codes: Iterable[object]) -> frozenset[str]:
 
 
 def framework_origin(error: BaseException) -> list[str]:
-    """Return the modules that caught and raised ``error`` if they can decide its verdict, and otherwise nothing."""
+    """Return the modules that caught and raised ``error`` if either is a framework's, and otherwise an empty list."""
     modules = _frame_modules(error)
     ends = [modules[0], modules[-1]]
     return ends if any(map(_FRAMEWORK.match, ends)) else []

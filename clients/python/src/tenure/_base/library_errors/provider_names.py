@@ -59,11 +59,11 @@ def identify_provider(url: str, modules: Sequence[str], header_names: Sequence[s
     # Use the domain without its ending, such as "slack" for hooks.slack.com.
     names = set(host.split(".")[-2:-1])
     # An unknown host may be a gateway or a self-hosted model. The SDK, the path or the headers then show that.
-    clients = [words for _, package, words in _MODEL_PROVIDERS if package and _uses(modules, package)]
+    words_of_sdks = [words for _, package, words in _MODEL_PROVIDERS if package and _uses(modules, package)]
     is_from_framework = any(module.startswith(_MODEL_PACKAGES) for module in modules)
     limits_tokens = any("ratelimit" in name and "tokens" in name for name in header_names)
-    serves_models = bool(clients or _MODEL_PATH.search(url) or is_from_framework or limits_tokens)
-    names.update(*clients)
+    serves_models = bool(words_of_sdks or _MODEL_PATH.search(url) or is_from_framework or limits_tokens)
+    names.update(*words_of_sdks)
     if serves_models:
         names |= _SELF_HOSTED_WORDS
     return Provider(host, frozenset(names), serves_models)
@@ -75,9 +75,10 @@ def is_model_request(url: str, module: str = "") -> bool:
         return True
     if any(_uses([module], package) for _, package, _ in _MODEL_PROVIDERS if package):
         return True
-    # A framework also raises the errors of tools, whose URLs show that they are no models.
+    # A framework also raises the errors of tools. Assume a model only if there is no URL to show otherwise.
     return not url and module.startswith(_MODEL_PACKAGES)
 
 
 def _uses(modules: Sequence[str], package: str) -> bool:
+    """Return whether one of the modules belongs to a provider's package, or to LiteLLM's adapter for that provider."""
     return any(f"{module}.".startswith((f"{package}.", f"litellm.llms.{package}.")) for module in modules)

@@ -85,8 +85,10 @@ def _select_exhausted(reset_names: list[str], headers: Mapping[str, str], text: 
     if named := _LIMIT_IN_TEXT.search(text):
         kind = (named[1] or named[2]).lower().replace(" ", "-")
         return [name for name in reset_names if kind in name]
-    is_single_limit_without_remainder = list(remaining.values()) == [None]
-    return reset_names if is_single_limit_without_remainder else []
+    # If there is only one limit, and no header shows that it has capacity left, assume that it is the cause.
+    if len(reset_names) == 1 and remaining[reset_names[0]] is None:
+        return reset_names
+    return []
 
 
 def _parse_delay_s(text: str, now: float) -> float | None:

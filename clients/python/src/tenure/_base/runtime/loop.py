@@ -122,9 +122,11 @@ class _RemoteTask(Generic[T]):
             self._undo_result(self._task)
 
     def _undo_result(self, task: asyncio.Task[T]) -> None:
+        """Pass the result of a successful task to ``undo``, at most once."""
         undo = self._undo
         self._undo = None
-        if not task.cancelled() and task.exception() is None and undo is not None:
+        has_succeeded = not task.cancelled() and task.exception() is None
+        if has_succeeded and undo is not None:
             undo(task.result())
 
 
@@ -463,14 +465,19 @@ def on_io_thread(
 def _before_fork() -> None:
     """Let the I/O thread drop its references to clients that were just closed, so that gRPC can stop (forks.py)."""
     io_thread = _current
-    if io_thread is not None and io_thread.owner.is_current and not io_thread.is_current and not forks.clients:
-        # Make two round trips to the I/O thread. After the first, the thread may still be in the loop iteration that
-        # references the closed clients. The second proves that this iteration has finished.
-        for _ in range(2):
-            passed = threading.Event()
-            with suppress(errors.ClientClosed):
-                io_thread.post(passed.set)
-                passed.wait(TURN_TIMEOUT_S)
+    if io_thread is None or not io_thread.owner.is_current:
+        return  # This process has no I/O thread of its own.
+    if io_thread.is_current:
+        return  # The I/O thread cannot wait for itself.
+    if forks.clients:
+        return  # gRPC cannot stop while a client is open.
+    # Make two round trips to the I/O thread. After the first, the thread may still be in the loop iteration that
+    # references the closed clients. The second proves that this iteration has finished.
+    for _ in range(2):
+        passed = threading.Event()
+        with suppress(errors.ClientClosed):
+            io_thread.post(passed.set)
+            passed.wait(TURN_TIMEOUT_S)
 
 
 def _after_fork_in_child() -> None:

@@ -63,7 +63,7 @@ class Mailbox:
         try:
             # Use an empty context, so that the caller's context variables do not leak into the calls.
             self.loop.call_soon_threadsafe(self._deliver, context=contextvars.Context())
-        except RuntimeError:
+        except RuntimeError:  # The loop is closed.
             self._woken = False
             return False
         return True

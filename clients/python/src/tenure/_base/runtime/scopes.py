@@ -43,7 +43,7 @@ class BlockScope:
         self._mailbox.post(self._cancel, why)
 
     def _cancel(self, why: str) -> None:
-        if self.running is None:
+        if self.running is None:  # The block has not started yet.
             self._early_stop_reason = why
         elif self.running and not self.stopped:
             self.stopped = True

@@ -86,7 +86,7 @@ def _read(request: Any) -> SentRequest:
 
 def _read_body(request: Any) -> bytes | bytearray | None:
     """Return the body of a request, or None if it is streamed or very large."""
-    # botocore and aiohttp have `body`. The public attribute of httpx raises for a stream.
+    # botocore and aiohttp have ``body``. For httpx, read ``_content``, because its ``content`` raises for a stream.
     body = (request.body or b"") if hasattr(request, "body") else getattr(request, "_content", None)
     # aiohttp wraps its bytes in a payload object.
     body = getattr(body, "_value", body)

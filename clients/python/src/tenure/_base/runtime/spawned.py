@@ -127,7 +127,7 @@ class SpawnTracker:
 
 
 def runs_alone() -> bool:
-    """Return whether the calling task or thread is known to be all that its handler has running."""
+    """Return whether the calling task or thread is known to be the only running work of its handler."""
     if (tracker := _current.get()) is None:
         return False
     *_, handler_tracker = tracker._with_parents()
@@ -141,12 +141,16 @@ def has_runnable_task() -> bool:
     if (tracker := _current.get()) is None:
         return False
     *_, handler_tracker = tracker._with_parents()
-    running = asyncio._get_running_loop()
-    loop = running or handler_tracker._loop
+    running_loop = asyncio._get_running_loop()
+    loop = running_loop or handler_tracker._loop
     if loop is None or loop.is_closed():
         return False
-    others = asyncio.all_tasks(loop) - {asyncio.current_task() if running else None}
-    return any(handler_tracker in _owners(task_context(task)) and not waits_for_tasks(task) for task in others)
+    calling_task = asyncio.current_task() if running_loop else None
+    for task in asyncio.all_tasks(loop) - {calling_task}:
+        belongs_to_handler = handler_tracker in _owners(task_context(task))
+        if belongs_to_handler and not waits_for_tasks(task):
+            return True
+    return False
 
 
 def count_running_calls() -> int:

@@ -60,7 +60,8 @@ def summarize(arguments: object, key: object = None) -> str:
         return shorten(mask_text(str(key)), DETAIL_BYTES_MAX)
     summary = _summary(arguments, DEPTH_SHOWN_MAX)
     text = summary if isinstance(summary, str) else json.dumps(summary, ensure_ascii=False)
-    return "" if arguments is None or text in ("[]", "{}") else shorten(text, DETAIL_BYTES_MAX)
+    has_no_arguments = arguments is None or text in ("[]", "{}")
+    return "" if has_no_arguments else shorten(text, DETAIL_BYTES_MAX)
 
 
 def describe_arguments(arguments: object) -> str:
@@ -93,7 +94,9 @@ def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str 
     if isinstance(value, int) and value.bit_length() < 128:
         return value
     fields = value if isinstance(value, Mapping) else fields_of(value)
-    if fields is not None and depth:
+    if depth == 0:
+        return _summarize_as_text(value, length)
+    if fields is not None:
         items = list(islice(fields.items(), ITEMS_SHOWN_MAX))
         shown: dict[str, object] = {}
         for key, each in items:
@@ -101,11 +104,10 @@ def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str 
         if more and len(fields) > len(items):
             shown[more] = more
         return shown
-    if depth:
-        name = name_of_pair(value)
-        if is_credential(name):
-            return [name, MASK]
-    if isinstance(value, (list, tuple)) and depth:
+    name = name_of_pair(value)  # as in ("Authorization", "...")
+    if is_credential(name):
+        return [name, MASK]
+    if isinstance(value, (list, tuple)):
         rest = [more] if more and len(value) > ITEMS_SHOWN_MAX else []
         return [_summary(each, depth - 1, length, more) for each in value[:ITEMS_SHOWN_MAX]] + rest
     return _summarize_as_text(value, length)
@@ -130,8 +132,11 @@ def exactly(value: object) -> object:
         # A set's order differs between processes.
         items = sorted(value, key=repr) if isinstance(value, Set) else value
         return [exactly(each) for each in items]
-    value = repr(bytes(value)) if isinstance(value, bytes | bytearray | memoryview) else _comparable(value)
-    return value if isinstance(value, str | int | float | dict | None) else str(value)
+    if isinstance(value, bytes | bytearray | memoryview):
+        return repr(bytes(value))
+    comparable = _comparable(value)
+    is_json = isinstance(comparable, str | int | float | dict | None)
+    return comparable if is_json else str(comparable)
 
 
 def fields_of(value: object) -> dict[str, object] | None:
@@ -219,10 +224,11 @@ def _comparable(value: object) -> object:
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is None:
         return value
-    return {
-        name if isinstance(name, str) else f"${fingerprint(_comparable(name)).hex()}": _comparable(each)
-        for name, each in fields.items()
-    }
+    converted = {}
+    for key, each in fields.items():
+        text_key = key if isinstance(key, str) else f"${fingerprint(_comparable(key)).hex()}"
+        converted[text_key] = _comparable(each)
+    return converted
 
 
 def captured_by(function: Callable[..., Any], without: Container[str] = ()) -> list[object]:

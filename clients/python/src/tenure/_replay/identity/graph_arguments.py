@@ -128,10 +128,12 @@ def _is_generated_block(block: object) -> bool:
 
 
 def _data_in(holder: object) -> dict[Any, object]:
-    """Return the plain data in a context. Other objects count as they do in a loop's identity."""
+    """Return the fields of a context: plain data in full, and any other object reduced to its names and IDs."""
     fields = stabilize(dict(holder) if isinstance(holder, Mapping) else public_attributes(holder))
     names = plain_values(fields)
-    return plain_data(names if isinstance(names, dict) else {}) | plain_data(fields)
+    reduced_fields = plain_data(names) if isinstance(names, dict) else {}
+    plain_fields = plain_data(fields)
+    return reduced_fields | plain_fields
 
 
 def describe_objects(arguments: Any) -> Any:
@@ -145,15 +147,17 @@ def describe_objects(arguments: Any) -> Any:
 
 
 def _describe_object(value: Any) -> Any:
-    """Return a value that `digest` accepts: the object, a client's class and names, or its encoding. Else DESCEND."""
+    """Return a replacement that `digest` accepts, or DESCEND to have the value's parts replaced one by one."""
     if isinstance(value, list | tuple | dict):
         return DESCEND
     with suppress(TypeError, ValueError, RecursionError):
         # This raises for a value that cannot be compared as it is.
         digest(value)
         return value
+    # A client or a chat model counts by its class, and by the names and IDs among its attributes.
     if holds_access(value) or derives(type(value), "langchain_core.runnables.base", "Runnable"):
         return [type(value).__name__, plain_values({"object": value})]
+    # Any other object that declares no fields counts by its stored form.
     if fields_of(value) is None:
         with suppress(TypeError, ValueError):
             return codec.encode(value)

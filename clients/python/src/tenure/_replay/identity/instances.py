@@ -92,7 +92,9 @@ def _find_tallies(cls: type) -> frozenset[str]:
         nodes = list(ast.walk(tree))
         updated = set(map(_updated_by, nodes))
         uses = [each for each in nodes if isinstance(each, ast.Attribute) and _is_self(each.value)]
-        if sum(map(_is_self, nodes)) > len(uses):  # The object is passed on, so anything may read it.
+        # A ``self`` without an attribute, as in ``render(self)``, lets other code read every attribute.
+        has_bare_self = sum(map(_is_self, nodes)) > len(uses)
+        if has_bare_self:
             return frozenset()
         tallied |= {each.attr for each in uses if each in updated}
         read |= {each.attr for each in uses if each not in updated and isinstance(each.ctx, ast.Load)}

@@ -44,7 +44,7 @@ class MessageIds:
         return value
 
     def marking(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Return ``function``, with the positions added to its result."""
+        """Wrap ``function``, so that each generated ID in its result is marked with the position of its message."""
         if not self._positions:
             return function
 
@@ -77,7 +77,8 @@ class MessageIds:
         is_marked_id = position.isdecimal() and is_generated(recorded)
         if not is_marked_id:
             return value
-        # A call with a key can get another conversation.
-        if recorded in self._positions or int(position) >= len(self._ids):
-            return recorded
+        if recorded in self._positions:
+            return recorded  # The message still has its recorded ID.
+        if int(position) >= len(self._ids):
+            return recorded  # No message is at that position. A call with ``key=`` can get a shorter conversation.
         return self._ids[int(position)]

@@ -115,7 +115,8 @@ class Journal:
     def _index_entries(self) -> None:
         for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
             self._index(entry)
-        # A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
+        # Sort the entries of one place by their labels, "TOKEN.EVENT", which give the order of the original calls.
+        # The order above is not enough, because an interrupted replay has updated only some of the entries.
         for tied in self._by_place.values():
             tied.sort(key=lambda entry: [int(part) for part in entry.label.split(".")])
 
@@ -137,10 +138,13 @@ class Journal:
             positions[event.entry] = position
 
     def _bind_recorded(self, pages: list[Page], happened: dict[str, int]) -> None:
-        """Bind the errors that an effect has followed. A page is saved before that effect's outcome is known."""
+        """Set ``bound`` on the recorded errors that were followed by an effect which may have happened.
+
+        The pages can lack that flag, because each is saved before the outcome of the next effect is known.
+        """
         # Only the last attempt's errors can still lack the flag. That attempt has decided it for the earlier errors.
         last_writer_token = self.last_page.token
-        # Two effects are enough, because an error is compared with all effects but its own doubt.
+        # Only the last effect matters. Keep two, because the last may be the very effect that an error left in doubt.
         latest = _list_effects_of_attempt(pages, last_writer_token, happened)[-2:]
         for entry in self.entries.values():
             if not entry.has_failed:
@@ -151,10 +155,15 @@ class Journal:
                 entry.bound = False  # A worker that keeps no journal has tried it again.
             elif entry.token == last_writer_token:
                 own_doubt = entry.call if entry.doubt else None
-                entry.bound |= any(at > entry.ended for at, call in latest if call != own_doubt)
+                other_effects_at = [at for at, call in latest if call != own_doubt]
+                if any(at > entry.ended for at in other_effects_at):
+                    entry.bound = True
 
     def _keep_replaced_doubts(self, happened: dict[str, int]) -> None:
-        """Treat a doubt that did not happen like a rejection, if its `except` block has made an effect in its place."""
+        """Clear ``doubt`` on each failed effect that turned out not to have happened, but whose fallback may have.
+
+        Its error is then replayed like any caught error. Another try would add the effect to its fallback.
+        """
         for fallback, failed in self.find_fallbacks(self.entries.values()).items():
             if fallback.call in happened and failed.call not in happened:
                 failed.doubt = False
@@ -164,13 +173,20 @@ class Journal:
         fallbacks: dict[Entry, Entry] = {}
         for entry in in_order:
             before = self.entries.get(entry.predecessor)
-            if before is not None and entry.handling:
+            if before is None or not entry.handling:
+                continue
+            if before.has_failed:
+                fallbacks[entry] = before
+            else:
                 # A further call in the same block inherits the failure from the call before it.
-                fallbacks[entry] = before if before.has_failed else fallbacks.get(before, before)
+                fallbacks[entry] = fallbacks.get(before, before)
         return fallbacks
 
     def _drop_unbound_tries(self) -> None:
-        """Give the first try of a retry loop the stored result, if nothing depends on the tries that failed."""
+        """Remove the failed tries of a retry loop that has succeeded, unless an effect depends on their errors.
+
+        The success takes their place, so that a replay gets the stored result at its first try.
+        """
         for entry, success in self.find_overcome().items():
             if not entry.bound:
                 success.after = entry.after
@@ -226,6 +242,7 @@ class Journal:
         """
         if entry.owed < Owed.CALL or entry.group not in self._shared:
             return False
+        # Lines are comparable only in unchanged code, which shows as a function or a site that both attempts have.
         is_code_unchanged = function_of(entry.site) in self._functions or site in self._recorded_sites
         return is_code_unchanged and entry.site != site
 
@@ -254,7 +271,11 @@ class Journal:
         return max(free, key=lambda each: (each.task == trail.task, each.predecessor == predecessor), default=None)
 
     def _is_for_a_later_call(self, entry: Entry, trail: Trail) -> bool:
-        """Return whether ``entry`` is kept for a later item, because the call at ``trail`` is new work of a retry."""
+        """Return whether the call at ``trail`` must leave a recorded entry to a later, identical call.
+
+        For example, item 1 has failed early, and item 2 has then recorded a step. When the retry of item 1 comes to
+        that step, it must not take the result of item 2.
+        """
         # A retried task also leaves the entries of parallel tasks alone.
         owed_min = Owed.BESIDE if trail.is_retry else Owed.CALL
         has_followed_released_error = entry.owed >= owed_min
@@ -276,14 +297,16 @@ class Journal:
     def _find_before_fallback(self, entry: Entry) -> Entry | None:
         """Return the call before an entry, apart from those of `except` blocks that have ended in between."""
         before = self.entries.get(entry.predecessor)
+        if entry.handling:
+            return before  # The entry is itself in an `except` block, so no block has ended in between.
         for _ in range(LOOK_BACK_MAX):
-            if before is None or not before.handling or entry.handling:
+            if before is None or not before.handling:
                 break
             before = self.entries.get(before.predecessor)
         return before
 
     def follows_other_step(self, entry: Entry, trail: Trail) -> bool:
-        """Return whether a call now follows another one of several identical steps than it did."""
+        """Return whether the call's predecessor is the same step as recorded, but another of its identical calls."""
         recorded = self.entries.get(entry.predecessor)
         present = self.entries.get(trail.predecessor)
         if recorded is None or present is None:
@@ -311,7 +334,7 @@ class Journal:
         """Claim and return the entries inside a call that is replayed, because its function does not run."""
         children = [each for each in self._children.get(call, ()) if each in self._unclaimed[each.group]]
         children = [each for each in children if each not in self.left_out]
-        if parent.has_failed:  # The later ones belong to its next try.
+        if parent.has_failed:  # The calls that ended after this failure belong to the parent's next try.
             children = [each for each in children if self.positions[each] < self.positions[parent]]
         for entry in children:
             self.claim(entry)
@@ -334,7 +357,7 @@ class Journal:
         started = self._count_event()
         if entry.is_new_work:
             entry.outcome = Outcome.OPEN
-            self.end(entry, started)
+            self.end(entry, started)  # This queues the open entry. The call's real end overwrites it.
         return started
 
     def end(self, entry: Entry, started: int = 0) -> None:
@@ -355,11 +378,12 @@ class Journal:
         self.needs_saving = True
 
     def end_child(self, child: Entry, parent: Entry) -> None:
-        """Move a call along with the replayed one that encloses it."""
+        """Count an inner call as reached by this attempt, because the call around it was replayed."""
         owed = child.owed
         self.end(child)
         self.note_effect(child.call)
-        if parent.has_failed:  # Its function may still run again.
+        if parent.has_failed:
+            # `end` has cleared ``owed``. Restore it, because the failed parent may still be tried again.
             child.owed = owed
 
     def note_effect(self, call: str) -> None:
@@ -405,8 +429,10 @@ class Journal:
             is_clear_failure = entry.has_failed and not entry.doubt
             if later is None or not is_clear_failure or not self._is_next_try(entry, later):
                 continue
-            if later.outcome == Outcome.RESULT or later in overcome:
-                overcome[entry] = overcome.get(later, later)
+            if later in overcome:
+                overcome[entry] = overcome[later]
+            elif later.outcome == Outcome.RESULT:
+                overcome[entry] = later
         return overcome
 
     def _is_next_try(self, entry: Entry, later: Entry) -> bool:
@@ -414,7 +440,10 @@ class Journal:
         has_overlapped = later.token == entry.token and later.started < entry.ended
         if has_overlapped:
             return False
-        if not entry.bare or self._find_before_fallback(later) is entry:
+        if not entry.bare:
+            return True  # Equal arguments show that both calls are for the same item.
+        follows_directly = self._find_before_fallback(later) is entry
+        if follows_directly:
             return True
         # Without arguments, only the call before a step shows whether it is for the same item.
         before_first = self.entries.get(entry.predecessor)
@@ -426,13 +455,14 @@ class Journal:
         released = set(errors)
         from_first_error = itertools.dropwhile(lambda each: each not in released, self.list_own())
         for entry in from_first_error:
-            now_owed = owed
             if entry in released:
                 _mark_for_retry(entry)
                 # The failed call has nothing that a success must come back to, so it gets the weakest level.
                 now_owed = Owed.BESIDE
             elif entry.call in with_other_arguments:
                 now_owed = min(owed, Owed.CALL)  # Its arguments differ already, so the retry is not the cause.
+            else:
+                now_owed = owed
             entry.owed = max(entry.owed, now_owed)
             self._unsaved[entry] = None
 

@@ -43,7 +43,8 @@ class JournalPages:
     def add(self, page: Page) -> None:
         """Queue the requests that store a page. `send` commits them."""
         parts = _encode(page)
-        # An attempt's first page is complete. It replaces the earlier ones if that takes only one commit.
+        # An attempt's first page has the whole journal, so the numbering can start again and replace the older pages.
+        # That is safe only for a single part, because a crash between two commits would leave half a journal.
         if not self._has_added and len(parts) == 1:
             self.count = 0
         self._has_added = True

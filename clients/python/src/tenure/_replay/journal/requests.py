@@ -34,7 +34,9 @@ class UnreachedRequests:
 
     def reach(self, request: str) -> None:
         self.of_last_attempt.discard(request)
-        if self._ends.pop(request, None) == self._first_end:
+        end = self._ends.pop(request, None)
+        was_earliest = end == self._first_end
+        if was_earliest:
             self._first_end = min(self._ends.values(), default=math.inf)
 
     def precede(self, effect: str) -> bool:

@@ -78,7 +78,10 @@ def find_trail() -> Trail:
     """Return the trail of the calling task. A new task has inherited that of its parent, and gets its own here."""
     trail = current_trail.get() or Trail(place="", task="", owner=None)
     task = _current_task()
-    if task is not None and (trail.owner is None or trail.owner() is not task):
+    if task is None:
+        return trail
+    is_inherited = trail.owner is None or trail.owner() is not task
+    if is_inherited:
         trail = trail.branch(_digest(task_arguments(task)), ref(task))
         current_trail.set(trail)
     return trail

@@ -9,7 +9,10 @@ __all__ = ["replace_builtin_method"]
 
 
 def replace_builtin_method(kind: type, name: str, method: object) -> None:
-    """Change a built-in class. A subclass would miss the modules that have imported it, and break checks of types."""
+    """Replace a method of a built-in class in place, which `setattr` does not allow.
+
+    A subclass is no alternative: it would not reach modules that have imported the class, and would break type checks.
+    """
     namespace = gc.get_referents(vars(kind))[0]  # the dict behind the read-only proxy
     namespace[name] = method
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))

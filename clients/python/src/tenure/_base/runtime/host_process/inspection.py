@@ -44,6 +44,7 @@ def _call_contexts(worker: threading.Thread, frame: FrameType | None) -> list[Co
 
     The local variables of the application's function, which ``run`` calls, are never read.
     """
+    # Walk outward to the frame of ``run``. ``called`` ends as the code of the function that ``run`` is calling.
     called = None
     while frame is not None and frame.f_code is not type(worker).run.__code__:
         called = frame.f_code

@@ -62,6 +62,7 @@ def _wrap_library_if_loaded(library: str, methods: Sequence[tuple[str, str]]) ->
 
 
 def _find_class(library: str, name: str) -> Any:
+    """Return a library's real class of this name, or None if the library is not loaded."""
     found = getattr(sys.modules.get(library), name, None)
     if found is None or library != "http.client":
         return found

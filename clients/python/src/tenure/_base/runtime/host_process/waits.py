@@ -21,6 +21,7 @@ _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups"
 
 def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
     """Return whether only another task or thread can wake a task, as opposed to a timer or a socket."""
+    # asyncio keeps the future that a task awaits in ``_fut_waiter``.
     waiter = getattr(task, "_fut_waiter", None) if enabled("inspection") else None
     if waiter is None or waiter.done():
         return False
@@ -44,7 +45,7 @@ def _awaits_synchronization(awaited: Any) -> bool:
         if module == "asyncio.tasks" and function == "wait" and frame.f_locals.get("timeout") is not None:
             return False
         if module.startswith("anyio.") and function != "__aexit__":
-            return False  # anyio waits for sockets with events.
+            return False  # anyio uses asyncio's events to wait for sockets, which would look like a wait for a task.
         awaited = awaited.cr_await
     return module in _SYNCHRONIZING and function != "sleep"
 
@@ -58,7 +59,8 @@ class ThreadState(Enum):
 
 def thread_states(thread_ids: set[int]) -> dict[int, ThreadState]:
     frames = sys._current_frames() if thread_ids and enabled("inspection") else {}
-    frames.pop(threading.get_ident(), None)  # This frame would refer to itself.
+    # Drop the calling thread. Its frame has the variable ``frames``, so keeping it would create a reference cycle.
+    frames.pop(threading.get_ident(), None)
     return {each: _thread_state(frames.get(each), frames) for each in thread_ids}
 
 
@@ -78,7 +80,7 @@ def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> T
         return ThreadState.RUNNING
     if frame.f_locals.get("timeout") is not None and _is_users_wait_for_futures(frame):
         return ThreadState.TIMED
-    # `Thread.start` waits too, but continues by itself.
+    # `Thread.start` waits only briefly for the new thread. It is two frames up, because it calls `Event.wait`.
     caller = frame.f_back and frame.f_back.f_back
     is_starting = caller is not None and caller.f_code.co_qualname == "Thread.start"
     return ThreadState.RUNNING if is_starting else ThreadState.WAITING
