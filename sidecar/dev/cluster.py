@@ -53,7 +53,7 @@ class DevCluster:
         if examples and not (examples / f"{AGENT}.py").is_file():
             raise DevError(f"no {AGENT}.py in {examples}: set the examples directory with --examples")
         self.folder = folder
-        self.examples = examples and examples.absolute()
+        self.examples = examples.absolute() if examples else None
         self._settings = settings
         self.mesh = Mesh(dict(zip(NODES, free_ports(len(NODES)), strict=True)))
         self.page_ports = dict(zip(NODES, free_ports(len(NODES)), strict=True))

@@ -48,7 +48,9 @@ class Controller:
         # Look up the run before the kill ends it.
         run = self._observer.seen.work.run(self._observer.seen.chosen)
         await self._cluster.kill(name)
-        message = f"killed {name}" + (f", the {target}" if target != name else "")
+        message = f"killed {name}"
+        if target != name:
+            message += f", the {target}"
         if target == "holder" and run is not None:
             message += f". To follow its work: tenure explain {run.job} {times.rfc3339(run.due_wall_ms)}"
         return message
@@ -97,7 +99,10 @@ class Controller:
 
     async def restart(self, target: str) -> str:
         """Restart a node, or all stopped nodes if the target is ``all``."""
-        names = await self._cluster.restart("" if target == "all" else await self._resolve(target))
+        if target == "all":
+            names = await self._cluster.restart()
+        else:
+            names = await self._cluster.restart(await self._resolve(target))
         if not names:
             return "no node is down"
         try:
@@ -137,14 +142,15 @@ class Controller:
         deadline = asyncio.get_running_loop().time() + RESOLVE_TIMEOUT_S
         while True:
             seen = await self._observer.refresh()
-            found = seen.leader if target == "leader" else seen.holder_agent
+            if target == "leader":
+                found = seen.leader
+                can_still_appear = any(node.running for node in self._cluster.nodes.values())
+            else:
+                found = seen.holder_agent
+                can_still_appear = bool(seen.chosen)  # A holder needs a selected job.
             if found:
                 return found
-            # Keep waiting only if the target can still appear. A leader needs a running node, and a holder needs a
-            # selected job.
-            up = any(node.running for node in self._cluster.nodes.values())
-            may_come = up if target == "leader" else seen.chosen
-            if not may_come or asyncio.get_running_loop().time() > deadline:
+            if not can_still_appear or asyncio.get_running_loop().time() > deadline:
                 raise DevError(f"there is no {target} now")
             await asyncio.sleep(0.02)
 
@@ -193,7 +199,7 @@ def describe_node(cluster: DevCluster, seen: Observed, name: str) -> dict[str, A
         role = "follower"
     else:
         role = "looking for a leader"
-    health = "ready" if status.ready else status.not_ready_reason or "not ready"
+    health = "ready" if status.ready else (status.not_ready_reason or "not ready")
     return node | {"role": role, "term": status.term, "applied": status.applied_index, "health": health}
 
 
@@ -252,7 +258,8 @@ class ControlServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):  # The client has disconnected.
-            writer.write(json.dumps(await self._answer(await reader.readline())).encode() + b"\n")
+            response = await self._answer(await reader.readline())
+            writer.write(json.dumps(response).encode() + b"\n")
             await writer.drain()
         writer.close()
 

@@ -75,7 +75,7 @@ class EffectHistory:
         self.done: set[int] = set()
         self.result = ""
         self.wrong: tuple[Effect, str] | None = None  # The first duplicate effect, and its description.
-        self._own: set[int] = set()  # The parts done by the newest attempt.
+        self._done_by_newest_attempt: set[int] = set()
 
     @property
     def whole(self) -> bool:
@@ -91,14 +91,13 @@ class EffectHistory:
                 self.wrong = effect, text
         if self.newest is None or effect.token > self.newest.token:
             self.newest = effect
-            # ``_own`` holds the parts of the newest attempt, and ``done`` those of all attempts.
-            self._own.clear()
+            self._done_by_newest_attempt.clear()
         if effect.undone:
             self.done.clear()
-            self._own.clear()
+            self._done_by_newest_attempt.clear()
             return
         self.done.add(effect.part)
-        self._own.add(effect.part)
+        self._done_by_newest_attempt.add(effect.part)
         self.result = effect.result or self.result
 
     def _describe_duplicate(self, effect: Effect) -> str:
@@ -113,7 +112,7 @@ class EffectHistory:
         is_harmless = effect.undone or effect.repeatable
         if self.whole and not is_harmless:
             return f"it was done, and {agent} worked on it again"
-        if effect.token > newest.token:
+        if effect.token > newest.token:  # The effect is the first of a new attempt.
             has_attempt_number = effect.attempt > 0
             if has_attempt_number and effect.attempt <= newest.attempt:
                 return f"{agent} worked on attempt {effect.attempt} after {earlier} had begun attempt {newest.attempt}"
@@ -121,10 +120,11 @@ class EffectHistory:
                 return f"{agent} repeated part {effect.part} of an earlier attempt, and it is not marked as repeatable"
             return ""
         # The fencing tokens are equal, so both effects belong to one attempt.
-        is_repeated = effect.part in self._own and not effect.undone
         if effect.agent != newest.agent:
             return f"{earlier} and {agent} worked on it with the same token {effect.token}"
-        return f"{agent} did part {effect.part} two times in one attempt" if is_repeated else ""
+        if effect.part in self._done_by_newest_attempt and not effect.undone:
+            return f"{agent} did part {effect.part} two times in one attempt"
+        return ""
 
 
 class RecordedOutcomes(NamedTuple):
@@ -225,8 +225,8 @@ class Effects:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._place = 0
-        self._lines = 0
+        self._position = 0
+        self._line_number = 0
 
     def read_new(self) -> list[Effect]:
         """Return the effects added since the last call. Raise DevError for a malformed line."""
@@ -235,7 +235,7 @@ class Effects:
                 is_sqlite = file.read(len(DATABASE)) == DATABASE
                 if is_sqlite:
                     return self._read_ledger()
-                file.seek(self._place)
+                file.seek(self._position)
                 return [self._decode_effect(line) for line in file if self._consume_line(line)]
         except FileNotFoundError:
             return []
@@ -247,8 +247,8 @@ class Effects:
         """
         if not line.endswith(b"\n"):
             return False
-        self._place += len(line)
-        self._lines += 1
+        self._position += len(line)
+        self._line_number += 1
         return bool(line.strip())
 
     def _decode_effect(self, line: bytes) -> Effect:
@@ -256,22 +256,24 @@ class Effects:
             return msgspec.json.decode(line, type=Effect)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             example = '{"job": "report", "due_ms": 1766030400000, "token": 17}'
-            raise DevError(f"{self._path}:{self._lines} is not an effect: {error}. Example: {example}") from None
+            raise DevError(f"{self._path}:{self._line_number} is not an effect: {error}. Example: {example}") from None
 
     def _connect(self) -> sqlite3.Connection:
         return sqlite3.connect(f"file:{self._path}?mode=ro", uri=True, timeout=2)
 
     def _read_ledger(self) -> list[Effect]:
-        """Return the new effects of scheduled occurrences in an SQLite ledger. ``_place`` is the last row read."""
+        """Return the new effects of scheduled occurrences in an SQLite ledger. ``_position`` is the last row read."""
         found = []
         fields = ("agent", "attempt", "token", "part", "parts", "at_ms", "result", "undone")
         wanted = f"SELECT number, key, {', '.join(fields)} FROM effects WHERE number > ? ORDER BY number"
         # If the table does not exist yet or the database is busy, the next call tries again.
         with contextlib.suppress(sqlite3.OperationalError), contextlib.closing(self._connect()) as ledger:
-            for number, key, *values in ledger.execute(wanted, (self._place,)).fetchall():
-                self._place = number
-                if scheduled := KEY.fullmatch(key):
-                    given = dict(zip(fields, values, strict=True)) | {"job": scheduled[1], "due_ms": scheduled[2]}
+            for number, key, *values in ledger.execute(wanted, (self._position,)).fetchall():
+                self._position = number
+                scheduled = KEY.fullmatch(key)
+                if scheduled:
+                    job, due_ms = scheduled.groups()
+                    given = dict(zip(fields, values, strict=True)) | {"job": job, "due_ms": due_ms}
                     # The example agent can safely repeat every part but the last, because a retry overwrites what those
                     # parts wrote. The last part posts the digest, which cannot be undone.
                     given["repeatable"] = given["part"] < given["parts"] - 1
@@ -309,10 +311,12 @@ class EffectChecker:
             due = (effect.job, effect.due_ms)
             history = self._histories.setdefault(due, EffectHistory())
             self._jobs.add(effect.job)
-            # Count the occurrence anew, because an effect can complete its work or undo it.
-            self._done -= history.whole
+            was_whole = history.whole
             history.take(effect)
-            self._done += history.whole
+            if history.whole and not was_whole:
+                self._done += 1
+            elif was_whole and not history.whole:  # for example, because the work was undone
+                self._done -= 1
             if history.wrong:
                 self._wrong["twice"].add(due)
 
@@ -354,4 +358,9 @@ class EffectChecker:
                 self._wrong[found.count].add(due)
         while len(self._histories) > HISTORIES_MAX:  # Bound memory use. The oldest occurrences are no longer checked.
             del self._histories[next(iter(self._histories))]
-        return Tally(self._done, *(len(self._wrong[category]) for category in ("twice", "never", "partially")))
+        return Tally(
+            done=self._done,
+            twice=len(self._wrong["twice"]),
+            never=len(self._wrong["never"]),
+            partially=len(self._wrong["partially"]),
+        )

@@ -42,7 +42,7 @@ class JobsSnapshot:
 
     def run(self, job: str = "") -> job_pb2.Run | None:
         """Return the newest active run of the job, or of any job if no name is given."""
-        selected = [each for name, each in self.jobs.items() if job in ("", name)]
+        selected = [each for name, each in self.jobs.items() if not job or name == job]
         runs = [run for each in selected for run in each.runs]
         return max(runs, key=lambda run: run.token, default=None)
 
@@ -147,8 +147,10 @@ def outcome_of(occurrence: job_pb2.Occurrence) -> str:
 
 def may_have_been_killed(occurrence: job_pb2.Occurrence) -> bool:
     """Return whether any part of the occurrence's reason names a kill."""
-    parsed = reasons.parse(reasons.split_not_done(occurrence.reason)[0].rstrip("; "))
-    return reasons.Why.KILLED in (parsed.why, reasons.parse(parsed.detail).why)
+    without_effect_count, _ = reasons.split_not_done(occurrence.reason)
+    outer = reasons.parse(without_effect_count.rstrip("; "))
+    inner = reasons.parse(outer.detail)  # The detail of a reason can be another reason.
+    return reasons.Why.KILLED in (outer.why, inner.why)
 
 
 async def _command(call: Awaitable[T]) -> T:

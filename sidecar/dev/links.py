@@ -38,6 +38,7 @@ PIECE_S = 0.02
 PIECE_BYTES_MIN = 1_460
 # The SO_LINGER value that makes close() send a TCP reset. The peer of a killed process sees the same reset.
 RESET = struct.pack("ii", 1, 0)
+END_OF_STREAM = b""
 
 Direction = tuple[str, str]
 """The sender and the receiver."""
@@ -95,13 +96,13 @@ class Endpoint(asyncio.Protocol):
         self._way = way
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        # (delivery time, data). Empty data marks the end of the stream.
+        # (delivery time, data or END_OF_STREAM)
         self._in_flight: deque[tuple[float, bytes]] = deque()
         self._in_flight_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._listening = True
+        self._reading = True
         self._far_is_full = False
-        self._over = False
+        self._closed = False
         way.ends.add(self)
 
     def join(self, far: Endpoint) -> None:
@@ -120,17 +121,19 @@ class Endpoint(asyncio.Protocol):
         """Forward the data now if nothing delays it. Otherwise queue it in pieces, each with its delivery time."""
         condition = self._way.condition
         now_s = self._loop.time()
-        if condition is HEALTHY and not self._in_flight and self.far and not self._far_is_full:
+        is_delayed = condition is not HEALTHY or self._in_flight or self._far_is_full
+        if self.far and not is_delayed:
             self.far.write(data)
             return
-        late_s = (condition.latency_ms + random.uniform(0, condition.jitter_ms)) / 1000
+        latency_s = (condition.latency_ms + random.uniform(0, condition.jitter_ms)) / 1000
         # A rate of 0 means no limit. Under a limit, each piece is sent after the previous one (``free_at_s``).
         bytes_per_s = condition.kbytes_per_s * 1000
         piece_bytes = max(PIECE_BYTES_MIN, int(bytes_per_s * PIECE_S)) if bytes_per_s else len(data)
         for start in range(0, len(data), piece_bytes):
-            part = data[start : start + piece_bytes]
-            self._way.free_at_s = max(now_s, self._way.free_at_s) + (len(part) / bytes_per_s if bytes_per_s else 0)
-            self._send(self._way.free_at_s + late_s, part)
+            piece = data[start : start + piece_bytes]
+            sending_s = len(piece) / bytes_per_s if bytes_per_s else 0
+            self._way.free_at_s = max(now_s, self._way.free_at_s) + sending_s
+            self._enqueue(self._way.free_at_s + latency_s, piece)
         self.deliver()
 
     def eof_received(self) -> bool:
@@ -139,7 +142,7 @@ class Endpoint(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Queue the end of the stream behind the data in flight."""
-        self._send(self._loop.time() + self._way.condition.latency_ms / 1000, b"")
+        self._enqueue(self._loop.time() + self._way.condition.latency_ms / 1000, END_OF_STREAM)
         self.deliver()
 
     def pause_writing(self) -> None:
@@ -154,10 +157,11 @@ class Endpoint(asyncio.Protocol):
 
     # -- forwarding ----------------------------------------------------------------------------------------------------
 
-    def _send(self, due_s: float, data: bytes) -> None:
+    def _enqueue(self, due_s: float, data: bytes) -> None:
         """Queue data for delivery at ``due_s``, but never ahead of earlier data (rule 4)."""
         if self._in_flight:
-            due_s = max(due_s, self._in_flight[-1][0])
+            previous_due_s, _ = self._in_flight[-1]
+            due_s = max(due_s, previous_due_s)
         self._in_flight.append((due_s, data))
         self._in_flight_bytes += len(data)
         if self._in_flight_bytes > IN_FLIGHT_BYTES_MAX:
@@ -169,7 +173,7 @@ class Endpoint(asyncio.Protocol):
             self._timer.cancel()
             self._timer = None
         while self._in_flight and self.far:
-            if self._way.condition.held or self._far_is_full or self._over:
+            if self._way.condition.held or self._far_is_full or self._closed:
                 break
             due_s, data = self._in_flight[0]
             # A link that has healed delivers its delayed data at once.
@@ -178,8 +182,7 @@ class Endpoint(asyncio.Protocol):
                 break
             self._in_flight.popleft()
             self._in_flight_bytes -= len(data)
-            if not data:
-                # Empty data marks the end of the stream.
+            if data == END_OF_STREAM:
                 self.reset()
                 return
             self.far.write(data)
@@ -188,8 +191,8 @@ class Endpoint(asyncio.Protocol):
 
     def _set_reading(self, *, wanted: bool) -> None:
         """Resume or pause reading from this socket. A pause eventually blocks the sender."""
-        if wanted != self._listening and self._transport and not self._transport.is_closing():
-            self._listening = wanted
+        if wanted != self._reading and self._transport and not self._transport.is_closing():
+            self._reading = wanted
             if wanted:
                 self._transport.resume_reading()
             else:
@@ -209,8 +212,8 @@ class Endpoint(asyncio.Protocol):
     def reset(self) -> None:
         """Close both sides of the connection immediately, with a TCP reset."""
         for end in (self, self.far):
-            if end is not None and not end._over:
-                end._over = True
+            if end is not None and not end._closed:
+                end._closed = True
                 end._way.ends.discard(end)
                 if end._timer:
                     end._timer.cancel()

@@ -63,7 +63,8 @@ class Observed:
     def leader(self) -> str:
         """The leader with the highest term. A leader of an older term may not know yet that it was replaced."""
         leaders = [(status.term, name) for name, status in self.statuses.items() if status.role == LEADER]
-        return max(leaders)[1] if leaders else ""
+        _, leader = max(leaders, default=(0, ""))
+        return leader
 
     @property
     def term(self) -> int:
@@ -151,24 +152,26 @@ class Observer:
         if self._cluster.examples is None:
             return
         definitions = definitions_of(self._cluster.examples / JOBS)
-        is_noted = False
+        has_announced_wait = False
         while True:
-            if self.seen.leader:
-                try:
-                    applied = await self.jobs().apply(definitions)
-                    self.seen.note("applied " + ", ".join(f"{job.name} revision {job.revision}" for job in applied))
-                    return
-                except grpc.aio.AioRpcError as error:
-                    # A new cluster reaches its feature level only once all nodes are connected.
-                    if from_rpc_error(error, error.trailing_metadata()).reason == "NOT_ENABLED_YET":
-                        if not is_noted:
-                            self.seen.note(
-                                f"{JOBS} will be applied when the cluster has enabled the features that it needs"
-                            )
-                        is_noted = True
-                    elif error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION):
-                        raise DevError(f"{JOBS}: {error.details()}") from error
+            if not self.seen.leader:
+                await asyncio.sleep(POLL_S)
+                continue
+            try:
+                applied = await self.jobs().apply(definitions)
+                break
+            except grpc.aio.AioRpcError as error:
+                # A new cluster reaches its feature level only once all nodes are connected.
+                if from_rpc_error(error, error.trailing_metadata()).reason == "NOT_ENABLED_YET":
+                    if not has_announced_wait:
+                        self.seen.note(
+                            f"{JOBS} will be applied when the cluster has enabled the features that it needs"
+                        )
+                    has_announced_wait = True
+                elif error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION):
+                    raise DevError(f"{JOBS}: {error.details()}") from error
             await asyncio.sleep(POLL_S)
+        self.seen.note("applied " + ", ".join(f"{job.name} revision {job.revision}" for job in applied))
 
     async def _poll(self) -> None:
         while True:
@@ -188,7 +191,8 @@ class Observer:
     def _most_current_node(self) -> str:
         """Return the most up-to-date node. A partitioned node may be far behind."""
         candidates = [(status.applied_index, name) for name, status in self.seen.statuses.items()]
-        return max(candidates)[1] if candidates else ""
+        _, node = max(candidates, default=(0, ""))
+        return node
 
     async def _poll_jobs(self, node: str) -> None:
         with contextlib.suppress(grpc.aio.AioRpcError):
@@ -207,8 +211,11 @@ class Observer:
         revision = 0
         while True:
             statuses = self.seen.statuses  # a poll may replace them during a watch
-            for name in [name for name in statuses if not self._cluster.mesh.cut_off(name)]:
-                revision = await self._watch_on(name, revision or self._first_revision(statuses[name]))
+            connected = [name for name in statuses if not self._cluster.mesh.cut_off(name)]
+            for name in connected:
+                if revision == 0:  # This is the first watch, or the previous revision is no longer retained.
+                    revision = self._first_revision(statuses[name])
+                revision = await self._watch_on(name, revision)
             await asyncio.sleep(RETRY_S)
 
     @staticmethod

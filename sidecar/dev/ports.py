@@ -73,5 +73,7 @@ def _ephemeral_range() -> tuple[int, int]:
     except OSError:
         return 49_152, 65_535
     first, last = (int(word) for word in text.split())
-    # If the ephemeral range covers all ports from FIRST_PORT to LAST_PORT, it cannot be avoided, so report it as empty.
-    return (first, last) if first > FIRST_PORT or last < LAST_PORT else (0, 0)
+    covers_all_candidates = first <= FIRST_PORT and last >= LAST_PORT
+    if covers_all_candidates:
+        return 0, 0  # The range cannot be avoided, so report it as empty.
+    return first, last

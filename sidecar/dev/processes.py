@@ -116,7 +116,8 @@ class Process:
     def log_tail(self, lines: int = 5) -> str:
         """Return the last lines of the process's output."""
         with contextlib.suppress(OSError), self._log.open("rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
+            size = log.seek(0, os.SEEK_END)
+            log.seek(max(0, size - LOG_TAIL_BYTES))
             return "\n".join(log.read().decode(errors="replace").splitlines()[-lines:])
         return ""
 
@@ -157,7 +158,8 @@ def last_error(log: str) -> str:
             entry = json.loads(line)
             if isinstance(entry, dict) and entry.get("level") in ("error", "critical"):
                 # The last line of a traceback names the exception.
-                error = entry.get("error") or str(entry.get("exception", "")).rpartition("\n")[2]
+                _, _, exception_line = str(entry.get("exception", "")).rpartition("\n")
+                error = entry.get("error") or exception_line
                 return f"{entry.get('event', '')} {error}".strip()
     return lines[-1] if lines else ""
 

@@ -77,6 +77,7 @@ class RelayProcess(Process):
         """Wait until the relay is connected to a ready voter, and return that voter's address."""
         async with asyncio.timeout(2 * TIMEOUT_S):
             while True:
-                if not (readiness := await self.readiness())["trouble"]:
+                readiness = await self.readiness()
+                if not readiness["trouble"]:
                     return str(readiness["voter"])
                 await asyncio.sleep(POLL_S)

@@ -182,8 +182,10 @@ def keyboard(on_key: Callable[[str], None]) -> Iterator[None]:
     tty.setcbreak(descriptor)
 
     def readable() -> None:
-        # End of input means the terminal has closed, so quit.
-        for key in os.read(descriptor, 64).decode(errors="replace") or "q":
+        keys = os.read(descriptor, 64).decode(errors="replace")
+        if not keys:  # End of input means that the terminal has closed, so quit.
+            keys = "q"
+        for key in keys:
             on_key(key)
 
     loop.add_reader(descriptor, readable)

@@ -58,9 +58,10 @@ class Sidecar(Process):
             "TENURE_DRAIN_TIMEOUT_MS": "1000",
         }
         settings = settings or {}
-        # These clusters are new, so they need not listen for members. An older release, which PYTHONPATH selects,
-        # would reject the setting.
-        if "PYTHONPATH" not in settings:
+        # The cluster is new, so the node can bootstrap without first listening for an existing cluster. Tests select
+        # an older release with PYTHONPATH, and that release would reject the setting.
+        is_older_release = "PYTHONPATH" in settings
+        if not is_older_release:
             environment["TENURE_BOOTSTRAP_LISTEN_MS"] = "0"
         environment.update(settings)
         super().__init__(name, command, environment, folder.log(name), on_end)

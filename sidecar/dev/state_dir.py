@@ -30,7 +30,7 @@ class StateDir:
     """The file paths of one cluster. ``open`` locks the directory and ``close`` releases it."""
 
     def __init__(self, root: Path, nodes: Sequence[str] = ("*",)) -> None:
-        """If ``nodes`` names the data directories, files that the cluster did not create are never deleted."""
+        """``nodes`` names the data directories that a wipe deletes. With the default, a wipe deletes every file."""
         self._own_names = (*_OWN_NAMES, *nodes)
         self._owns_lock_file = False
         self.root = root.absolute()
@@ -77,7 +77,7 @@ class StateDir:
         self.root.parent.mkdir(parents=True, exist_ok=True)
         self._lock = self._take_lock()
         try:
-            # Check this with ``keep`` too, because the marker lets the next start empty the directory.
+            # Check even with ``keep``. The marker that is written below would let a later start wipe foreign files.
             self._check_own()
             if not keep:
                 self._wipe()
@@ -100,14 +100,21 @@ class StateDir:
         if not keep:
             self._wipe()
         self._give_up_lock()
-        # Also remove the default parent directory, .tenure, if it is now empty.
-        if not keep and self.root.parent.name == DEFAULT.parts[0] and not any(self.root.parent.iterdir()):
-            self.root.parent.rmdir()
+        if not keep:
+            self._remove_default_parent()
+
+    def _remove_default_parent(self) -> None:
+        """Remove the parent directory if it is the default one, .tenure, and is empty."""
+        parent = self.root.parent
+        if parent.name == DEFAULT.parent.name and not any(parent.iterdir()):
+            parent.rmdir()
 
     def find_control_socket(self) -> Path:
         """Return the control socket of the cluster running in this directory. Raise DevError if there is none."""
         pointer = self.root / "sockets"
-        path = (Path(os.readlink(pointer)) if pointer.is_symlink() else self.root) / "control.sock"
+        # The link exists if the sockets are in a temporary directory (see ``_choose_sockets``).
+        sockets = Path(os.readlink(pointer)) if pointer.is_symlink() else self.root
+        path = sockets / "control.sock"
         if not path.exists():
             raise DevError(f"no development cluster runs in {self.root}: start one with 'tenure dev'")
         return path
@@ -151,7 +158,8 @@ class StateDir:
         marker = self.root / MARKER
         if not marker.exists():
             return
-        for path in {path for name in self._own_names for path in self.root.glob(name)} - {marker}:
+        own_paths = {path for pattern in self._own_names for path in self.root.glob(pattern)}
+        for path in own_paths - {marker}:
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
             else:

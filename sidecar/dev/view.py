@@ -32,6 +32,8 @@ KEYS = (
 NODES_LINES = 6
 FOOTER_LINES = 3
 PANEL_LINES_MIN = 3
+NOTES_LINES_MAX = 7
+BORDER_LINES = 2
 BORDERS = 4  # the columns that a panel's border and padding take
 JOBS_MAX = 6
 # Widths in the table of jobs, in columns. The totals need TOTALS_NEED columns besides the job names.
@@ -51,27 +53,35 @@ LAST = {
 
 def screen(cluster: DevCluster, seen: Observed, size: tuple[int, int], hint: str = "") -> RenderableType:
     """Render the live view for a terminal whose ``size`` is its columns and lines."""
-    columns = size[0] - BORDERS
-    height = size[1]
+    terminal_columns, height = size
+    columns = terminal_columns - BORDERS
     facts = describe(cluster, seen)
     jobs_height = jobs_lines(facts)
-    rest = height - NODES_LINES - jobs_height - FOOTER_LINES
-    # On a short terminal, the responses to the user's keys matter more than the events.
-    both_panels_fit = rest >= 2 * PANEL_LINES_MIN
-    notes_lines = max(PANEL_LINES_MIN, min(7, rest // 2) if both_panels_fit else rest)
-    events_lines = rest - notes_lines
+    free_lines = height - NODES_LINES - jobs_height - FOOTER_LINES
+    notes_lines = _notes_lines(free_lines)
+    events_lines = free_lines - notes_lines
     panels = [
         box(nodes_title(hint, columns), nodes_table(facts, seen), NODES_LINES),
         box(jobs_title(facts), jobs(facts, columns), jobs_height),
     ]
     if events_lines > 0:
-        panels.append(box("cluster events", events(seen, columns, events_lines - 2), events_lines))
+        panels.append(box("cluster events", events(seen, columns, events_lines - BORDER_LINES), events_lines))
+    panels.append(box("actions", notes(seen, columns, notes_lines - BORDER_LINES), notes_lines))
     # The footer has no border, so that the link fits into 80 columns.
-    link = Text(shorten(seen.dashboard and f"dashboard: {seen.dashboard}", size[0]))
+    link = Text(shorten(f"dashboard: {seen.dashboard}" if seen.dashboard else "", terminal_columns))
     footer = Layout(Group(Text.from_markup("\n".join(KEYS)), link), size=FOOTER_LINES)
     layout = Layout()
-    layout.split_column(*panels, box("actions", notes(seen, columns, notes_lines - 2), notes_lines), footer)
+    layout.split_column(*panels, footer)
     return layout
+
+
+def _notes_lines(free_lines: int) -> int:
+    """Return the height of the actions panel, which shares ``free_lines`` with the events panel."""
+    both_panels_fit = free_lines >= 2 * PANEL_LINES_MIN
+    if both_panels_fit:
+        return min(NOTES_LINES_MAX, free_lines // 2)
+    # On a short terminal, the responses to the user's keys matter more than the events.
+    return max(PANEL_LINES_MIN, free_lines)
 
 
 def box(title: str, content: RenderableType, lines: int) -> Layout:
@@ -125,7 +135,10 @@ def agent_cell(sessions: Iterable[session_pb2.Session], own: str, running: bool,
 
 def jobs_lines(facts: dict[str, Any]) -> int:
     """Return the height of the jobs panel: border, headings, jobs, counts, and a line for switches if there are any."""
-    return 4 + max(1, min(len(facts["jobs"]), JOBS_MAX)) + bool(facts["switches"])
+    heading_and_counts = 2
+    job_rows = max(1, min(len(facts["jobs"]), JOBS_MAX))  # Without jobs, one row says "none yet".
+    switch_rows = 1 if facts["switches"] else 0
+    return BORDER_LINES + heading_and_counts + job_rows + switch_rows
 
 
 def jobs_title(facts: dict[str, Any]) -> str:
@@ -163,16 +176,22 @@ def _jobs_table(shown: list[dict[str, Any]], columns: int) -> Table:
     for heading in totals:
         table.add_column(heading, no_wrap=True, justify="right", width=TOTAL_COLUMNS)
     for name, job in zip(names, shown, strict=True):
-        succeeded = job["totals"]["succeeded"]
-        failed = job["totals"]["failed"]
-        numbers = (succeeded, failed, sum(job["totals"].values()) - succeeded - failed)
+        total_cells = _total_cells(job["totals"]) if totals else []
         table.add_row(
-            Text(name, style="bold" if job["chosen"] else ""), due_in(job["next_due_ms"]), now_cell(job, now_width),
-            last_cell(job["last"], last_width), *map(str, numbers[: len(totals)]),
-        )  # fmt: skip
+            Text(name, style="bold" if job["chosen"] else ""),
+            due_in(job["next_due_ms"]),
+            now_cell(job, now_width),
+            last_cell(job["last"], last_width),
+            *total_cells,
+        )
     if not shown:
         table.add_row("none yet")
     return table
+
+
+def _total_cells(totals: dict[str, int]) -> list[str]:
+    other = sum(totals.values()) - totals["succeeded"] - totals["failed"]
+    return [str(totals["succeeded"]), str(totals["failed"]), str(other)]
 
 
 def due_in(due_ms: int) -> str:
@@ -191,8 +210,8 @@ def now_cell(job: dict[str, Any], columns: int) -> Text:
     if job["pending"]:
         parts.append(f"{job['pending']} waiting")
     if job["mode"]:
-        # A pause or kill switch applies to the job.
-        return Text(shorten("; ".join([f"{job['mode']} ({job['switch']})", *parts]), columns), style="bold red")
+        switch = f"{job['mode']} ({job['switch']})"
+        return Text(shorten("; ".join([switch, *parts]), columns), style="bold red")
     return Text(shorten("; ".join(parts) or "-", columns), style="bold green" if job["runs"] else "")
 
 
@@ -281,8 +300,9 @@ class PlainView:
     def updates(self, cluster: DevCluster, seen: Observed) -> Iterator[str]:
         """Yield a line for each note and each change since the last call."""
         # ``noted`` counts all notes so far, but ``notes`` keeps only the latest.
-        new = min(seen.noted - self._noted, len(seen.notes))
-        yield from list(seen.notes)[len(seen.notes) - new :]
+        new_notes = seen.noted - self._noted
+        if new_notes > 0:
+            yield from list(seen.notes)[-new_notes:]
         self._noted = seen.noted
         if seen.dashboard and self._changed("dashboard", seen.dashboard):
             yield f"dashboard: {seen.dashboard}"
@@ -306,13 +326,13 @@ class PlainView:
     def _job_changes(self, facts: dict[str, Any]) -> Iterator[str]:
         """Yield a line for each newly finished occurrence, oldest first. Also yield a line if the switches changed."""
         for job in facts["jobs"]:
-            before = self._last_due.get(job["name"], 0)
+            printed_until_ms = self._last_due.get(job["name"], 0)
             for each in reversed(job["last"]):
-                if each["due_ms"] > before:
+                if each["due_ms"] > printed_until_ms:
                     why = f" ({in_words(each['reason'])})" if each["reason"] else ""
                     tried = f", attempt {each['attempt']}" if each["attempt"] > 1 else ""
                     yield f"{job['name']} due {clock(each['due_ms'])}: {each['outcome']}{why}{tried}"
-            self._last_due[job["name"]] = max([before, *(each["due_ms"] for each in job["last"])])
+            self._last_due[job["name"]] = max([printed_until_ms, *(each["due_ms"] for each in job["last"])])
         if self._changed("switches", [(each["id"], each["mode"]) for each in facts["switches"]]):
             yield switch_line(facts["switches"]) or "no switch is active"
 

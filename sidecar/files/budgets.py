@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.kernel.costs import AMOUNT_MAX, MICROS, Unit
 from sidecar.files.job_fields import Fields, Report, format_enum, suggest_key
-from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node
+from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, as_list
 
 if TYPE_CHECKING:
     from tenure.v1 import budget_pb2
@@ -89,12 +89,13 @@ def _read_budget(item: Mapping, tenant: str, report: Report) -> budget_pb2.Budge
     if "fleet" in item.entries and fields.boolean(item.entries["fleet"], "fleet"):
         budget.tenant = ""
     budget.spec.caps.sort(key=lambda cap: cap.unit)
+    if len(report.problems) > problems_before:
+        return budget
 
     try:
-        if len(report.problems) == problems_before:
-            check.job_name(budget.name)
-            # The round trip through the core's type validates the spec and adds the defaults.
-            budget.spec.CopyFrom(budget_message(budget_of(budget.spec, "spec")))
+        check.job_name(budget.name)
+        # The round trip through the core's type validates the spec and adds the defaults.
+        budget.spec.CopyFrom(budget_message(budget_of(budget.spec, "spec")))
     except ApiError as error:
         line = lines.get(error.facts["field"].removeprefix("spec."), item.line)
         report.add(line, error.message.removeprefix("spec."))
@@ -106,14 +107,17 @@ def _read_field(budget: budget_pb2.Budget, key: str, entry: Entry, fields: Field
     if key not in KEYS:
         raise ValueError(f"this is not a key of a budget{suggest_key(key, KEYS, {})}")
     if key in UNITS:
-        cap_nodes = entry.value.items if isinstance(entry.value, Items) else [entry.value]
-        for node in cap_nodes:
-            if (text := fields.text(Entry(node.line, node), key)) is not None:
+        for node in as_list(entry.value):
+            text = fields.text(Entry(node.line, node), key)
+            if text is not None:
                 _add_cap(budget, UNITS[key], text)
     elif key == "default_estimate":
         _read_default_estimate(budget, entry, fields)
-    elif key != "fleet":  # _read_budget applies that last, because it overrides the tenant.
-        fields.fill(budget.spec if key in PLAIN_KEYS else budget, {key: entry}, path="", where="a budget", elsewhere={})
+    elif key in PLAIN_KEYS:
+        fields.fill(budget.spec, {key: entry}, path="", where="a budget", elsewhere={})
+    elif key in ("name", "tenant"):
+        fields.fill(budget, {key: entry}, path="", where="a budget", elsewhere={})
+    # The remaining key is "fleet". _read_budget applies it last, because it overrides the tenant.
 
 
 def _add_cap(budget: budget_pb2.Budget, unit: Unit, text: str) -> None:
@@ -129,8 +133,10 @@ def _read_default_estimate(budget: budget_pb2.Budget, entry: Entry, fields: Fiel
     if not isinstance(entry.value, Mapping) or not entry.value.entries.keys() <= UNITS.keys():
         raise ValueError("it must be a mapping, such as {usd: 0.40, tokens: 5k}")
     for word, each in entry.value.entries.items():
-        estimate = parse_amount(UNITS[word], fields.text(each, word) or "0")
-        setattr(budget.spec.default_estimate, UNITS[word].name.lower(), estimate)
+        unit = UNITS[word]
+        estimate = parse_amount(unit, fields.text(each, word) or "0")  # ``fields`` reports a value that is not text
+        field_name = unit.name.lower()  # "usd_micros" or "tokens"
+        setattr(budget.spec.default_estimate, field_name, estimate)
 
 
 def fields_of(budget: budget_pb2.Budget) -> dict[str, Any]:
@@ -139,12 +145,12 @@ def fields_of(budget: budget_pb2.Budget) -> dict[str, Any]:
     fields: dict[str, Any] = {"name": budget.name}
     fields |= {"tenant": budget.tenant} if budget.tenant else {"fleet": True}
     for word, unit in UNITS.items():
-        caps = [
-            f"{write_amount(unit, c.amount)}/{Window(c.window).name.lower()}" for c in spec.caps if Unit(c.unit) is unit
-        ]
-        if caps:
-            fields[word] = caps if len(caps) > 1 else caps[0]
-        if estimate := getattr(spec.default_estimate, unit.name.lower()):
+        caps = [cap for cap in spec.caps if Unit(cap.unit) is unit]
+        texts = [f"{write_amount(unit, cap.amount)}/{Window(cap.window).name.lower()}" for cap in caps]
+        if texts:
+            fields[word] = texts if len(texts) > 1 else texts[0]
+        estimate = getattr(spec.default_estimate, unit.name.lower())
+        if estimate:
             fields.setdefault("default_estimate", {})[word] = write_amount(unit, estimate)
     for field, value in spec.ListFields():
         if field.name in PLAIN_KEYS:

@@ -31,11 +31,14 @@ def warning(jobs: Iterable[job_pb2.JobDefinition], wall_ms: int) -> str:
         if recurs and spec.jitter_ms < MINUTE_MS and not spec.limits:
             for minute in _minutes(schedule_of(spec.schedule, "schedule"), wall_ms):
                 due_in.setdefault(minute, []).append(job.name)
-    minute, names = max(due_in.items(), key=lambda each: len(each[1]), default=(0, []))
+    if not due_in:
+        return ""
+    busiest = max(due_in, key=lambda minute: len(due_in[minute]))
+    names = due_in[busiest]
     if len(names) < CROWD_MIN:
         return ""
     return (
-        f"{len(names)} jobs are due in the same minute, {times.rfc3339(minute * MINUTE_MS)}: {', '.join(names[:3])} "
+        f"{len(names)} jobs are due in the same minute, {times.rfc3339(busiest * MINUTE_MS)}: {', '.join(names[:3])} "
         "and others. Give them a jitter or a shared limit to spread them"
     )
 
@@ -49,5 +52,6 @@ def _minutes(schedule: Schedule, wall_ms: int) -> list[int]:
     minutes = [due_ms // MINUTE_MS for due_ms in compile_schedule(schedule).due(wall_ms, WALL_MAX_MS, DUE_TIMES_SEEN)]
     if not minutes:
         return []
-    is_due_every_minute = minutes[-1] - minutes[0] < len(minutes)
+    minutes_spanned = minutes[-1] - minutes[0] + 1
+    is_due_every_minute = len(minutes) >= minutes_spanned
     return [] if is_due_every_minute else minutes

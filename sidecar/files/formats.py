@@ -39,9 +39,10 @@ def documents(content: bytes, file: str = "") -> tuple[list[Node], list[YamlErro
     # contain comments or trailing commas.
     found, problems = yaml_nodes.parse(text)
     if problems:
-        not_json = json_error(content, file)
-        if not_json:
-            return [], [not_json]
+        # If the file was meant to be JSON, its JSON syntax error is more helpful than YAML's errors.
+        syntax_error = json_error(content, file)
+        if syntax_error:
+            return [], [syntax_error]
     return found, problems
 
 

@@ -12,7 +12,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from sidecar.files import times, yaml_nodes
-from sidecar.files.yaml_nodes import Entry, Items, Text
+from sidecar.files.yaml_nodes import Entry, Items, Text, as_list
 from sidecar.text import decoding
 
 if TYPE_CHECKING:
@@ -97,7 +97,9 @@ def forms_of(descriptor: AnyDescriptor) -> dict[str, tuple[FieldDescriptor, Form
                 forms[name.removesuffix("_wall_ms")] = (each, Form.MOMENT)
             elif name.endswith("_ms"):
                 short = name.removesuffix("_ms")
-                forms[short] = forms[ALIASES.get(short, short)] = (each, Form.DURATION)
+                forms[short] = (each, Form.DURATION)
+                if short in ALIASES:
+                    forms[ALIASES[short]] = (each, Form.DURATION)
     return forms
 
 
@@ -107,12 +109,15 @@ def suggest_key(key: str, known: Iterable[str], elsewhere: Mapping[str, str]) ->
     ``elsewhere`` maps keys of other sections to the section that they belong in.
     """
     known = list(known)
-    if typed := decoding.lookalike(key):
-        return f"; {typed}"
+    lookalike_hint = decoding.lookalike(key)  # about a character that only resembles an ASCII one
+    if lookalike_hint:
+        return f"; {lookalike_hint}"
     if key in elsewhere:
         return f"; it belongs under {elsewhere[key]}"
     plain = key.lower().replace("-", "_")
-    near = [KEY_SYNONYMS[plain]] if plain in KEY_SYNONYMS else difflib.get_close_matches(plain, known, n=1, cutoff=0.6)
+    if plain in KEY_SYNONYMS:
+        return f"; did you mean {KEY_SYNONYMS[plain]}?"
+    near = difflib.get_close_matches(plain, known, n=1, cutoff=0.6)
     if near:
         return f"; did you mean {near[0]}?"
     return f"; valid keys are {', '.join(known)}" if len(known) <= LISTED_MAX else ""
@@ -140,37 +145,37 @@ class Fields:
             if key not in forms:
                 self._report.add(entry.line, f"{key!r} is not a key of {where}{suggest_key(key, forms, elsewhere)}")
                 continue
-            described, form = forms[key]
-            if described.name in given:
-                self._report.add(entry.line, f"{given[described.name]} and {key} are the same; use only one")
+            descriptor, form = forms[key]
+            if descriptor.name in given:
+                self._report.add(entry.line, f"{given[descriptor.name]} and {key} are the same; use only one")
                 continue
-            given[described.name] = key
-            self._lines[path + described.name] = entry.line
+            given[descriptor.name] = key
+            self._lines[path + descriptor.name] = entry.line
 
             if form is Form.MESSAGE:
-                self._inner(message, described, entry, path)
+                self._fill_nested(message, descriptor, entry, path)
             elif form is Form.TEXTS:
-                nodes = entry.value.items if isinstance(entry.value, Items) else [entry.value]
-                texts = [self.text(Entry(node.line, node), key) for node in nodes]
-                getattr(message, described.name).extend(text for text in texts if text is not None)
+                texts = [self.text(Entry(node.line, node), key) for node in as_list(entry.value)]
+                getattr(message, descriptor.name).extend(text for text in texts if text is not None)
             else:
-                self._set(message, described, self.read(entry, key, form, described.enum_type), entry, key)
+                value = self.read(entry, key, form, descriptor.enum_type)
+                self._set(message, descriptor, value, entry, key)
 
-    def _inner(self, message: Message, described: FieldDescriptor, entry: Entry, path: str) -> None:
+    def _fill_nested(self, message: Message, descriptor: FieldDescriptor, entry: Entry, path: str) -> None:
         """Fill a field that is itself a message from a nested mapping. Even an empty mapping makes it present."""
         if not isinstance(entry.value, yaml_nodes.Mapping):
-            self._report.add(entry.line, f"{described.name} must be a mapping")
+            self._report.add(entry.line, f"{descriptor.name} must be a mapping")
             return
-        inner = getattr(message, described.name)
+        inner = getattr(message, descriptor.name)
         inner.SetInParent()
-        self.fill(inner, entry.value.entries, f"{path}{described.name}.", described.name, {})
+        self.fill(inner, entry.value.entries, f"{path}{descriptor.name}.", descriptor.name, {})
 
-    def _set(self, message: Message, described: FieldDescriptor, meant: Any, entry: Entry, key: str) -> None:
+    def _set(self, message: Message, descriptor: FieldDescriptor, meant: Any, entry: Entry, key: str) -> None:
         """Set a field to a parsed value. None stands for an invalid value that was already reported."""
         if meant is None:
             return
         try:
-            setattr(message, described.name, meant)
+            setattr(message, descriptor.name, meant)
         except ValueError:
             self._report.add(entry.line, f"{key} is {meant}; that number is too large")
 
@@ -221,7 +226,8 @@ class Fields:
         number = int(digits)
         if not key.endswith("_wall_ms"):
             return number
-        if meant := times.seconds_taken_for_ms(number):
+        meant = times.seconds_taken_for_ms(number)
+        if meant:
             message = f"{key} is {number}, which is {times.rfc3339(number)} in milliseconds"
             self._report.add(
                 entry.line, f"{message}; if you meant seconds, write {key.removesuffix('_wall_ms')}: {meant}"
@@ -261,16 +267,20 @@ class Fields:
             return None
         words = words_of(kind)
         word = text.lower().replace("-", "_")
-        if word not in words:
-            near = (
-                [VALUE_SYNONYMS[word]]
-                if VALUE_SYNONYMS.get(word) in words
-                else difflib.get_close_matches(word, words, n=1)
-            )
-            meant = f"; did you mean {near[0]}?" if near else ""
-            self._report.add(entry.line, f"{key} is {text!r}; it must be one of {', '.join(words)}{meant}")
-            return None
-        return words[word]
+        if word in words:
+            return words[word]
+        suggestion = _suggest_word(word, words)
+        self._report.add(entry.line, f"{key} is {text!r}; it must be one of {', '.join(words)}{suggestion}")
+        return None
+
+
+def _suggest_word(word: str, known: Mapping[str, int]) -> str:
+    """Return a suggestion to append to the error for an unknown word, or "" if no known word is close."""
+    synonym = VALUE_SYNONYMS.get(word)
+    if synonym in known:
+        return f"; did you mean {synonym}?"
+    near = difflib.get_close_matches(word, known, n=1)
+    return f"; did you mean {near[0]}?" if near else ""
 
 
 def _without_exponent(text: str) -> str:

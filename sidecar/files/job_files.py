@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, NoReturn
 from sidecar.files import budgets, formats, shared_limits, times, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.job_fields import Fields, Problem, Report, forms_of, join_names, suggest_key
-from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, Text, YamlError
+from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, Text, YamlError, as_list
 from sidecar.text import display
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ KINDS = ("cron", "interval", "once", "once_wall_ms", "once_after", "once_after_m
 # so errors about these fields are reported only if the value is out of range.
 DEPENDENT_FIELDS = ("catch_up_max", "concurrent_max", "jitter_ms", "on_holder_loss", "retry.attempts_max")
 _ENUM = re.compile(r"\b(?:DST_POLICY|MISFIRE_POLICY|OVERLAP_POLICY|HOLDER_LOSS_POLICY|DELIVERY|JOB_MODE)_([A-Z_]+)")
-_MS = re.compile(r"\S*?(_wall)?_ms is ")
+_MS = re.compile(r"\S*?(?P<wall>_wall)?_ms is ")
 _MS_NAME = re.compile(r"\b([a-z]\w*?)(?:_wall)?_ms\b")
 _NUMBER = re.compile(r"(?<![\w.])-?\d+\b")
 _RANGE = re.compile(r"-?\d+ to -?\d+")
@@ -84,9 +84,13 @@ class Located:
 
     def line_of(self, path: str) -> int:
         """Return the line number of a field, or of the nearest enclosing field that has one."""
-        while path.rpartition(".")[0] and path not in self.lines:
-            path = path.rpartition(".")[0]
-        return self.lines.get(path.partition("[")[0], self.line)
+        while path not in self.lines:
+            parent, _, _ = path.rpartition(".")
+            if not parent:
+                break
+            path = parent
+        without_index, _, _ = path.partition("[")  # "limits" for "limits[2]"
+        return self.lines.get(without_index, self.line)
 
     def at(self, path: str) -> str:
         return f"{self.file}:{self.line_of(path)}"
@@ -94,7 +98,8 @@ class Located:
 
 def load(files: Sequence[str], tenant: str) -> list[Located]:
     """Load the jobs from files, where ``-`` is standard input. Raise FileError with a list of all errors."""
-    return load_all(files, tenant)[0]
+    jobs, _, _ = load_all(files, tenant)
+    return jobs
 
 
 def load_all(files: Sequence[str], tenant: str) -> tuple[list[Located], list[limit_pb2.Limit], list[budget_pb2.Budget]]:
@@ -135,14 +140,15 @@ def parts_of(jobs: Sequence[Located], beside_bytes: int) -> list[list[Located]]:
     ``beside_bytes`` is the size of the other data that is sent with each part.
     """
     parts: list[list[Located]] = []
-    size = PART_BYTES_MAX  # as if a part were full, so that the first job starts a new one
+    part_bytes = 0
     for job in jobs:
-        own = job.definition.ByteSize() + FRAME_BYTES
-        if size + own > PART_BYTES_MAX or len(parts[-1]) == PART_JOBS_MAX:
+        job_bytes = job.definition.ByteSize() + FRAME_BYTES
+        fits_last_part = parts and len(parts[-1]) < PART_JOBS_MAX and part_bytes + job_bytes <= PART_BYTES_MAX
+        if not fits_last_part:
             parts.append([])
-            size = beside_bytes + FRAME_BYTES
+            part_bytes = beside_bytes + FRAME_BYTES
         parts[-1].append(job)
-        size += own
+        part_bytes += job_bytes
     return parts
 
 
@@ -203,7 +209,7 @@ class Reader:
         documents, parse_errors = formats.documents(content, self._report.file)
         for error in parse_errors:
             self._report.add(error.line, str(error))
-        jobs = [job for document in documents for job in self._document(document)]
+        jobs = [job for document in documents for job in self._read_document(document)]
         # Broken JSON is often valid YAML with another meaning. Its syntax error then explains the other problems.
         if self._report.problems and not parse_errors:
             cause = formats.json_error(content, self._report.file)
@@ -211,7 +217,7 @@ class Reader:
                 self._report.add(cause.line, str(cause))
         return jobs
 
-    def _document(self, document: Node) -> list[Located]:
+    def _read_document(self, document: Node) -> list[Located]:
         """Return the jobs of one document, and add its limits and budgets to this reader's."""
         add_problem = self._report.add
         if not isinstance(document, Mapping) or not {"jobs", "budgets"} & document.entries.keys():
@@ -235,10 +241,10 @@ class Reader:
         if not isinstance(jobs, Items):
             add_problem(jobs.line, "jobs must be a list: each job starts with '- name: ...'")
             return []
-        parsed = [self._job(each, tenant) for each in jobs.items]
+        parsed = [self._read_job(each, tenant) for each in jobs.items]
         return [job for job in parsed if job is not None]
 
-    def _job(self, node: Node, tenant: str) -> Located | None:
+    def _read_job(self, node: Node, tenant: str) -> Located | None:
         """Read and validate one job. Return None only if the node is not a mapping.
 
         Keys with a special form are popped from ``entries`` one group at a time. The rest map directly to JobSpec.
@@ -252,10 +258,9 @@ class Reader:
         entries = dict(node.entries)
         problems_before = len(self._report.problems)
 
-        named: dict[str, Entry] = {key: entries.pop(key) for key in OWN_KEYS if key in entries}
-        self._read_identity(job, named)
-        self._payload(job, {key: entries.pop(key) for key in PAYLOADS if key in entries})
-        for key, read in (("labels", self._labels), ("selector", self._selector)):
+        self._read_identity(job, _pop_keys(entries, OWN_KEYS))
+        self._read_payload(job, _pop_keys(entries, PAYLOADS))
+        for key, read in (("labels", self._read_labels), ("selector", self._read_selector)):
             if key in entries:
                 job.lines[key] = entries[key].line
                 read(job, entries.pop(key))
@@ -271,19 +276,20 @@ class Reader:
     def _read_settings(self, job: Located, entries: dict[str, Entry]) -> None:
         """Read the schedule, the retry policy, and the keys that map directly to JobSpec."""
         # Some keys of ``schedule`` and ``retry`` may also be written at the top level of the job.
-        top_level_schedule = {key: entries.pop(key) for key in BESIDE_SCHEDULE if key in entries}
+        top_level_schedule = _pop_keys(entries, BESIDE_SCHEDULE)
         if "schedule" in entries:
             job.lines["schedule"] = entries["schedule"].line
-            self._schedule(job, entries.pop("schedule"), top_level_schedule)
-        top_level_retry = {key: entries.pop(key) for key in BESIDE_RETRY if key in entries}
+            self._read_schedule(job, entries.pop("schedule"), top_level_schedule)
+        top_level_retry = _pop_keys(entries, BESIDE_RETRY)
         fields = Fields(self._report, job.lines)
         fields.fill(job.definition.spec, entries, path="", where="a job", elsewhere=nested_keys())
-        if top_level_retry and "retry" in entries:
-            self._report.add(
-                next(iter(top_level_retry.values())).line,
-                f"put {join_names(list(top_level_retry))} under retry, with the others",
-            )
-        elif top_level_retry:
+        if not top_level_retry:
+            return
+        if "retry" in entries:
+            keys = list(top_level_retry)
+            first_line = top_level_retry[keys[0]].line
+            self._report.add(first_line, f"put {join_names(keys)} under retry, with the others")
+        else:
             inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
             fields.fill(job.definition.spec.retry, inner, path="retry.", where="retry", elsewhere={})
 
@@ -297,7 +303,7 @@ class Reader:
             job.definition.tenant = tenant
             job.definition.name = name
 
-    def _labels(self, job: Located, entry: Entry) -> None:
+    def _read_labels(self, job: Located, entry: Entry) -> None:
         if not isinstance(entry.value, Mapping):
             self._report.add(entry.line, "labels must be a mapping of names to text")
             return
@@ -307,23 +313,22 @@ class Reader:
             if text is not None:
                 job.definition.spec.labels[name] = text
 
-    def _selector(self, job: Located, entry: Entry) -> None:
+    def _read_selector(self, job: Located, entry: Entry) -> None:
         """Read a selector, which is either a mapping or a list of terms. Only the list form can repeat a key."""
         if isinstance(entry.value, Mapping):
             terms = list(entry.value.entries.items())
         elif isinstance(entry.value, Items):
-            parsed = [self._term(item) for item in entry.value.items]
+            parsed = [self._read_term(item) for item in entry.value.items]
             terms = [term for term in parsed if term is not None]
         else:
             self._report.add(entry.line, "selector must be a mapping: agent, version, host or a label to its values")
             return
         fields = Fields(self._report, job.lines)
         for key, each in terms:
-            nodes = each.value.items if isinstance(each.value, Items) else [each.value]
-            values = [fields.text(Entry(node.line, node), f"selector {key}") for node in nodes]
+            values = [fields.text(Entry(node.line, node), f"selector {key}") for node in as_list(each.value)]
             job.definition.spec.selector.add(key=key, values=[text for text in values if text is not None])
 
-    def _term(self, item: Node) -> tuple[str, Entry] | None:
+    def _read_term(self, item: Node) -> tuple[str, Entry] | None:
         entries = item.entries if isinstance(item, Mapping) else {}
         if set(entries) != {"key", "values"}:
             self._report.add(item.line, "a term of a selector is a mapping of key and values")
@@ -331,7 +336,7 @@ class Reader:
         key = Fields(self._report, {}).text(entries["key"], "key")
         return None if key is None else (key, entries["values"])
 
-    def _payload(self, job: Located, given: dict[str, Entry]) -> None:
+    def _read_payload(self, job: Located, given: dict[str, Entry]) -> None:
         """Set the payload from the first of the payload keys in ``given``, and report any others as duplicates."""
         if not given:
             return
@@ -342,7 +347,7 @@ class Reader:
         entry = given[key]
         job.lines["payload"] = entry.line
         try:
-            payload = self._bytes(key, entry)
+            payload = self._payload_bytes(key, entry)
         except YamlError as error:
             self._report.add(error.line, f"{key}: {error}")
             return
@@ -351,7 +356,7 @@ class Reader:
             self._report.add(entry.line, text)
         job.definition.spec.payload = payload
 
-    def _bytes(self, key: str, entry: Entry) -> bytes:
+    def _payload_bytes(self, key: str, entry: Entry) -> bytes:
         """Return the payload that one of the keys in PAYLOADS specifies. Raise YamlError if it is invalid."""
         if key == "payload_json":
             return compact_json(yaml_nodes.value(entry.value))
@@ -374,17 +379,17 @@ class Reader:
 
     # ---- the schedule
 
-    def _schedule(self, job: Located, entry: Entry, beside: dict[str, Entry]) -> None:
+    def _read_schedule(self, job: Located, entry: Entry, beside: dict[str, Entry]) -> None:
         """Read the schedule in either form. ``beside`` has its keys that were written at the job's top level."""
         if isinstance(entry.value, Mapping):
             for key in beside.keys() & entry.value.entries.keys():
                 self._report.add(beside[key].line, f"{key} is also set under schedule; set it only once")
-            self._mapping(job, beside | entry.value.entries)
+            self._read_schedule_mapping(job, beside | entry.value.entries)
         else:
-            self._shorthand(job, entry)
+            self._read_schedule_shorthand(job, entry)
             self._fill_schedule(job, beside, interval={})
 
-    def _shorthand(self, job: Located, entry: Entry) -> None:
+    def _read_schedule_shorthand(self, job: Located, entry: Entry) -> None:
         """Read a schedule that is written as text: "manual", "every 10m", or else a cron expression."""
         fields = Fields(self._report, job.lines)
         schedule = job.definition.spec.schedule
@@ -398,17 +403,18 @@ class Reader:
             schedule.manual.SetInParent()
         elif first == "every":
             every = fields.duration(Entry(entry.line, Text(entry.line, text=rest.strip())), "every")
-            schedule.interval.every_ms = every or 0
+            schedule.interval.every_ms = every or 0  # None means an invalid duration, which was just reported.
         else:
             schedule.cron = text
 
-    def _mapping(self, job: Located, entries: dict[str, Entry]) -> None:
+    def _read_schedule_mapping(self, job: Located, entries: dict[str, Entry]) -> None:
         """Read a schedule that is written as a mapping. It must name exactly one kind of schedule."""
         schedule = job.definition.spec.schedule
         line = job.lines["schedule"]
-        interval_keys = {key: entries.pop(key) for key in FLAT_INTERVAL if key in entries}
-        # Together, ``every`` and ``anchor`` count as one kind.
-        kinds = [key for key in entries if key in KINDS] + list(interval_keys)[:1]
+        interval_keys = _pop_keys(entries, FLAT_INTERVAL)
+        kinds = [key for key in entries if key in KINDS]
+        if interval_keys:  # Together, ``every`` and ``anchor`` count as one kind.
+            kinds.append(next(iter(interval_keys)))
         if len(kinds) != 1:
             message = f"not {join_names(kinds)}" if kinds else "this one has none of them"
             self._report.add(line, f"a schedule has one of cron, every, once and manual; {message}")
@@ -460,7 +466,7 @@ class Reader:
         if schedule_problems or not kind:
             scratch.schedule.Clear()
             scratch.schedule.manual.SetInParent()
-        if known:
+        if known:  # The known errors already include any missing required field.
             fill_placeholders(scratch)
 
         self._report_spec_errors(job, scratch, known)
@@ -481,11 +487,11 @@ class Reader:
                 if path in seen:
                     return
                 seen.add(path)
-                # After a parse error, skip errors that may only follow from it. A value out of range never does.
-                is_independent = path not in DEPENDENT_FIELDS or _RANGE.fullmatch(error.facts.get("allowed", ""))
                 line = job.line_of(path)
-                is_new = is_independent and not is_reported_at(known, line)
-                if not known or is_new:
+                # A known error, such as a misspelled policy, can make a dependent field look invalid.
+                is_out_of_range = _RANGE.fullmatch(error.facts.get("allowed", ""))
+                may_follow_from_known = known and path in DEPENDENT_FIELDS and not is_out_of_range
+                if not may_follow_from_known and not is_reported_at(known, line):
                     self._report.add(line, to_file_notation(error.message.replace("spec.", "")))
                 clear(scratch, path)
 
@@ -493,13 +499,18 @@ class Reader:
         """Report a problem of the schedule in the file's notation, unless its line already has an error."""
         from sidecar.services.translate.job_specs import SCHEDULE_FIELDS
 
-        core_field, _, part = wrong.field.partition(" ")
+        core_field, _, part = wrong.field.partition(" ")  # such as "interval_ms", or "cron minute"
         field = f"schedule.{SCHEDULE_FIELDS.get(core_field, core_field)}"
         value = wrong.value if core_field.endswith("_ms") else repr(wrong.value)
         line = job.line_of(field)
         if not is_reported_at(known, line):
             subject = f"{field} {part}".strip()
             self._report.add(line, to_file_notation(f"{subject} is {value}{wrong.explanation}"))
+
+
+def _pop_keys(entries: dict[str, Entry], keys: Iterable[str]) -> dict[str, Entry]:
+    """Remove the entries that have one of these keys, and return them."""
+    return {key: entries.pop(key) for key in keys if key in entries}
 
 
 def is_reported_at(known: Sequence[Problem], line: int) -> bool:
@@ -530,13 +541,19 @@ def to_file_notation(text: str) -> str:
     ``MISFIRE_POLICY_ALL`` becomes ``all``.
     """
     text = _ENUM.sub(lambda found: found[1].lower(), text)
-    found = _MS.match(text)
-    if found is not None:
-        write = format_moment if found[1] else times.write_duration
-        rest = _NUMBER.sub(lambda number: write(int(number[0])), text[found.end() :])
-        text = found[0] + rest.replace(", in milliseconds since 1970", "").replace(" milliseconds", "")
+    text = _format_milliseconds(text)
     text = re.sub(r"\binterval\.(?=every|anchor)", "", text)  # Files have these keys directly under ``schedule``.
-    return _MS_NAME.sub(lambda name: name[1], text)
+    return _MS_NAME.sub(r"\1", text)  # Drop "_ms" and "_wall_ms" from field names.
+
+
+def _format_milliseconds(text: str) -> str:
+    """Write the numbers as durations in a text that starts with "NAME_ms is", and as times after "NAME_wall_ms is"."""
+    subject = _MS.match(text)
+    if subject is None:
+        return text
+    write = format_moment if subject["wall"] else times.write_duration
+    rest = _NUMBER.sub(lambda number: write(int(number[0])), text[subject.end() :])
+    return subject[0] + rest.replace(", in milliseconds since 1970", "").replace(" milliseconds", "")
 
 
 def format_moment(ms: int) -> str:
@@ -583,5 +600,5 @@ def as_schedule(given: job_pb2.Schedule) -> Schedule:
         start_ms=given.start_wall_ms,
         end_ms=given.end_wall_ms,
         exclude=tuple(given.exclude),
-        after_ms=given.once_after_ms if given.HasField("once_after_ms") else -1,
+        after_ms=given.once_after_ms if given.HasField("once_after_ms") else -1,  # -1 means no delay is set
     )

@@ -6,6 +6,7 @@ import base64
 import difflib
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -68,9 +69,11 @@ def spec_fields(spec: job_pb2.JobSpec) -> dict[str, Any]:
         elif name == "payload":
             result |= payload_fields(spec.payload)
         elif name == "labels":
-            result |= {name: dict(sorted(spec.labels.items()))} if spec.labels else {}
+            if spec.labels:
+                result[name] = dict(sorted(spec.labels.items()))
         elif name == "selector":
-            result |= {name: selector_fields(spec.selector)} if spec.selector else {}
+            if spec.selector:
+                result[name] = selector_fields(spec.selector)
         else:
             result |= field_of(spec, described)
 
@@ -84,7 +87,7 @@ def spec_fields(spec: job_pb2.JobSpec) -> dict[str, Any]:
 
 def schedule_fields(schedule: job_pb2.Schedule) -> Any:
     """Return a schedule as a job file has it. The keys of an interval move up, directly under ``schedule``."""
-    result = {k: v for described in schedule.DESCRIPTOR.fields for k, v in field_of(schedule, described).items()}
+    result = _message_fields(schedule)
     if schedule.HasField("manual"):
         result["manual"] = True
     if schedule.HasField("interval"):
@@ -111,18 +114,30 @@ def payload_fields(payload: bytes) -> dict[str, Any]:
         text = payload.decode()
     except UnicodeDecodeError:
         return {"payload_base64": base64.b64encode(payload).decode()}
-    if text[:1] in "{[":
-        try:
-            # Write it as payload_json and read it back. Spacing or the spelling of numbers may not survive that.
+    if text.startswith(("{", "[")):
+        # The text may be no JSON, or be too large or too deeply nested to be read back.
+        with suppress(ValueError, RecursionError, IndexError):
             parsed = json.loads(text)
-            written = dump({"payload_json": parsed})
-            nodes, _ = yaml_nodes.parse(written)
-            assert isinstance(nodes[0], yaml_nodes.Mapping)
-            if compact_json(yaml_nodes.value(nodes[0].entries["payload_json"].value)) == payload:
+            # Spacing or the spelling of numbers may not survive the round trip.
+            if compact_json(_write_and_read_back(parsed)) == payload:
                 return {"payload_json": parsed}
-        except (ValueError, RecursionError, IndexError):
-            pass
     return {"payload": text}
+
+
+def _write_and_read_back(payload: Any) -> Any:
+    """Return the value that a job file's reader gets if ``payload`` is written as ``payload_json``."""
+    documents, _ = yaml_nodes.parse(dump({"payload_json": payload}))
+    document = documents[0]
+    assert isinstance(document, yaml_nodes.Mapping)
+    return yaml_nodes.value(document.entries["payload_json"].value)
+
+
+def _message_fields(message: Any) -> dict[str, Any]:
+    """Return the fields that are set in a protobuf message, each under its shortest key."""
+    result: dict[str, Any] = {}
+    for described in message.DESCRIPTOR.fields:
+        result |= field_of(message, described)
+    return result
 
 
 def field_of(message: Message, described: FieldDescriptor) -> dict[str, Any]:
@@ -135,7 +150,7 @@ def field_of(message: Message, described: FieldDescriptor) -> dict[str, Any]:
     if described.is_repeated:
         return {name: list(value)}
     if described.message_type is not None:
-        return {name: {k: v for each in value.DESCRIPTOR.fields for k, v in field_of(value, each).items()}}
+        return {name: _message_fields(value)}
     if described.enum_type is not None:
         return {name: format_enum(described.enum_type, value)}
     if name.endswith("_wall_ms"):
@@ -173,14 +188,15 @@ def _list_item_lines(item: Any) -> list[str]:
 
 
 def _entry_lines(key: str, value: Any) -> list[str]:
-    # ``type`` excludes booleans, which Python spells differently.
-    if (isinstance(value, str) and _is_plain(value)) or type(value) is int:
+    is_plain_text = isinstance(value, str) and _is_plain(value)
+    is_integer = type(value) is int  # not a boolean, which Python and YAML spell differently
+    if is_plain_text or is_integer:
         return [f"{key}: {value}"]
     if _has_children(value):
         return [f"{key}:", *_indent(_lines(value))]
     # Dump the value under the dummy key "k", then put the real key in its place.
     first, *others = _dump_with_pyyaml({"k": value})
-    return [key + first[1:], *others]
+    return [key + first.removeprefix("k"), *others]
 
 
 def _indent(lines: list[str]) -> list[str]:
@@ -198,7 +214,7 @@ def _dump_with_pyyaml(value: Any) -> list[str]:
     text = yaml.dump(value, Dumper=_dumper(), sort_keys=False, allow_unicode=True, width=100_000)
     # Write invisible characters as escapes. They occur only in double-quoted strings here, where YAML decodes escapes.
     text = _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
-    # Three dots mark the end of the document only on a line of their own.
+    # PyYAML may end the document with a line "...", which must not appear in the middle of the file.
     return text.removesuffix("\n").removesuffix("\n...").split("\n")
 
 
@@ -242,19 +258,24 @@ def spec_diff(name: str, before: job_pb2.JobSpec, after: job_pb2.JobSpec, old: s
 
     Of payloads and webhook URLs, it shows only whether they are present or have changed, because diffs get shared.
     """
-    hidden = without_secrets(before), without_secrets(after, before)
-    return diff(dump(spec_fields(hidden[0])), dump(spec_fields(hidden[1])), name, old, new)
+    before_text = dump(spec_fields(without_secrets(before)))
+    after_text = dump(spec_fields(without_secrets(after, before)))
+    return diff(before_text, after_text, name, old, new)
 
 
 def without_secrets(spec: job_pb2.JobSpec, before: job_pb2.JobSpec | None = None) -> job_pb2.JobSpec:
     """Return a copy with placeholders for the payload and webhook URLs. They show which differ from ``before``."""
     copy = type(spec)()
     copy.CopyFrom(spec)
-    for (message, name), (earlier, _) in zip(_secret_fields(copy), _secret_fields(before or spec), strict=True):
-        if value := getattr(message, name):
-            earlier_value = getattr(earlier, name)
-            placeholder = HIDDEN_CHANGED if earlier_value and earlier_value != value else HIDDEN
-            setattr(message, name, placeholder.encode() if isinstance(value, bytes) else hide_url(value, placeholder))
+    earlier_values = {name: getattr(message, name) for message, name in _secret_fields(before or spec)}
+    for message, name in _secret_fields(copy):
+        value = getattr(message, name)
+        if not value:
+            continue
+        has_changed = earlier_values[name] and earlier_values[name] != value
+        placeholder = HIDDEN_CHANGED if has_changed else HIDDEN
+        hidden = placeholder.encode() if name == "payload" else hide_url(value, placeholder)
+        setattr(message, name, hidden)
     return copy
 
 

@@ -68,7 +68,9 @@ class _Parser:
             if depth >= DEPTH_MAX:
                 raise YamlError(self._line, f"nested deeper than {DEPTH_MAX} levels")
             return self._container(Mapping(self._line) if first == "{" else Items(self._line), depth + 1)
-        literal = _LITERAL.match(self._text, self._at) or self._fail("a value")
+        literal = _LITERAL.match(self._text, self._at)
+        if literal is None:
+            self._fail("a value")
         self._at = literal.end()
         return Text(self._line, NODE_WEIGHT + len(literal[0]), text=literal[0], plain=True)
 
@@ -104,6 +106,7 @@ class _Parser:
         try:
             text, self._at = _DECODER.raw_decode(self._text, self._at)
         except json.JSONDecodeError as error:
+            # The message leads up to a position, as in "Unterminated string starting at".
             problem = error.msg.removesuffix(" at").removesuffix(" starting").lower()
             raise JsonSyntaxError(error.lineno, f"not JSON: {problem} in column {error.colno}") from None
         if _SURROGATE.search(text):
@@ -118,7 +121,8 @@ class _Parser:
         return found
 
     def _fail(self, expected: str) -> NoReturn:
-        found = self._text[self._at : self._at + QUOTED_MAX].splitlines()
-        column = self._at - self._text.rfind("\n", 0, self._at)
-        where = f"in column {column}, but found {found[0]!r}" if found else "before the end of the file"
+        next_lines = self._text[self._at : self._at + QUOTED_MAX].splitlines()
+        previous_newline = self._text.rfind("\n", 0, self._at)  # -1 on the first line
+        column = self._at - previous_newline
+        where = f"in column {column}, but found {next_lines[0]!r}" if next_lines else "before the end of the file"
         raise JsonSyntaxError(self._line, f"not JSON: expected {expected} {where}")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from sidecar.files.job_fields import Fields, Report
-from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node
+from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, as_list
 
 if TYPE_CHECKING:
     from tenure.v1 import limit_pb2
@@ -54,9 +54,10 @@ def _read_limit(item: Mapping, default_tenant: str, report: Report) -> limit_pb2
     limit = limit_pb2.Limit(name=name or "", source=report.file)
     if not is_fleet_limit:
         limit.tenant = own_tenant or default_tenant
-    if trusted := entries.pop("trusted_tenants", None):
-        nodes = trusted.value.items if isinstance(trusted.value, Items) else [trusted.value]
-        limit.trusted_tenants.extend(fields.text(Entry(each.line, each), "trusted_tenants") or "" for each in nodes)
+    if "trusted_tenants" in entries:
+        trusted = entries.pop("trusted_tenants")
+        for node in as_list(trusted.value):
+            limit.trusted_tenants.append(fields.text(Entry(node.line, node), "trusted_tenants") or "")
         if not is_fleet_limit:
             report.add(trusted.line, "only a limit of the fleet can trust tenants: add 'fleet: true'")
     fields.fill(limit.bounds, entries, path="", where="a limit", elsewhere={})
@@ -68,4 +69,6 @@ def fields_of(limit: limit_pb2.Limit) -> dict[str, Any]:
     fields: dict[str, Any] = {"name": limit.name}
     fields |= {"tenant": limit.tenant} if limit.tenant else {"fleet": True}
     fields |= {field.name: most for field, most in limit.bounds.ListFields()}
-    return fields | ({"trusted_tenants": list(limit.trusted_tenants)} if limit.trusted_tenants else {})
+    if limit.trusted_tenants:
+        fields["trusted_tenants"] = list(limit.trusted_tenants)
+    return fields

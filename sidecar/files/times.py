@@ -78,13 +78,17 @@ def is_duration(text: str) -> bool:
 def _suggest_duration(text: str) -> str:
     """Suggest a valid spelling of a duration, such as ``5m`` for ``5 min``. Return "" if there is no suggestion."""
     plain = "".join(text.lower().split())
-    if iso := _ISO_DURATION.fullmatch(plain):  # such as PT1H30M
-        plain = "".join(filter(None, iso.groups()))
-    short = re.sub(r"[a-z]+", lambda found: UNIT_WORDS.get(found[0], found[0]), plain)
+    iso = _ISO_DURATION.fullmatch(plain)
+    if iso:
+        plain = "".join(filter(None, iso.groups()))  # "pt1h30m" becomes "1h30m"
+    short = re.sub(r"[a-z]+", lambda word: UNIT_WORDS.get(word[0], word[0]), plain)  # "5min" becomes "5m"
     if is_duration(short):
         return short
-    part = _FRACTION.fullmatch(short)  # such as 1.5h
-    ms = round(float(part[1]) * UNITS_MS[part[2]]) if part else 0
+    fraction = _FRACTION.fullmatch(short)  # such as "1.5h"
+    if fraction is None:
+        return ""
+    amount, unit = fraction.groups()
+    ms = round(float(amount) * UNITS_MS[unit])
     return write_duration(ms) if ms else ""
 
 
@@ -109,8 +113,8 @@ def parse_moment(text: str, zone: str | None) -> int:
         naive = datetime.fromisoformat(f"{found['day']}T{clock}")
     except ValueError as error:
         raise ValueError(f"{text!r} is not a time: {error}") from error
-    # Take three digits after the point: ".5" is 500 ms.
-    millis = int((found["fraction"] or ".0")[1:4].ljust(3, "0"))
+    decimals = (found["fraction"] or "").removeprefix(".")
+    millis = int(decimals[:3].ljust(3, "0"))  # ".5" is 500 ms
     local_ms = (naive - EPOCH) // timedelta(milliseconds=1) + millis
 
     if found["offset"] is not None:
@@ -134,13 +138,15 @@ def _check_range(ms: int, text: str) -> int:
 
 
 def _offset_ms(offset: str) -> int:
+    """Convert a UTC offset such as "Z", "+02", "+0200" or "-02:30" to milliseconds."""
     if offset in "Zz":
         return 0
     hours = int(offset[1:3])
     minutes = int(offset[3:].lstrip(":") or 0)
     if hours > 23 or minutes > 59:
         raise ValueError(f"{offset!r} is not an offset, as in +02:00")
-    return (hours * 60 + minutes) * (-60_000 if offset[0] == "-" else 60_000)
+    sign = -1 if offset.startswith("-") else 1
+    return sign * (hours * 60 + minutes) * 60_000
 
 
 def _local_to_utc(local_ms: int, name: str, text: str) -> int:
@@ -150,14 +156,15 @@ def _local_to_utc(local_ms: int, name: str, text: str) -> int:
     """
     from sidecar.scheduling.zones import zone
 
-    found = zone(name)
-    old = found.offset_ms(local_ms - DAY_MS)
-    new = found.offset_ms(local_ms + DAY_MS)
-    # An offset fits if it is really in force at the UTC time that it gives.
-    fitting = sorted(local_ms - offset for offset in {old, new} if found.offset_ms(local_ms - offset) == offset)
+    rules = zone(name)
+    offset_before = rules.offset_ms(local_ms - DAY_MS)
+    offset_after = rules.offset_ms(local_ms + DAY_MS)
+    candidates = sorted({local_ms - offset_before, local_ms - offset_after})
+    # A candidate fits if it converts back to the given local time.
+    fitting = [utc_ms for utc_ms in candidates if utc_ms + rules.offset_ms(utc_ms) == local_ms]
     if not fitting:
         message = f"{text!r} does not exist in {name}: a clock change skips it"
-        raise SkippedTimeError(message, local_ms - new, local_ms - old)
+        raise SkippedTimeError(message, from_ms=local_ms - offset_after, until_ms=local_ms - offset_before)
     if len(fitting) > 1:
         both = " or ".join(rfc3339(each, name) for each in fitting)
         raise ValueError(f"{text!r} occurs twice in {name}: specify which one, {both}")

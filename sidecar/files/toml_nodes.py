@@ -25,7 +25,7 @@ _TOKEN = re.compile(
     r"""|'''(?:[^']++|'(?!''))*+'{0,5}|'[^'\n]*+'?|#[^\n]*|[][{}=,.\n]|[^][{}=,.\s#"']+""",
     re.DOTALL,
 )
-_POSITION = re.compile(r" \(at (?:line (\d+), (column \d+)|end of document)\)$")
+_POSITION = re.compile(r" \(at (?:line (?P<line>\d+), (?P<column>column \d+)|end of document)\)$")
 
 
 def parse(text: str) -> tuple[list[Node], list[YamlError]]:
@@ -45,10 +45,10 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
 
 def _locate_syntax_error(text: str, error: ValueError) -> YamlError:
     # tomllib gives the position only in its message. Without one, blame the last line.
-    at = _POSITION.search(str(error))
-    if at and at[1]:
-        line = int(at[1])
-        column = f" in {at[2]}"
+    position = _POSITION.search(str(error))
+    if position and position["line"]:
+        line = int(position["line"])
+        column = f" in {position['column']}"
     else:
         line = text.rstrip().count("\n") + 1
         column = ""
@@ -103,28 +103,31 @@ class _Locator:
         self._token = "\n"
         self._line = 1
         self._lines: dict[KeyPath, int] = {}
-        self._lengths: Counter[KeyPath] = Counter()  # the length of each array of tables
+        self._array_lengths: Counter[KeyPath] = Counter()  # the length of each array of tables
 
     def locate(self) -> dict[KeyPath, int]:
         """Return the line of each path. A statement is ``key = value``, a [table] or an [[array of tables]]."""
         table: KeyPath = ()
         while self._skip("\n"):
-            if self._token != "[":
+            if self._token == "[":
+                table = self._header()
+            else:
                 self._pair(table)
-                continue
-
-            # A header, which names the table of the pairs that follow.
-            self._advance()
-            is_array = self._token == "["
-            self._skip("[")
-            table = self._key(())
-            if is_array:
-                # Each [[header]] appends a table to its array. The path ends with that table's index.
-                self._lengths[table] += 1
-                table = (*table, self._lengths[table] - 1)
-                self._lines[table] = self._line
-            self._skip("]")
         return self._lines
+
+    def _header(self) -> KeyPath:
+        """Consume ``[table]`` or ``[[array]]``, and return the path of the table that the next pairs belong to."""
+        self._advance()
+        is_array = self._token == "["
+        self._skip("[")
+        table = self._key(path=())
+        if is_array:  # Each [[array]] appends one table to the array.
+            index = self._array_lengths[table]
+            self._array_lengths[table] += 1
+            table = (*table, index)
+            self._lines[table] = self._line
+        self._skip("]")
+        return table
 
     def _advance(self) -> None:
         self._token, self._line = next(self._tokens, ("", self._line))
@@ -138,10 +141,11 @@ class _Locator:
     def _key(self, path: KeyPath) -> KeyPath:
         """Consume a dotted key below ``path``, record the line of each part, and return the full path."""
         while self._skip(".") not in ("=", "]", ""):
-            if path in self._lengths:  # a key below an array of tables belongs to its latest table
-                path = (*path, self._lengths[path] - 1)
+            if path in self._array_lengths:  # a key below an array of tables belongs to its latest table
+                path = (*path, self._array_lengths[path] - 1)
             # Let tomllib decode a quoted part, so that it equals the key in the parsed document.
-            part = tomllib.loads(f"k={self._token}")["k"] if self._token[0] in "\"'" else self._token
+            is_quoted = self._token.startswith(('"', "'"))
+            part = tomllib.loads(f"k={self._token}")["k"] if is_quoted else self._token
             path = (*path, part)
             self._lines.setdefault(path, self._line)
             self._advance()
@@ -150,27 +154,27 @@ class _Locator:
     def _pair(self, table: KeyPath) -> None:
         """Consume ``key = value`` in a table."""
         path = self._key(table)
-        self._advance()
+        self._advance()  # past "="
         self._value(path)
 
     def _value(self, path: KeyPath) -> None:
         """Consume a value, and record the lines of the items or keys inside it."""
         self._lines.setdefault(path, self._line)
         opening = self._token
-        position = 0
         if opening not in ("[", "{"):
             # A scalar can span several tokens, as 1.5 does.
             while self._token not in (",", "]", "}", "\n", ""):
                 self._advance()
             return
-        self._advance()
+        self._advance()  # past the opening bracket
+        position = 0
         while self._skip(",", "\n") not in ("]", "}", ""):
             if opening == "{":
                 self._pair(path)
             else:
                 self._value((*path, position))
                 position += 1
-        self._advance()
+        self._advance()  # past the closing bracket
 
 
 def _build(value: Any, path: KeyPath, line: int, lines: dict[KeyPath, int]) -> Node:
@@ -184,7 +188,8 @@ def _build(value: Any, path: KeyPath, line: int, lines: dict[KeyPath, int]) -> N
         nodes = {key: _build(item, (*path, key), line, lines) for key, item in value.items()}
         return Mapping(line, entries={key: Entry(node.line, node) for key, node in nodes.items()})
     text = _format_scalar(value, line)
-    return Text(line, NODE_WEIGHT + len(text), text=text, plain=isinstance(value, int | _Float))
+    is_number_or_boolean = isinstance(value, int | _Float)  # YAML writes these without quotes, or "plain".
+    return Text(line, NODE_WEIGHT + len(text), text=text, plain=is_number_or_boolean)
 
 
 def _format_scalar(value: Any, line: int) -> str:

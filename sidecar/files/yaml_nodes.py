@@ -7,6 +7,7 @@ caller decides how to interpret text. Tags are rejected, so no objects are ever 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
@@ -21,6 +22,10 @@ NODES_MAX = 600_000
 NODE_WEIGHT = 16
 DEPTH_MAX = 64
 MERGE = "<<"
+# Python's int() and float() also accept underscores and non-ASCII digits, which must stay text here. By default, int()
+# rejects more than 4,300 digits.
+_INTEGER = re.compile(r"-?[0-9]{1,3999}")
+_LIKE_A_FLOAT = re.compile(r"-?[.0-9][0-9.eE+-]*")
 
 
 class YamlError(ValueError):
@@ -68,6 +73,11 @@ class Entry:
     merged: bool = False
 
 
+def as_list(node: Node) -> list[Node]:
+    """Return the items of a list. Any other node stands for a list with that one item."""
+    return node.items if isinstance(node, Items) else [node]
+
+
 def decode(content: bytes) -> str:
     """Return the text of a file. Raise YamlError if it is too large or not text."""
     if len(content) > BYTES_MAX:
@@ -111,8 +121,8 @@ class _Composer:
         self.problems: list[YamlError] = []
         self._yaml = yaml
         self._anchors: dict[str, Node | None] = {}  # None while the anchored node is still being parsed
-        self._open: list[tuple[Node, str | None]] = []
-        self._keys: list[Text | None] = []  # for each open mapping, the key whose value comes next
+        self._open: list[tuple[Node, str | None]] = []  # the unfinished lists and mappings, with their anchors
+        self._pending_keys: list[Text | None] = []  # for each open mapping, the key whose value comes next
         self._root: Node | None = None
         self._nodes = 0
 
@@ -131,7 +141,7 @@ class _Composer:
             elif isinstance(event, yaml.SequenceEndEvent | yaml.MappingEndEvent):
                 node, anchor = self._open.pop()
                 if isinstance(node, Mapping):
-                    self._keys.pop()
+                    self._pending_keys.pop()
                 self._complete(node, anchor)
 
     def _node(self, event: Any) -> None:
@@ -156,10 +166,11 @@ class _Composer:
 
         if len(self._open) >= DEPTH_MAX:
             raise YamlError(line, f"nested deeper than {DEPTH_MAX} levels")
-        mapping = isinstance(event, yaml.MappingStartEvent)
-        self._open.append((Mapping(line) if mapping else Items(line), event.anchor))
-        if mapping:
-            self._keys.append(None)  # A key comes next.
+        if isinstance(event, yaml.MappingStartEvent):
+            self._open.append((Mapping(line), event.anchor))
+            self._pending_keys.append(None)  # A key comes next.
+        else:
+            self._open.append((Items(line), event.anchor))
 
     def _resolve_alias(self, anchor: str, line: int) -> Node:
         if anchor not in self._anchors:
@@ -180,7 +191,7 @@ class _Composer:
         if not self._open:
             self._root = node
             return
-        parent = self._open[-1][0]
+        parent, _ = self._open[-1]
         parent.take(node)
         if parent.weight > WEIGHT_MAX:
             raise YamlError(line, f"with its aliases expanded this is larger than {WEIGHT_MAX} bytes")
@@ -193,13 +204,13 @@ class _Composer:
 
     def _entry(self, parent: Mapping, node: Node, line: int) -> None:
         """Take the next node of a mapping. Nodes alternate between a key, which is kept for later, and its value."""
-        key = self._keys[-1]
+        key = self._pending_keys[-1]
         if key is None:
             if not isinstance(node, Text):
                 raise YamlError(line, "a key must be text; is the file a template that must be rendered first?")
-            self._keys[-1] = node
+            self._pending_keys[-1] = node
             return
-        self._keys[-1] = None
+        self._pending_keys[-1] = None
         if key.text == MERGE and key.plain:
             self._merge(parent, node, line)
             return
@@ -215,7 +226,7 @@ class _Composer:
 
     def _merge(self, parent: Mapping, node: Node, line: int) -> None:
         """Merge mappings into ``parent``. Earlier mappings take precedence, and the parent's own keys override all."""
-        for source in node.items if isinstance(node, Items) else [node]:
+        for source in as_list(node):
             if not isinstance(source, Mapping):
                 raise YamlError(line, f"{MERGE} takes a mapping, or a list of mappings")
             for name, entry in source.entries.items():
@@ -243,27 +254,27 @@ def value(node: Node) -> Any:
 
 def _parse_scalar(node: Text) -> Any:
     """Interpret an unquoted scalar by the YAML 1.2 core schema, in which ``no`` is text."""
-    text = node.text
     folded = node.text.lower()
     if folded in ("", "~", "null"):
         return None
     if folded in ("true", "false"):
         return folded == "true"
+    return _parse_number(node)
 
-    digits = text.lstrip("+-")
-    has_leading_zero = digits[:1] == "0" and digits[1:2].isdigit()
-    if has_leading_zero or text[:1] == "+":
+
+def _parse_number(node: Text) -> Any:
+    """Return an unquoted scalar as an int or a float, or as text if it is no number. Reject ``.inf`` and ``.nan``."""
+    text = node.text
+    unsigned = text.lstrip("+-")
+    has_leading_zero = unsigned.startswith("0") and unsigned[1:2].isdigit()
+    if has_leading_zero or text.startswith("+"):
         return text  # not a JSON number; probably a postcode or a phone number, so keep every character
-    signs = len(text) - len(digits)
-    # Python's int() and float() also accept underscores and non-ASCII digits, which must stay text here.
-    if signs <= 1 and digits and digits.isascii() and "_" not in digits:
-        # By default, Python's int() rejects more than 4,300 digits.
-        if digits.isdigit() and len(digits) < 4_000:
-            return int(text)
-        if digits[0] in ".0123456789" and set(digits) <= set("0123456789.eE+-"):
-            return _float(node)
-    if folded.lstrip("+-") in (".inf", ".nan"):
+    if unsigned.lower() in (".inf", ".nan"):
         _reject_number(node)
+    if _INTEGER.fullmatch(text):
+        return int(text)
+    if _LIKE_A_FLOAT.fullmatch(text):
+        return _float(node)
     return text
 
 
@@ -273,7 +284,9 @@ def _float(node: Text) -> Any:
         number = float(node.text)
     except ValueError:
         return node.text
-    return number if abs(number) != float("inf") else _reject_number(node)
+    if abs(number) == float("inf"):
+        _reject_number(node)
+    return number
 
 
 def _reject_number(node: Text) -> NoReturn:

@@ -47,8 +47,8 @@ else:
         try:
             return import_module(f"tenure.{name}")
         except ModuleNotFoundError as error:
-            lacks_dependency = error.name != f"tenure.{name}"
-            if lacks_dependency:
+            submodule_lacks_dependency = error.name != f"tenure.{name}"
+            if submodule_lacks_dependency:
                 raise
 
         # The name is no submodule, so load all public names at once.

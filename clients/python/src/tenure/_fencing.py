@@ -36,9 +36,10 @@ def fence_name(right: Right) -> str:
     of an older, still valid run to be rejected.
     """
     if isinstance(right, Run):
-        own = f"/{right.due_wall_ms}.{right.sequence}" if right.may_overlap else ""
-        return f"{right.tenant}/{right.job}{own}"
-    return f"{state_of(unwrap_lease(right)).connection.options.tenant}/lease/{right.name}"
+        occurrence = f"/{right.due_wall_ms}.{right.sequence}" if right.may_overlap else ""
+        return f"{right.tenant}/{right.job}{occurrence}"
+    tenant = state_of(unwrap_lease(right)).connection.options.tenant
+    return f"{tenant}/lease/{right.name}"
 
 
 def effect_key(right: Right, key: str) -> str:
@@ -59,7 +60,8 @@ def run_without_loop(call: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine without an event loop. The coroutine must use a blocking client, so that it never suspends."""
     try:
         call.send(None)
-    except StopIteration as end:
-        return cast(T, end.value)
+    except StopIteration as returned:
+        return cast(T, returned.value)
+    # The coroutine has suspended, so it needs an event loop.
     call.close()
     raise TypeError("this connection or function is asynchronous: use the function without _sync, and await it")

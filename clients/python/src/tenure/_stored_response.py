@@ -56,8 +56,11 @@ class StoredResponse:
 
 def status_of(value: object) -> int:
     """Return the status of an HTTP response, or 0 if the value is not a response."""
-    packages = {kind.__module__.partition(".")[0] for kind in type(value).__mro__ if kind.__name__.endswith("Response")}
-    if packages.isdisjoint(_LIBRARIES) and not isinstance(value, StoredResponse):
+    # Recognize classes such as `httpx.Response` by name, so that no HTTP library has to be imported.
+    response_classes = [kind for kind in type(value).__mro__ if kind.__name__.endswith("Response")]
+    packages = {kind.__module__.partition(".")[0] for kind in response_classes}
+    is_from_http_library = not packages.isdisjoint(_LIBRARIES)
+    if not is_from_http_library and not isinstance(value, StoredResponse):
         return 0
     status = getattr(value, "status_code", None) or getattr(value, "status", None)
     return status if isinstance(status, int) else 0
@@ -67,19 +70,20 @@ def error_for(response: Any) -> Exception:
     """Return the error that the response's library raises for its status, so that the caller can catch it as usual."""
     try:
         getattr(response, "raise_for_status", lambda: None)()
-    except Exception as error:  # noqa: BLE001  each library has its own
-        if not isinstance(error, RuntimeError):  # httpx raises that for a response without a request
-            return error
+    except RuntimeError:
+        pass  # httpx cannot build its status error for a response that has no request.
+    except Exception as error:  # noqa: BLE001  each library has its own error class
+        return error
     return ErrorResponse(response)
 
 
 def summarize_response(value: object) -> StoredResponse | None:
-    """Return the storable part of an HTTP response, or None if the value is not a response."""
+    """Return the storable part of an HTTP response, or None for a `StoredResponse` or any other value."""
     status = status_of(value)
     if not status or isinstance(value, StoredResponse):
         return None
-    # Read the body from private attributes. The public ones would consume a streamed body before the caller can read
-    # it.
+    # The public attributes would consume a streamed body before the caller can read it. A body that was already read
+    # is in `_content` (requests, httpx) or in `_body` (aiohttp, urllib3).
     body = getattr(value, "_content", None) or getattr(value, "_body", None)
     is_storable = isinstance(body, bytes) and len(body) <= BODY_BYTES_MAX
     return StoredResponse(status, body if is_storable else None)

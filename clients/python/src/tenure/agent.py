@@ -124,7 +124,7 @@ class _LazyClient:
         self.handed_out = False  # user code has a reference to the client and may use it at any time
         self._borrowers: set[object] = set()
         self.attached = False
-        self._override = addresses.override
+        self._address_override = addresses.override
         self.rejection: errors.TenureError | None = None
         self._opening: asyncio.Task[None] | None = None
         self.connection.io_thread.post(self._open)
@@ -154,27 +154,32 @@ class _LazyClient:
         self._opening.result()
 
     async def ready_for(self, wait: float) -> None:
-        """Like `ready`, for a lease that may take ``wait`` seconds. Without a wait, ``connect_timeout`` applies."""
+        """Wait until connected, for a lease that may wait ``wait`` seconds. With 0, ``connect_timeout`` applies."""
         if not wait:
             await self.ready()
             return
         warning = self.connection.spawn(self.warn_while_waiting("a lease is"))
         try:
             async with self.state.leases.waits.until_shutdown():
-                with suppress(errors.ConnectError):
-                    await self.ready(wait)
-                # Even the shortest wait lets the first dial finish.
-                while not self.attached and not self.connection.is_unreachable:
-                    with suppress(errors.ConnectError):
-                        await self.ready(REACHABLE_POLL_S)
+                await self._wait_for_dial(wait)
         except errors.ClientClosed as error:
+            # A rejection by the sidecar closes the client, and is then the real cause.
             raise self.rejection or error from None
         finally:
             warning.cancel()
         if not self.attached:
             raise self.rejection or self.connection.not_reached(round(wait, 2))
 
+    async def _wait_for_dial(self, wait: float) -> None:
+        """Wait until connected or for ``wait`` seconds, but at least until the first dial has succeeded or failed."""
+        with suppress(errors.ConnectError):
+            await self.ready(wait)
+        while not self.attached and not self.connection.is_unreachable:
+            with suppress(errors.ConnectError):
+                await self.ready(REACHABLE_POLL_S)
+
     async def warn_while_waiting(self, subject: str) -> None:
+        """Log warnings until connected. ``subject`` starts their sentence, such as "a lease is"."""
         interval = WARN_AFTER_S
         # Ignore a rejection by the sidecar here, because the waiting call raises it.
         with suppress(errors.TenureError):
@@ -187,7 +192,7 @@ class _LazyClient:
 
     @contextmanager
     def borrowed(self) -> Iterator[None]:
-        """Keep a fork from closing the client during a call, which the session does not see if it is unary."""
+        """Mark the client as in use, so that a fork does not close it. `idle` cannot detect a unary call otherwise."""
         borrower = object()
         self._borrowers.add(borrower)
         try:
@@ -199,11 +204,14 @@ class _LazyClient:
     def usable(self) -> bool:
         """True if the agent may keep using this client. Otherwise its next call opens a new one."""
         orphaned = self.connection.orphaned
-        redirected = self._override is not addresses.override  # by a test
-        return self.open and not orphaned and self.rejection is None and not redirected
+        redirected_by_test = self._address_override is not addresses.override
+        if not self.open or orphaned or redirected_by_test:
+            return False
+        return self.rejection is None
 
     @property
     def open(self) -> bool:
+        """True unless the client is closing or closed, or was inherited from the parent of a forked process."""
         return self.connection.owner.is_current and self.state.closed is None
 
     @property
@@ -271,9 +279,9 @@ class Agent(AgentCalls):
 
     # ---- connecting --------------------------------------------------------------------------------------------
 
-    def _begin(self, loop: asyncio.AbstractEventLoop | None) -> _LazyClient:
+    def _get_or_open(self, loop: asyncio.AbstractEventLoop | None) -> _LazyClient:
         """Return the client of this event loop. If there is none, start connecting one without waiting."""
-        with _opening:
+        with _opening_lock:
             opened = self._opened.get(loop)
             if opened is None or not opened.usable:
                 forks.mark_used()
@@ -294,12 +302,12 @@ class Agent(AgentCalls):
         unusable = {loop: opened for loop, opened in list(self._opened.items()) if not opened.usable}
         for loop, opened in unusable.items():
             del self._opened[loop]
-            if opened.open:  # a test has redirected the address, so the old connection must not be used
+            if opened.open:  # for example, after a test has redirected the address
                 opened.connection.io_thread.post(opened.state.begin_close)
 
     async def _reach(self, wait: float = 0.0) -> _LazyClient:
-        """Return the client of this event loop once it is connected. ``wait`` is that of a lease, if any."""
-        opened = self._begin(asyncio.get_running_loop())
+        """Return this event loop's client once it is connected. Wait ``wait`` seconds, or ``connect_timeout`` if 0."""
+        opened = self._get_or_open(asyncio.get_running_loop())
         if not opened.attached:
             await opened.connection.io_thread.run_async(lambda: opened.ready_for(wait))
         return opened
@@ -314,7 +322,7 @@ class Agent(AgentCalls):
         return opened.client
 
     def _reach_sync(self, wait: float = 0.0) -> SyncClient:
-        opened = self._begin(None)
+        opened = self._get_or_open(None)
         if not opened.attached:
             opened.connection.io_thread.run(lambda: opened.ready_for(wait))
         return SyncClient(opened.client)
@@ -322,12 +330,13 @@ class Agent(AgentCalls):
     def connect_sync(self) -> SyncClient:
         """Return the connected synchronous client that all threads share. See `connect`."""
         client = self._reach_sync()
-        self._opened[None].handed_out = True
+        shared_by_threads = self._opened[None]
+        shared_by_threads.handed_out = True
         return client
 
     @asynccontextmanager
     async def _borrow(self) -> AsyncIterator[Client]:
-        opened = self._begin(asyncio.get_running_loop())
+        opened = self._get_or_open(asyncio.get_running_loop())
         with opened.borrowed():
             if not opened.attached:
                 await opened.connection.io_thread.run_async(opened.ready)
@@ -335,7 +344,7 @@ class Agent(AgentCalls):
 
     @contextmanager
     def _borrow_sync(self) -> Iterator[SyncClient]:
-        opened = self._begin(None)
+        opened = self._get_or_open(None)
         with opened.borrowed():
             if not opened.attached:
                 opened.connection.io_thread.run(opened.ready)
@@ -349,10 +358,10 @@ class Agent(AgentCalls):
 
     async def _shut_down(self) -> None:
         """Close this loop's client. Unless another loop still serves, also interrupt the leases of other threads."""
-        own = asyncio.get_running_loop()
-        others = [opened for loop, opened in list(self._opened.items()) if loop is not own and opened.usable]
-        is_last_to_serve = not self._lifespans and not any(opened.state.worker.busy for opened in others)
-        if is_last_to_serve:
+        this_loop = asyncio.get_running_loop()
+        others = [opened for loop, opened in list(self._opened.items()) if loop is not this_loop and opened.usable]
+        another_loop_serves = bool(self._lifespans) or any(opened.state.worker.busy for opened in others)
+        if not another_loop_serves:
             for opened in others:
                 opened.connection.io_thread.post(opened.state.leases.interrupt)
         await self.close()
@@ -379,16 +388,19 @@ class Agent(AgentCalls):
         self, name: str, define: JobOptions, decorator: Callable[[Client], JobDecorator]
     ) -> JobDecorator:
         """Return a decorator that registers a handler with the clients of all event loops, open now or later."""
-        own = job_name(name, self._tenant)
+        job = job_name(name, self._tenant)
         with ShortTraceback():
-            spec = handler_spec(own, define) if define else None
+            spec = handler_spec(job, define) if define else None
 
         def register(function: Handler) -> None:
-            self._handlers.add(own, function)
+            def register_with(client: Client) -> object:
+                return decorator(client)(function)
+
+            self._handlers.add(job, function)
             if spec is not None:
-                remember_spec(function, own, spec)
-            self._jobs[own] = lambda client: decorator(client)(function)  # `_begin` calls this for each later client.
-            self._register_with_open_clients(own)
+                remember_spec(function, job, spec)
+            self._jobs[job] = register_with  # `_register_handlers` calls this for each client that opens later.
+            self._register_with_open_clients(job)
 
         return JobDecorator(register)
 
@@ -415,7 +427,7 @@ class Agent(AgentCalls):
         ``slots`` defaults to the agent's. Raises a TenureError if the sidecar rejects the agent, for example because
         its tenant does not exist.
         """
-        opened = self._begin(asyncio.get_running_loop())
+        opened = self._get_or_open(asyncio.get_running_loop())
         served = "jobs" if self._jobs else "leaders"
         waiting = asyncio.create_task(opened.warn_while_waiting(f"the {served} of {self.name} are"))
         try:
@@ -449,7 +461,7 @@ class Agent(AgentCalls):
         ``async with agent.lifespan():``.
         """
         loop = asyncio.get_running_loop()
-        self._begin(loop)
+        self._get_or_open(loop)
         # Applications on one event loop share the work. The first one starts it, and the last one ends it.
         lifespan = self._lifespans.setdefault(loop, _Lifespan())
         lifespan.applications += 1
@@ -470,12 +482,13 @@ class Agent(AgentCalls):
         if opened is not None:
             opened.state.worker.hand_over()
         lifespan.stop.set()
-        cancelled = None
+        cancellation = None
         if lifespan.serving is not None:
-            cancelled = await wait_uninterrupted(lifespan.serving, lifespan.serving.cancel)
+            # If this task is cancelled, pass the cancellation on to the serving task, and keep waiting for its end.
+            cancellation = await wait_uninterrupted(lifespan.serving, cancelled=lifespan.serving.cancel)
         await self._shut_down()
-        if cancelled is not None:
-            raise cancelled
+        if cancellation is not None:
+            raise cancellation
 
     async def _work_with_retries(self, stop: asyncio.Event) -> None:
         """Serve jobs until ``stop`` is set. Retry after errors, so that they never stop the application."""
@@ -504,7 +517,7 @@ class Agent(AgentCalls):
         name = leader_name(name)
 
         def register(function: Handler) -> None:
-            with _opening:
+            with _opening_lock:
                 check_function(name, function, self._leaders.get(name))
                 # A redefinition, as after a module reload, keeps the `Leader` that the clients already have, and only
                 # replaces its function.
@@ -546,14 +559,14 @@ class Agent(AgentCalls):
         """
 
         def apply(function: Callable[P, T]) -> Callable[P, T]:
-            idempotency, for_begin = _split_idempotent_options(key, **options)
+            idempotency, begin_options = _split_idempotent_options(key, **options)
 
             async def begin(name: str, fingerprint: bytes) -> BeginResult:
                 opened = await self._reach()
-                return await opened.client.begin(name, fingerprint=fingerprint, **for_begin)
+                return await opened.client.begin(name, fingerprint=fingerprint, **begin_options)
 
             def begin_sync(name: str, fingerprint: bytes) -> SyncBeginResult:
-                return self._reach_sync().begin(name, fingerprint=fingerprint, **for_begin)
+                return self._reach_sync().begin(name, fingerprint=fingerprint, **begin_options)
 
             if returns_awaitable(function):
                 return cast(Callable[P, T], decorate(idempotency, begin, function))
@@ -606,46 +619,48 @@ class AgentLease:
         self._agent = agent
         self._name = name
         self._options = options
-        self._context: LeaseContext | None = None
-        self._sync: AbstractContextManager[SyncLease] | None = None
+        self._async_block: LeaseContext | None = None
+        self._sync_block: AbstractContextManager[SyncLease] | None = None
 
     @property
     def _wait(self) -> float:
         return durations.seconds(self._options.get("wait", 0.0), "wait")
 
     def _deduct_time_since(self, started_at: float) -> LeaseOptions:
-        """Return the options with the part of the wait that connecting has left."""
-        if self._wait >= durations.LONGEST:
+        """Return the options, with ``wait`` reduced by the time spent on connecting."""
+        waits_forever = self._wait >= durations.LONGEST
+        if waits_forever:
             return self._options
-        return {**self._options, "wait": max(started_at + self._wait - time.monotonic(), 0.0)}
+        deadline = started_at + self._wait
+        return {**self._options, "wait": max(deadline - time.monotonic(), 0.0)}
 
     async def __aenter__(self) -> Lease:
         started_at = time.monotonic()
         client = (await self._agent._reach(self._wait)).client
-        _reject_reentry("lease", self._context or self._sync)
-        self._context = client.lease(self._name, **self._deduct_time_since(started_at))
-        return await self._context.__aenter__()
+        _reject_reentry("lease", self._async_block or self._sync_block)
+        self._async_block = client.lease(self._name, **self._deduct_time_since(started_at))
+        return await self._async_block.__aenter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._context is not None
-        await self._context.__aexit__(kind, error, trace)
+        assert self._async_block is not None
+        await self._async_block.__aexit__(kind, error, trace)
 
     def __enter__(self) -> SyncLease:
         if asyncio._get_running_loop() is not None:
             raise TypeError("'with' would block this event loop: async with agent.lease(name) as lease")
         started_at = time.monotonic()
         client = self._agent._reach_sync(self._wait)
-        _reject_reentry("lease", self._context or self._sync)
-        self._sync = client.lease(self._name, **self._deduct_time_since(started_at))
-        return self._sync.__enter__()
+        _reject_reentry("lease", self._async_block or self._sync_block)
+        self._sync_block = client.lease(self._name, **self._deduct_time_since(started_at))
+        return self._sync_block.__enter__()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._sync is not None
-        self._sync.__exit__(kind, error, trace)
+        assert self._sync_block is not None
+        self._sync_block.__exit__(kind, error, trace)
 
 
 class AgentGuard(NeedsAsyncWith):
@@ -674,14 +689,14 @@ class AgentGuard(NeedsAsyncWith):
 # ---- forks -----------------------------------------------------------------------------------------------------
 
 _agents: weakref.WeakSet[Agent] = weakref.WeakSet()
-_opening = threading.Lock()
+_opening_lock = threading.Lock()
 
 
 def _before_fork() -> None:
     """Close idle clients. gRPC shuts down with the last client, so that the child can start it again."""
     for agent in list(_agents):
         for loop, opened in list(agent._opened.items()):
-            # Closing waits for the I/O thread, so that thread cannot do it.
+            # Skip a fork that the I/O thread makes itself. Closing waits for that thread, which would block.
             if opened.usable and opened.idle and not opened.connection.io_thread.is_current:
                 agent._opened.pop(loop)
                 _close_in_time(opened)
@@ -693,9 +708,9 @@ def _close_in_time(opened: _LazyClient) -> None:
 
 
 def _after_fork_in_child() -> None:
-    global _opening
+    global _opening_lock
     # Replace the lock. If another thread held it during the fork, it would stay locked forever in the child.
-    _opening = threading.Lock()
+    _opening_lock = threading.Lock()
 
 
 if hasattr(os, "register_at_fork"):

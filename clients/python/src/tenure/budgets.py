@@ -26,7 +26,7 @@ __all__ = ["Account", "Reservation"]
 log = logging.getLogger("tenure")
 
 WARNINGS_MAX = 100
-# The causes of an unconfirmed cost with which the call has not failed.
+# These causes leave a cost unconfirmed although the provider has answered the call.
 ANSWERED = ("no_usage", "background")
 
 
@@ -35,7 +35,7 @@ class Reservation:
 
     __slots__ = (
         "_account",
-        "_entry",
+        "_call_entry",
         "_model",
         "_open",
         "_price",
@@ -59,7 +59,7 @@ class Reservation:
             raise errors.InvalidArgument("pass the maximum cost of the call: run.reserve(usd=..., tokens=...)")
         self._run = run
         self._account = account_of(run)
-        self._entry = run.calls.current()
+        self._call_entry = run.calls.current()
         self._price = price
         self._model = model
         self._wait = wait
@@ -101,18 +101,19 @@ class Reservation:
         """End the reservation with its whole amount unconfirmed. ``answered`` means that the call has not failed."""
         self._require_open()
         self._account.count_cause(cause)
-        self._end(self._usd_micros, self._tokens, in_doubt=True, failed=not (answered or cause in ANSWERED))
+        was_answered = answered or cause in ANSWERED
+        self._end(self._usd_micros, self._tokens, in_doubt=True, failed=not was_answered)
 
     def _require_open(self) -> None:
         if not self._open:
             raise RuntimeError("settle a reservation once, inside its with block. run.spend(...) adds further cost")
 
-    def _end(self, usd_micros: int | None = None, tokens: int | None = None, **marks: bool) -> None:
-        """Charge a cost, by default none, and free the reserved amount. ``marks`` are the flags of `Account.charge`."""
+    def _end(self, usd_micros: int | None = None, tokens: int | None = None, **flags: bool) -> None:
+        """Close the reservation, and charge the given cost instead. ``flags`` are ``in_doubt`` and ``failed``."""
         self._open = False
         self._requests.is_open = False
         self._charge(
-            usd_micros, tokens, freed_usd_micros=self._usd_micros or 0, freed_tokens=self._tokens or 0, **marks
+            usd_micros, tokens, freed_usd_micros=self._usd_micros or 0, freed_tokens=self._tokens or 0, **flags
         )
 
     def _charge(
@@ -121,14 +122,15 @@ class Reservation:
         tokens: int | None,
         freed_usd_micros: int = 0,
         freed_tokens: int = 0,
-        **marks: bool,
+        **flags: bool,
     ) -> None:
-        self._account.charge(usd_micros, tokens, freed_usd_micros, freed_tokens, **marks)
-        self._entry.charge(usd_micros, tokens)
+        self._account.charge(usd_micros, tokens, freed_usd_micros, freed_tokens, **flags)
+        self._call_entry.charge(usd_micros, tokens)
 
     def _try_open(self) -> bool:
         """Open the reservation if the run's allowance covers it. Return False if `_take_more` is needed."""
-        if self._open is not None:
+        was_entered_before = self._open is not None
+        if was_entered_before:
             raise RuntimeError("a reservation can only be entered once: call run.reserve(...) in each with statement")
         self._run.raise_if_cancelled()
         self._open = self._account.take(self._usd_micros, self._tokens)
@@ -140,7 +142,7 @@ class Reservation:
         """Open the reservation with a larger allowance from the cluster. Free it if the run has stopped meanwhile."""
         # The wait must end before the run times out, because a timeout would use up an attempt.
         wait = min(seconds(self._wait, "wait"), self._run.remaining() / 2)
-        with self._run.calls.waiting("budget", self._entry):
+        with self._run.calls.waiting("budget", self._call_entry):
             await self._account.take_more(self._usd_micros, self._tokens, wait)
         self._open = True
         self._requests.is_open = True
@@ -152,17 +154,18 @@ class Reservation:
 
     async def __aenter__(self) -> Reservation:
         if not self._try_open():
-            await self._account.connection.io_thread.run_async(self._take_more, self._end)
+            await self._account.connection.io_thread.run_async(self._take_more, undo=self._end)
         return self
 
     def __enter__(self) -> Reservation:
         if asyncio._get_running_loop() is not None:
             raise TypeError("'with' could block this event loop: async with run.reserve(...)")
         if not self._try_open():
-            self._account.connection.io_thread.run(self._take_more, self._end)
+            self._account.connection.io_thread.run(self._take_more, undo=self._end)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
+        """End a reservation that the block has not settled: free it if nothing was billed, else count it in full."""
         if not self._open:
             return
         if error is not None and self._requests.cost_nothing(error):
@@ -179,8 +182,10 @@ class Reservation:
 
 async def open_for_request(reservation: Reservation, driver: Driver) -> None:
     """Open a reservation for a single request. Unlike a plain ``with``, this can also block in an event loop."""
-    # A reservation records the later requests of its context, so this one gets a copy of the context.
-    if not copy_context().run(reservation._try_open):
+    # An open reservation watches all later HTTP requests of the context that opened it. Open it in a copy of the
+    # context, so that it does not see the caller's other requests.
+    is_within_allowance = copy_context().run(reservation._try_open)
+    if not is_within_allowance:
         await driver.io(reservation._account.connection.io_thread, reservation._take_more, reservation._end)
 
 
@@ -205,13 +210,14 @@ def amounts(
             warn_unreadable(type(usage).__name__, errors.format_error(error))
     if tokens is not None:
         used_tokens = validate_tokens(tokens)
-    # A bare count of tokens does not tell input from output, so it counts at the highest price.
     if usd is not None:
-        usd_micros = micros(usd)
-    elif usd_micros is None and used_tokens is not None and price is not None:
-        usd_micros = price.most(used_tokens)
-    elif usd_micros is None and used_tokens is not None and model is not None:
-        usd_micros = highest_cost(model, used_tokens)
+        return micros(usd), used_tokens
+    if usd_micros is None and used_tokens is not None:
+        # A bare count of tokens does not tell input from output, so it counts at the highest price.
+        if price is not None:
+            usd_micros = price.most(used_tokens)
+        elif model is not None:
+            usd_micros = highest_cost(model, used_tokens)
     return usd_micros, used_tokens
 
 

@@ -71,6 +71,7 @@ IN_FLIGHT_MAX = 1_000
 PAGE_SIZE = 500
 STALENESS_MIN = 1.0
 STALENESS_MAX = 3_600.0
+_SIDECAR_GRACE_MS = 1_000  # the sidecar's default for `disconnect_grace_ms`
 
 
 class ConnectOptions(TypedDict, total=False):
@@ -197,10 +198,9 @@ def _staleness(given: Seconds | None) -> float | None:
 
 
 def _grace_ms(ttl_ms: int, grace_ms: int | None) -> int | None:
+    """Return the disconnect grace period to request, which never exceeds the TTL. None means the sidecar's default."""
     if grace_ms is None:
-        # The grace period must not exceed the TTL. Use the sidecar's default of 1,000 ms (None) only if the TTL is at
-        # least that long.
-        return ttl_ms if ttl_ms < 1_000 else None
+        return ttl_ms if ttl_ms < _SIDECAR_GRACE_MS else None
     if not 0 <= grace_ms <= ttl_ms:
         raise ValueError(f"disconnect_grace_ms must be 0 to ttl_ms ({ttl_ms}), not {grace_ms}")
     return grace_ms
@@ -213,7 +213,7 @@ class Connecting(NeedsAsyncWith):
 
     def __init__(self, options: Options, session: bool) -> None:
         self._options = options
-        self._session = session
+        self._with_session = session
         self._client: Client | None = None
 
     def __await__(self) -> Generator[Any, None, Client]:
@@ -222,12 +222,13 @@ class Connecting(NeedsAsyncWith):
     async def _open(self) -> Client:
         forks.mark_used()
         io_thread = loop.current()
-        opened_in = None if io_thread.is_current else asyncio.get_running_loop()
-        return await io_thread.run_async(lambda: self._open_on_io_thread(opened_in), abandon)
+        # `connect_sync` calls this on the I/O thread, for a caller that has no event loop.
+        caller_loop = None if io_thread.is_current else asyncio.get_running_loop()
+        return await io_thread.run_async(lambda: self._open_on_io_thread(caller_loop), undo=abandon)
 
-    async def _open_on_io_thread(self, opened_in: asyncio.AbstractEventLoop | None) -> Client:
-        client = Client(Connection(self._options, opened_in), self._session)
-        if self._session:
+    async def _open_on_io_thread(self, caller_loop: asyncio.AbstractEventLoop | None) -> Client:
+        client = Client(Connection(self._options, caller_loop), self._with_session)
+        if self._with_session:
             try:
                 await client._connection.open(self._options.connect_timeout)
             except BaseException:
@@ -407,6 +408,7 @@ class Client(JobCalls):
         return lease_info(response.lease, response.read.revision)
 
     async def _read_lease(self, kind: Kind[Any, Any], request: Any, timeout: Seconds | None) -> Any:
+        """Send a read over the session's stream, or as a unary call if the client has no session."""
         if self._state.with_session:
             return await self._connection.call(kind, lambda: request, timeout=self._state.timeout(timeout))
         return await self._ask(lease_pb2_grpc.LeaseServiceStub, request, timeout)

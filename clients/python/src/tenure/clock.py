@@ -71,8 +71,12 @@ class ClusterClock:
 
     def observe(self, sent_at: float, cluster_ms: int) -> None:
         """Record that cluster time was at most ``cluster_ms`` at ``sent_at``. Ignore 0, which means unknown."""
-        # Keep the observation that gives the later bound, because that one is more precise.
-        if cluster_ms > 0 and sent_at >= self.earliest(cluster_ms, sent_at):
+        if cluster_ms <= 0:
+            return
+        # Each observation gives a lower bound for the moment at which cluster time reaches `cluster_ms`. The new bound
+        # is `sent_at`. Keep the later of the two bounds, which is more precise.
+        known_bound = self.earliest(cluster_ms, now=sent_at)
+        if sent_at >= known_bound:
             self._best = (sent_at, cluster_ms)
 
     def earliest(self, cluster_ms: int, now: float) -> float:
@@ -80,7 +84,9 @@ class ClusterClock:
         if self._best is None:
             return float("-inf")
         sent_at, observed_ms = self._best
-        return sent_at + (cluster_ms - observed_ms) / 1000 - abs(now - sent_at) * self.DRIFT
+        cluster_elapsed_s = (cluster_ms - observed_ms) / 1000
+        possible_drift_s = abs(now - sent_at) * self.DRIFT
+        return sent_at + cluster_elapsed_s - possible_drift_s
 
 
 class Validity:
@@ -92,7 +98,7 @@ class Validity:
         self.cancel_margin_ms = cancel_margin_ms
         self._renewed_until = float("-inf")
         self._cut_at: float | None = None  # the first disconnect that may have shortened the session
-        self._suspected_at = float("-inf")  # the most recent disconnect
+        self._last_disconnect_at = float("-inf")
 
     def renewed(self, sent_at: float, ttl_ms: int) -> None:
         """Record that a renewal sent at ``sent_at`` was confirmed. A late confirmation never moves the expiry back.
@@ -100,7 +106,7 @@ class Validity:
         Only the session's current stream receives confirmations. A confirmed renewal that was sent after the last
         disconnect therefore proves that the session was not shortened.
         """
-        if sent_at > self._suspected_at:
+        if sent_at > self._last_disconnect_at:
             self._cut_at = None
         self._renewed_until = max(self._renewed_until, sent_at + ttl_ms / 1000 - margin(ttl_ms))
 
@@ -115,11 +121,12 @@ class Validity:
         """Record that a stream broke at ``at``. The sidecar may have shortened the session to its grace period."""
         if self._cut_at is None:
             self._cut_at = at
-        self._suspected_at = at
+        self._last_disconnect_at = at
 
     def sidecar_gone(self, at: float) -> None:
         """Record that the sidecar's process exited at ``at``. That disconnect did not shorten the session."""
-        if self._cut_at == self._suspected_at == at:  # No other disconnect can have shortened the session.
+        was_only_disconnect = self._cut_at == at and self._last_disconnect_at == at
+        if was_only_disconnect:  # Any other disconnect may still have shortened the session.
             self._cut_at = None
 
     @property
@@ -128,6 +135,7 @@ class Validity:
 
     @property
     def _cut_until(self) -> float:
+        """The end of the grace period after a disconnect, less the margin. Infinity if the session was not cut."""
         if self._cut_at is None:
             return float("inf")
         return self._cut_at + self.grace_ms / 1000 - margin(self.grace_ms)
@@ -140,13 +148,16 @@ class Validity:
     def describe_remaining(self, at: float) -> str:
         """Describe the time left. A sidecar's exit, which lifts the grace period, may be noticed only later."""
         text = f"up to {max(self._renewed_until - at, 0.0):.1f} s"
-        if self.safe_until < self._renewed_until:
+        grace_period_ends_first = self.safe_until < self._renewed_until
+        if grace_period_ends_first:
             text += f" ({max(self.safe_until - at, 0.0):.1f} s unless the sidecar has exited)"
         return text
 
     @property
     def cancel_at(self) -> float:
         """The time at which to cancel a ``with`` block, so that it can clean up while it still holds the lease."""
-        lead = self.cancel_margin_ms / 1000
-        lead_in_grace = min(lead, self.grace_ms / 2000)  # at most half of the grace period
-        return min(self._renewed_until - lead, self._cut_until - lead_in_grace)
+        cleanup_s = self.cancel_margin_ms / 1000
+        half_grace_s = self.grace_ms / 2000
+        before_ttl_ends = self._renewed_until - cleanup_s
+        before_grace_ends = self._cut_until - min(cleanup_s, half_grace_s)
+        return min(before_ttl_ends, before_grace_ends)

@@ -69,8 +69,8 @@ def parse_milliseconds(time: Seconds, field: str, most: int) -> int:
     """Convert a duration like `milliseconds`, but treat a number without a unit as milliseconds."""
     if isinstance(time, str) and time.isdecimal():
         time = int(time)
-    # `seconds` is called here to reject an invalid number as it was given, before it is scaled.
-    if isinstance(time, (int, float)) and seconds(time, field):
+    if isinstance(time, (int, float)):
+        seconds(time, field)  # Validate the number before scaling it, so that an error quotes the caller's value.
         time = min(time, LONGEST * 1000) / 1000
     return milliseconds(time, field, most)
 

@@ -57,9 +57,9 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
     attempts get that exception too. If a result exceeds 900,000 bytes or
     cannot be stored, it is still returned and a warning is logged. Outside a run, the function is simply called.
     """
-    # With only options, the function comes later. A static or class method must be unwrapped first.
+    # `function` is None if the decorator is written with options. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
-        return _defer(function, functools.partial(step, name=name, key=key))
+        return _decorate_indirectly(function, functools.partial(step, name=name, key=key))
     declared = Definition(function, "step", name, key)
 
     async def perform(
@@ -79,18 +79,20 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         identity = _identify(run, definition, args, kwargs)
         parent = current_call.get()
         source = "key" if definition.has_key else "arguments"
-        inside = "" if parent is None else call_id(parent.key)
-        group = f"{definition.name}/{identity.digest}/{inside}"  # shared by the identical calls that are numbered
+        parent_id = "" if parent is None else call_id(parent.key)
+        group = f"{definition.name}/{identity.digest}/{parent_id}"  # identical calls are numbered within this group
 
         # Calls that look identical but do different work could get each other's results in a replay.
         first_caller = run.callers.setdefault(group, identity.caller)
-        if difference := first_caller.difference(identity.caller, is_step=True):
+        difference = first_caller.difference(identity.caller, is_step=True)
+        if difference:
             message = f"step {definition.name!r} was not called, because {difference}"
             raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
         numbers = (parent or run.root).numbers
 
         def key_of(number: int) -> str:
-            return run.key(f"step-{digest_step(definition.name, source, identity.serialized, inside, number)[:32]}")
+            digest = digest_step(definition.name, source, identity.serialized, parent_id, number)
+            return run.key(f"step-{digest[:32]}")
 
         # The journal groups identical calls under the first one's key, and gives each its number.
         first_key = key_of(0)
@@ -99,11 +101,12 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         number = turn.take_number(numbers, group)
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
-            made = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
-            made.turn = turn
-            return ids.resolve(await made.run(driver))
+            this_step = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
+            this_step.turn = turn
+            return ids.resolve(await this_step.run(driver))
         except BaseException:
-            if turn.has_number:  # The handler's next try is then the same step, and not a further one.
+            # Free the failed call's number, so that a retry by the handler counts as the same step.
+            if turn.has_number:
                 numbers.release(group, number)
             raise
 
@@ -166,15 +169,15 @@ def effect(
     """
     _check_effect_options(key, approval, scope)
 
-    # With only options, the function comes later. A static or class method must be unwrapped first.
+    # `function` is None if the decorator is written with options. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
-        return _defer(
+        return _decorate_indirectly(
             function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope)
         )
     declared = Definition(function, "effect", name, key)
     owner_loss = owner_loss_of(in_doubt)
-    # Annotations may name classes that are defined later.
-    adapted = functools.cache(lambda: effect_options(function, owner_loss))
+    # Read the function's annotations at its first call, because they may name classes that are defined later.
+    load_options = functools.cache(lambda: effect_options(function, owner_loss))
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
@@ -201,23 +204,24 @@ def effect(
         if (call.name, identity.digest) in run.mutated:
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
 
-        def check() -> None:
+        def check_arguments_unchanged() -> None:
             if _digest_now(definition, args, kwargs) != identity.digest:
                 raise _changed_arguments(run, call, "another task has changed them since the call")
 
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
-        is_needed = functools.partial(approval, *args, **kwargs) if callable(approval) else approval
-        asked = Approval(run, call, is_needed, functools.partial(definition.list_arguments, args, kwargs))
-        # A rejection still counts after a deploy has removed the option.
+        needs_approval = functools.partial(approval, *args, **kwargs) if callable(approval) else approval
+        request = Approval(run, call, needs_approval, functools.partial(definition.list_arguments, args, kwargs))
+        # An approver's rejection still counts after a deploy has removed `approval=` from the decorator.
         may_have_decision = approval or run.decisions
-        options = adapted()
+        options = load_options()
         bound = bind(ids.marking(function), args, kwargs)
-        made = Effect(run, call, identity.caller, options, bound, lookup, asked if may_have_decision else None)
-        made.arguments = functools.partial(function, *args, **kwargs)
+        this_effect = Effect(run, call, identity.caller, options, bound, lookup, request if may_have_decision else None)
+        this_effect.arguments = functools.partial(function, *args, **kwargs)
         try:
-            return ids.resolve(await made.run(driver, check))
+            return ids.resolve(await this_effect.run(driver, check_arguments_unchanged))
         finally:
             # If the function has changed its arguments, a repeat with the same objects would look like a new effect.
+            # Remember the changed arguments, so that such a repeat is rejected above.
             if call.has_begun:
                 digest_after = _digest_now(definition, args, kwargs)
                 if digest_after != identity.digest:
@@ -253,7 +257,8 @@ def once(
             raise _outside_a_run(name, "tenure.once")
         given = signature.bind(*args, **kwargs)
         given.apply_defaults()
-        caller = Caller(function, captured_by(function), given.arguments.pop("self", None))
+        instance = given.arguments.pop("self", None)  # `self` is not part of the effect's identity.
+        caller = Caller(function, captured_by(function), instance)
         which = None if key is None else key(*args, **kwargs)
         policy = once_policy(in_doubt, classify, other_errors)
         bound = bind(function, args, kwargs)
@@ -273,11 +278,12 @@ def _check_effect_options(key: Key, approval: Needed, scope: str) -> None:
         raise errors.InvalidArgument(message, facts={"field": "key"})
 
 
-def _defer(method: Any, decorate: Callable[[Any], Any]) -> Any:
-    """Return the decorator itself, or apply it to the function inside a static method or a class method."""
+def _decorate_indirectly(method: Any, decorate: Callable[[Any], Any]) -> Any:
+    """Return ``decorate`` if there is no function yet. Otherwise decorate the function in a static or class method."""
     if method is None:
         return decorate
-    return type(method)(decorate(method.__func__))
+    method_type = type(method)  # staticmethod or classmethod
+    return method_type(decorate(method.__func__))
 
 
 def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable[..., Any]:
@@ -297,18 +303,23 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
         if run is None:
             return coroutine
-        find_trail()  # Another task may await the call, and would not know whose it is.
+        # Create the calling task's trail now. If a new task awaits the call, as in `asyncio.gather`, it inherits this
+        # trail, which tells the journal where the call was made.
+        find_trail()
         return run.unawaited.track(coroutine, f"{name}(...)")
 
-    # An adapter does not wrap such a tool again. `functools.wraps` passes the mark on to outer decorators.
+    # This mark tells the framework adapters that a tool is already a step or an effect, and needs no further wrapper.
+    # `functools.wraps` passes the mark on to outer decorators.
     call_sync.__tenure__ = True  # type: ignore[attr-defined]
     call_async.__tenure__ = True  # type: ignore[attr-defined]
     # An async function may hide behind a decorator, or be the ``__call__`` of an object.
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
-    return as_coroutine_function(call_async) if any(map(inspect.iscoroutinefunction, forms)) else call_sync
+    is_async = any(map(inspect.iscoroutinefunction, forms))
+    return as_coroutine_function(call_async) if is_async else call_sync
 
 
 def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
+    """Return a call's identity. Reject arguments that cannot be compared, or that contain a call without ``await``."""
     try:
         run.unawaited.reject([args, kwargs])
         return definition.identify(args, kwargs)

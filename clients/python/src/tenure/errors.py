@@ -421,7 +421,10 @@ _BY_CODE: dict[int, type[TenureError]] = {
 
 def too_large(request: Message, limit: int) -> TooLarge:
     """Build the error for an oversized request. The error names the request's largest field."""
-    sizes = {field.name: type(request)(**{field.name: value}).ByteSize() for field, value in request.ListFields()}
+    sizes = {}
+    for field, value in request.ListFields():
+        only_this_field = type(request)(**{field.name: value})
+        sizes[field.name] = only_this_field.ByteSize()
     name = max(sizes, key=sizes.__getitem__)
     message = f"{name} has {sizes[name]:,} bytes, and the limit is {limit:,}. The request was not sent"
     return TooLarge(message, reason="FIELD_TOO_LARGE", facts={"field": name, "limit": str(limit)})
@@ -432,12 +435,7 @@ def from_detail(
 ) -> TenureError:
     """Build the error for a gRPC status code and the sidecar's error detail, which may be missing."""
     detail = detail or error_pb2.ErrorDetail()
-    # If the error detail has no outcome, the status did not come from the sidecar's own code. The call may then have
-    # taken effect, unless it is read-only.
-    is_definite = detail.outcome == error_pb2.OUTCOME_DEFINITE
-    if read_only and detail.outcome == error_pb2.OUTCOME_UNSPECIFIED:
-        is_definite = code != grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
-    base: type[TenureError] = Definite if is_definite else Indefinite
+    base: type[TenureError] = Definite if _is_definite(code, detail, read_only) else Indefinite
     chosen = _BY_REASON.get(detail.reason) or _BY_CODE.get(code, base)
     if not issubclass(chosen, base):  # The class must never contradict the outcome.
         chosen = base
@@ -447,6 +445,18 @@ def from_detail(
         facts=detail.facts,
         retry_delay=detail.retry_delay_ms / 1000,
     )
+
+
+def _is_definite(code: int, detail: error_pb2.ErrorDetail, read_only: bool) -> bool:
+    """Return whether a failed call is known to have had no effect."""
+    if detail.outcome != error_pb2.OUTCOME_UNSPECIFIED:
+        return detail.outcome == error_pb2.OUTCOME_DEFINITE
+    # The status did not come from the sidecar's own code, so a write may have taken effect.
+    if not read_only:
+        return False
+    # A read has no effect, but its timeout must still be an OperationTimeout, which is indefinite.
+    timed_out = code == grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
+    return not timed_out
 
 
 class _RpcError(Protocol):

@@ -58,7 +58,8 @@ def incomparable(function: Callable[..., Any]) -> list[str]:
     hints = type_hints(function)
     found = []
     for name, parameter in inspect.signature(function).parameters.items():
-        kind = get_origin(hints.get(name)) or hints.get(name)
+        annotation = hints.get(name)
+        kind = get_origin(annotation) or annotation  # `list` for `list[int]`
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         is_required = parameter.default is parameter.empty and not is_variadic
         if is_required and isinstance(kind, type) and not _can_be_compared(kind):
@@ -70,11 +71,13 @@ def _can_be_compared(kind: type) -> bool:
     """Return whether instances of a class can be fingerprinted. Return True for abstract classes and protocols."""
     if issubclass(kind, _NOT_COMPARED):
         return False
-    open_to_all = kind in (object, Any) or inspect.isabstract(kind) or getattr(kind, "_is_protocol", False)
-    return open_to_all or issubclass(kind, _COMPARED) or _has_fields(kind)
+    if kind in (object, Any) or inspect.isabstract(kind) or getattr(kind, "_is_protocol", False):
+        return True  # The annotation does not reveal the argument's real class.
+    return issubclass(kind, _COMPARED) or _has_fields(kind)
 
 
 def _has_fields(kind: type) -> bool:
+    """Return whether a class is a dataclass or a pydantic model."""
     return dataclasses.is_dataclass(kind) or callable(getattr(kind, "model_dump", None))
 
 
@@ -83,7 +86,8 @@ def _canonical(value: object, exclude: frozenset[str], path: str) -> object:
     if value is None or isinstance(value, (bool, int, str)):
         return value
     if isinstance(value, float):
-        return int(value) if value.is_integer() and abs(value) <= _EXACT_FLOAT_MAX else value
+        is_exact_integer = value.is_integer() and abs(value) <= _EXACT_FLOAT_MAX
+        return int(value) if is_exact_integer else value
     if isinstance(value, Mapping):
         return _canonical_mapping(value, exclude, path)
     if isinstance(value, Sequence) and not isinstance(value, _NOT_COMPARED):
@@ -93,8 +97,8 @@ def _canonical(value: object, exclude: frozenset[str], path: str) -> object:
     if isinstance(value, _AS_TEXT):
         return str(value)
     if _has_fields(type(value)):
-        names = [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else []
-        names = names or list(getattr(type(value), "model_fields", ()))
+        dataclass_names = [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else []
+        names = dataclass_names or list(getattr(type(value), "model_fields", ()))  # pydantic's fields
         return _canonical_mapping({name: getattr(value, name) for name in names}, exclude, path)
     raise TypeError(f"{path or 'payload'}: {type(value).__name__} has no canonical form; pass a JSON-like value")
 
@@ -105,7 +109,7 @@ def _canonical_mapping(value: Mapping[Any, object], exclude: frozenset[str], pat
         if not isinstance(key, str):
             # JSON would turn the key 1 into "1", which would give two different payloads the same fingerprint.
             raise TypeError(f"{path or 'payload'}: keys must be strings, not {type(key).__name__}")
-        below = f"{path}.{key}" if path else key
-        if below not in exclude:
-            result[key] = _canonical(item, exclude, below)
+        item_path = f"{path}.{key}" if path else key
+        if item_path not in exclude:
+            result[key] = _canonical(item, exclude, item_path)
     return result

@@ -240,14 +240,17 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
     # Most options map directly to one field.
     spec = job_pb2.JobSpec(schedule=_schedule(options))
     for name, value in options.items():
-        if path := _PATHS.get(name):
-            _set_plain(spec.retry if path.startswith("retry.") else spec, path, name, value)
+        if name in _PATHS:
+            path = _PATHS[name]
+            message = spec.retry if path.startswith("retry.") else spec
+            _set_plain(message, path, name, value)
 
     # The others are collections, or need a conversion.
     _set_collections(spec, options)
     if "expected_by" in options:
-        by = options["expected_by"]
-        _set(spec, "expected_by", "expected_by", by.isoformat("minutes") if isinstance(by, time) else by)
+        expected_by = options["expected_by"]
+        time_of_day = expected_by.isoformat("minutes") if isinstance(expected_by, time) else expected_by
+        _set(spec, field="expected_by", name="expected_by", value=time_of_day)
     if "canary" in options:
         with _name_option_in_errors("canary", options["canary"]):
             spec.canary.CopyFrom(job_pb2.Canary(**options["canary"]))
@@ -285,9 +288,9 @@ def _approval(options: ApprovalOptions) -> job_pb2.ApprovalPolicy:
         raise TypeError(f"approval must be a dict with some of {', '.join(known)}, not {format_value(options)}")
     policy = job_pb2.ApprovalPolicy()
     for field in policy.DESCRIPTOR.fields:
-        path = f"approval.{field.name}"
-        name = option_of(path)
-        key = name.removeprefix("approval.")
+        path = f"approval.{field.name}"  # such as "approval.within_ms"
+        name = option_of(path)  # "approval.within"
+        key = name.removeprefix("approval.")  # "within"
         if key in options:
             _set_plain(policy, path, name, options.get(key))
     return policy
@@ -295,15 +298,17 @@ def _approval(options: ApprovalOptions) -> job_pb2.ApprovalPolicy:
 
 def _set_plain(message: Any, path: str, name: str, value: Any) -> None:
     """Set a duration, choice, number, text or flag. ``path`` is its field within JobSpec, and ``name`` its option."""
-    field = message.DESCRIPTOR.fields_by_name[path.rpartition(".")[2]]
+    _, _, field_name = path.rpartition(".")
+    field = message.DESCRIPTOR.fields_by_name[field_name]
     if field.enum_type is not None:
         value = _choice(name, value, field.enum_type)
     elif path.endswith("_ms"):
-        value = milliseconds(value, name, RANGES[path][1])
+        value = milliseconds(value, name, most=RANGES[path][1])
     _set(message, field.name, name, value)
 
 
 def _set(message: Any, field: str, name: str, value: object) -> None:
+    """Set a protobuf field. An error names the job option ``name`` instead of the field."""
     with _name_option_in_errors(name, value):
         setattr(message, field, value)
 
@@ -324,7 +329,8 @@ def _describe_type(name: str, value: object) -> str:
     """Return the words that complete "NAME must be ..." for a value that protobuf has rejected."""
     annotation = get_type_hints(JobOptions).get(name, str)
     if annotation is int:
-        return "a smaller number" if type(value) is int else "a whole number"
+        has_overflowed = type(value) is int  # Protobuf rejects an int only if it does not fit the field.
+        return "a smaller number" if has_overflowed else "a whole number"
     if name in _TYPE_DESCRIPTIONS:
         return _TYPE_DESCRIPTIONS[name]
     return "True or False" if annotation is bool else "text"
@@ -338,7 +344,7 @@ def _suggest_options(name: str, known: list[str]) -> list[str]:
 
 def _schedule(options: JobOptions) -> job_pb2.Schedule:
     schedule = job_pb2.Schedule()
-    _set(schedule, "zone", "zone", options.get("zone", ""))
+    _set(schedule, field="zone", name="zone", value=options.get("zone", ""))
     exclude = options.get("exclude", ())
     with _name_option_in_errors("exclude", exclude):
         schedule.exclude.extend([exclude] if isinstance(exclude, str) else map(str, exclude))
@@ -365,9 +371,9 @@ def _set_schedule_kind(schedule: job_pb2.Schedule, options: JobOptions) -> None:
     elif isinstance(kind, str):
         if kind.strip().lower().startswith("every "):
             interval = kind.strip()[len("every ") :].strip()
-            schedule.interval.every_ms = milliseconds(interval, "schedule", INTERVAL_MS[1])
+            schedule.interval.every_ms = milliseconds(interval, "schedule", most=INTERVAL_MS[1])
         else:
-            _set(schedule, "cron", "schedule", kind)
+            _set(schedule, field="cron", name="schedule", value=kind)
     elif isinstance(kind, timedelta):
         schedule.interval.every_ms = round(kind.total_seconds() * 1000)
     else:
@@ -397,12 +403,15 @@ def wall_ms(name: str, time: datetime, zone: str = "") -> int:
 
 def _choice(name: str, value: object, enum: Any) -> int:
     """Return the number of the protobuf enum value with this short name, such as "skip" for OVERLAP_POLICY_SKIP."""
-    prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
-    known = {each.name.removeprefix(prefix).lower(): int(each.number) for each in enum.values[1:]}
-    if not isinstance(value, str) or value not in known:
-        message = f"{name} must be one of {', '.join(known)}, not {format_value(value)}"
-        raise ValueError(message) if isinstance(value, str) else errors.UnsupportedType(message, facts={"field": name})
-    return known[value]
+    unspecified, *choices = enum.values
+    prefix = unspecified.name.removesuffix("UNSPECIFIED")
+    numbers = {each.name.removeprefix(prefix).lower(): int(each.number) for each in choices}
+    if isinstance(value, str) and value in numbers:
+        return numbers[value]
+    message = f"{name} must be one of {', '.join(numbers)}, not {format_value(value)}"
+    if isinstance(value, str):
+        raise ValueError(message)
+    raise errors.UnsupportedType(message, facts={"field": name})
 
 
 @dataclass(frozen=True, slots=True)

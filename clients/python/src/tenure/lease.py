@@ -142,8 +142,8 @@ class Lease:
         again = lease_pb2.AcquireLeaseRequest(name=self.name, capacity=capacity, metadata=metadata)
         granted = await self._connection.call(ACQUIRE, lambda: again, timeout=seconds, session=self._session)
         if granted.token != self.token:  # The lease was lost meanwhile, and this call has acquired it again.
-            other = lease_pb2.ReleaseLeaseRequest(name=self.name, token=granted.token)
-            await self._connection.call(RELEASE, lambda: other, timeout=seconds, session=self._session)
+            release = lease_pb2.ReleaseLeaseRequest(name=self.name, token=granted.token)
+            await self._connection.call(RELEASE, lambda: release, timeout=seconds, session=self._session)
             raise self._not_held()
         _, stored_metadata = await self._fetch_holder(seconds)
         if stored_metadata != metadata:  # An older sidecar ignores the new text.
@@ -199,10 +199,17 @@ class LeaseContext(NeedsAsyncWith):
     async def __aenter__(self) -> Lease:
         if self._scope is not None:
             raise RuntimeError("a lease can only be entered once: call client.lease(...) in each with statement")
-        scope = self._scope = BlockScope("client.lease")
-        lease = self._lease = Lease(await self._acquire(lambda: scope.stop("the lease is about to be lost")))
+        scope = BlockScope("client.lease")
+        self._scope = scope
+
+        def stop_block() -> None:
+            scope.stop("the lease is about to be lost")
+
+        lease = Lease(await self._acquire(stop_block))
+        self._lease = lease
         # The lease may have been lost between its grant and now. The block must then not start.
-        if (lost := lease.lost) is not None:
+        lost = lease.lost
+        if lost is not None:
             await lease._state.leave_block()
             raise lost
         self._block_tasks.add(scope.task)
@@ -226,9 +233,11 @@ class LeaseContext(NeedsAsyncWith):
         finally:
             self._block_tasks.discard(scope.task)
 
-        if lost is None and not scope.stopped:
-            return
-        lost = lost or errors.LeaseLost(lease.name, lease.token, causes.INTERRUPTED)
+        if lost is None:
+            if not scope.stopped:
+                return
+            # The block was stopped in time, so the lease was still held when it was released.
+            lost = errors.LeaseLost(lease.name, lease.token, causes.INTERRUPTED)
         # The block's own exception takes precedence, and only gets a note about the loss.
         if error is None or was_cancelled_by_lease:
             raise lost from error

@@ -68,7 +68,8 @@ class Limit(NeedsAsyncWith):
 
         Raises LimitReached if that would take more than ``wait`` seconds, or if the limit never allows that much.
         """
-        await self._prepare_take(requests, tokens, wait)()
+        take = self._prepare_take(requests, tokens, wait)
+        await take()
 
     def _prepare_take(self, requests: int, tokens: int, wait: Seconds) -> Callable[[], Coroutine[Any, Any, None]]:
         """Return a function that waits until the limit allows the requests and tokens.
@@ -83,7 +84,7 @@ class Limit(NeedsAsyncWith):
         """Wait in the limit's queue in the cluster. ``entry`` is the run's call that is shown as waiting, if any."""
         connection = await self._reach()
         timeout_s = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
-        # The cluster takes the default priority from the run's job.
+        # Without an explicit priority, name the run, so that the cluster uses the priority of its job.
         run_id = entry.log.run.run_id if entry and self._priority is None else ""
         request = limit_pb2.TakeFromLimitRequest(
             tenant=connection.options.tenant,
@@ -118,23 +119,26 @@ class Limit(NeedsAsyncWith):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """If the block raised rate-limit errors, hold this limit for the longest delay that they ask for."""
         if error is None:
             return
-        # Hold this limit for the longest delay that the errors ask for. The mark keeps outer blocks from holding
-        # theirs.
         deferrals = [self._own_deferral(each) for each in errors.flatten_group(error)]
+        # The mark keeps enclosing blocks from holding their limits too. Set it only now, because `_own_deferral`
+        # ignores marked errors.
         mark_left_limit(error)
         longest = max(filter(None, deferrals), key=lambda each: each.after, default=None)
         if longest is not None and longest.after:
             await try_hold(self, longest.after, str(longest))
 
     def _own_deferral(self, error: BaseException) -> Retry | None:
-        """Return the deferral that an error means for this limit, unless it belongs to another limit."""
+        """Return ``error`` as a deferral if it is a rate-limit error that concerns this limit, else None."""
         deferral = error if isinstance(error, Retry) else not_now(error)
-        if deferral is None or not deferral.not_now or belongs_to_block(deferral):
+        if deferral is None or not deferral.not_now:  # an ordinary error, or an ordinary `Retry`
             return None
-        # ``...`` means that the handler has named no limit.
-        return deferral if deferral.limit in (..., self.name) else None
+        if belongs_to_block(deferral):  # An inner limit has already handled the error.
+            return None
+        names_no_limit = deferral.limit is ...
+        return deferral if names_no_limit or deferral.limit == self.name else None
 
 
 class SyncLimit:
@@ -177,7 +181,7 @@ def settings_of(limit: Limit | SyncLimit) -> tuple[str, Seconds, int | None]:
 
 
 async def take_for_run(limit: Limit, entry: Entry) -> None:
-    """Wait as the start of the limit's block does, for a call that is not the current one."""
+    """Wait until the limit allows one request. Meanwhile, the run's call ``entry`` is shown as waiting."""
     await limit._take(requests=1, tokens=limit._tokens, wait=limit._wait, entry=entry)
 
 

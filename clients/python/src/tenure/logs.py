@@ -28,7 +28,8 @@ def log_fields() -> dict[str, str | int]:
 def add_log_fields() -> None:
     """Add the fields of `log_fields` to all records of the ``logging`` module. Outside a run, they are "-" and 0."""
     factory = logging.getLogRecordFactory()
-    if getattr(factory, "func", None) is not _make_record:
+    is_installed = getattr(factory, "func", None) is _make_record  # `func` is the function of the partial below
+    if not is_installed:
         logging.setLogRecordFactory(functools.partial(_make_record, factory))
 
 

@@ -87,7 +87,8 @@ def async_transport(
     meter = _meter(limit, price, options)
     library = _library(options, "AsyncBaseTransport")
     inner = options.get("transport") or library.AsyncHTTPTransport(limits=_pool(library))
-    return _async_class(library, options)(library, meter, inner)
+    transport_class = _async_class(library, options)
+    return transport_class(library, meter, inner)
 
 
 def transport(
@@ -97,24 +98,30 @@ def transport(
     meter = _meter(limit, price, options)
     library = _library(options, "BaseTransport")
     inner = options.get("transport") or library.HTTPTransport(limits=_pool(library))
-    return _sync_class(library, options)(library, meter, inner)
+    transport_class = _sync_class(library, options)
+    return transport_class(library, meter, inner)
 
 
 def _async_class(library: Any, options: Options) -> Any:
+    """Return the class of the async metered transport, as a subclass of the HTTP library's base transport."""
     return bind(AsyncRecordingTransport if options.get("record") else AsyncTransport, library.AsyncBaseTransport)
 
 
 def _sync_class(library: Any, options: Options) -> Any:
+    """Return the class of the blocking metered transport, as a subclass of the HTTP library's base transport."""
     return bind(RecordingTransport if options.get("record") else Transport, library.BaseTransport)
 
 
-def _client(kind: Any, metered: Any, library: Any, meter: Meter, options: Options) -> Any:
-    """Create an HTTP client of the class ``kind``, with each of its transports wrapped in the class ``metered``."""
-    # The timeout keeps its default, because the SDKs then apply their own.
-    made = kind(transport=options.get("transport"), limits=_pool(library), follow_redirects=True)
-    # A client that is given a transport ignores HTTPS_PROXY, so wrap the transports that it has created itself.
-    made._transport = metered(library, meter, made._transport)
-    made._mounts = {pattern: each and metered(library, meter, each) for pattern, each in made._mounts.items()}
+def _client(client_class: Any, transport_class: Any, library: Any, meter: Meter, options: Options) -> Any:
+    """Create an HTTP client, and wrap each of its transports in the metered ``transport_class``."""
+    # Pass no timeout. The SDKs apply their own only to a client that has the default timeout.
+    made = client_class(transport=options.get("transport"), limits=_pool(library), follow_redirects=True)
+    # Passing the metered transport above would make httpx ignore HTTPS_PROXY, so wrap the transports afterwards.
+    # `_transport` is the default one. `_mounts` maps URL patterns to a proxy's transport, or to None for the default.
+    made._transport = transport_class(library, meter, made._transport)
+    for pattern, proxy_transport in made._mounts.items():
+        if proxy_transport is not None:
+            made._mounts[pattern] = transport_class(library, meter, proxy_transport)
     return made
 
 
@@ -173,28 +180,31 @@ def _models(models: object) -> dict[str, str]:
 
 
 def _limit_use(limit: object) -> LimitUse | None:
+    """Convert the argument ``limit`` to the limit's name, the longest wait, and the priority (None for the job's)."""
+    if limit is None:
+        return None
     if isinstance(limit, Limit | SyncLimit):
         return settings_of(limit)
     if isinstance(limit, str) and limit:
         return limit, LIMIT_WAIT_S, None
-    if limit is not None:
-        raise _invalid("limit", "the name of a shared limit, or agent.limit(name)", limit)
-    return None
+    raise _invalid("limit", "the name of a shared limit, or agent.limit(name)", limit)
 
 
 def _library(options: Options, base: str) -> Any:
-    """Import httpx2 or httpx: the one that the options name or that their transport is from, else the SDK's.
+    """Import httpx2 or httpx. The options ``library`` and ``transport`` decide which, or else the loaded SDKs do.
 
-    ``base`` names the class that a given transport must have.
+    ``base`` names the base class that the option ``transport`` must have, such as "AsyncBaseTransport".
     """
     name: str | None = options.get("library")
     if name is not None and name not in LIBRARIES:
         raise _invalid("library", "'httpx2' or 'httpx'", name)
-    if (inner := options.get("transport")) is not None:
-        own = _find_library_of(inner, base)
-        if own is None or name not in (None, own):
+    inner = options.get("transport")
+    if inner is not None:
+        transport_library = _find_library_of(inner, base)
+        contradicts_name = name is not None and name != transport_library
+        if transport_library is None or contradicts_name:
             raise _invalid("transport", f"an instance of {base} of {name or 'httpx2 or httpx'}", inner)
-        name = own
+        name = transport_library
     name = name or _expected_library()
     try:
         return importlib.import_module(name)
@@ -203,15 +213,20 @@ def _library(options: Options, base: str) -> Any:
 
 
 def _find_library_of(inner: object, base: str) -> str | None:
-    """Return the name of the loaded library whose class ``base`` the transport ``inner`` has, or None."""
-    return next((each for each in LIBRARIES if isinstance(inner, getattr(sys.modules.get(each), base, ()))), None)
+    """Return "httpx2" or "httpx" if ``inner`` is an instance of that library's class named ``base``, else None."""
+    for name in LIBRARIES:
+        base_class = getattr(sys.modules.get(name), base, None)  # None unless the library is loaded
+        if base_class is not None and isinstance(inner, base_class):
+            return name
+    return None
 
 
 def _expected_library() -> str:
-    # Older SDKs accept only httpx, although another package may have installed httpx2. Their base modules show that.
-    loaded = [sys.modules.get(f"{sdk}._base_client") for sdk in ("anthropic", "openai")]
-    if any(hasattr(each, "httpx") and not hasattr(each, "httpx2") for each in loaded):
-        return "httpx"
+    """Return "httpx" if a loaded SDK is too old for httpx2. Otherwise return the first library that is installed."""
+    for sdk in ("anthropic", "openai"):
+        base_client = sys.modules.get(f"{sdk}._base_client")  # the module in which the SDK imports its HTTP library
+        if hasattr(base_client, "httpx") and not hasattr(base_client, "httpx2"):
+            return "httpx"
     return next((name for name in LIBRARIES if importlib.util.find_spec(name)), LIBRARIES[0])
 
 

@@ -42,12 +42,13 @@ class _Patient:
     @overload
     def __call__(self, *, limit: str | None) -> _Patient: ...
     def __call__(self, function: F | None = None, *, limit: str | EllipsisType | None = ...) -> F | _Patient:
-        if function is None:
+        if function is None:  # written with an option, as `patient(limit="model")`
             return _Patient(limit)
         if not callable(function):
             message = f"patient takes a function, not {function!r}. To name a limit, write patient(limit=NAME)"
             raise errors.UnsupportedType(message)
-        decorator = self if limit is ... else _Patient(limit)
+        is_limit_given = limit is not ...
+        decorator = _Patient(limit) if is_limit_given else self
         return decorator._decorate(function)
 
     def _decorate(self, function: F) -> F:
@@ -76,13 +77,16 @@ class _Patient:
         deferral = not_now(error)
         if deferral is None:
             # A group can also contain deferrals that its tasks have raised themselves.
-            found = [each for each in map(not_now, errors.flatten_group(error)) if each is not None]
-            has_other_errors = len(found) < len(errors.flatten_group(error))
+            members = errors.flatten_group(error)
+            deferrals = [each for each in map(not_now, members) if each is not None]
+            has_other_errors = len(deferrals) < len(members)
             if has_other_errors:
                 return
-            deferral = max(found, key=lambda each: each.after)
-        # Name this block's limit only for a provider's error that no inner code has assigned to a limit.
-        if deferral.limit is ... and verdict_of(deferral) is not None and not has_left_limit(deferral):
+            deferral = max(deferrals, key=lambda each: each.after)
+        # Assign this block's limit, unless inner code has named a limit or an inner limit has handled the error.
+        is_from_provider = verdict_of(deferral) is not None
+        names_no_limit = deferral.limit is ...
+        if is_from_provider and names_no_limit and not has_left_limit(deferral):
             deferral.limit = self._limit
         raise deferral from error
 

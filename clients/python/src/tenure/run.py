@@ -67,7 +67,8 @@ def _must_be_awaited(method: F) -> F:
         elif method.__name__ == "command":
             description = "run.command(...)"  # Its arguments may be secret.
         else:
-            description = f"run.{method.__name__}({repr(args[0]) if args else '...'})"
+            name = repr(args[0]) if args else "..."  # the name of the step or effect
+            description = f"run.{method.__name__}({name})"
         return run._state.unawaited.track(method(run, *args, **kwargs), description)
 
     return as_coroutine_function(call)  # type: ignore[return-value]
@@ -334,7 +335,8 @@ class Run:
         connection.owner.check()
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
-        # A handler may have caught the error that stops it. Its checkpoint would then skip work that was not done.
+        # A handler may have caught the error of a stop, a hand-over or a wait for approval, and continued. Reject its
+        # checkpoint, which would make the next attempt skip work that was never done.
         self._state.check_not_stopped(Call("", "the checkpoint"))
         if self._state.stopping.stopped_before:
             raise HandedOver("the checkpoint was not saved, because another replica continues the run")
@@ -419,19 +421,20 @@ class Run:
         Pass a provider's ``usage`` object or response, or the amounts ``usd`` and ``tokens``. Once the cluster has
         reported that a budget is exhausted, this records the cost and then raises OverBudget.
         """
+        is_usage_given = usage is not _NO_USAGE
         if usd is None and tokens is None:
-            if usage is _NO_USAGE:
+            if not is_usage_given:
                 raise errors.UnsupportedType("pass the cost: a usage object, usd= or tokens=", facts={"field": "usage"})
             if usage is None:
                 warn_unreadable("None", "a stream has usage only with stream_options={'include_usage': True}")
-        if self._account.has_metered and usage is not _NO_USAGE:
+        if self._account.has_metered and is_usage_given:
             warn_once(
                 "run.spend was given a usage in a run that also uses a metered client. If that client made the call, "
                 "it now counts twice: remove run.spend"
             )
-        cost = amounts(self._account, None if usage is _NO_USAGE else usage, usd, tokens, price, model)
-        self._state.calls.current().charge(*cost)
-        self._account.spend(*cost)
+        usd_micros, used_tokens = amounts(self._account, usage if is_usage_given else None, usd, tokens, price, model)
+        self._state.calls.current().charge(usd_micros, used_tokens)
+        self._account.spend(usd_micros, used_tokens)
 
     @property
     def spent(self) -> Cost:
@@ -519,9 +522,9 @@ class SyncRun(Run):
     @classmethod
     def of(cls, run: Run) -> SyncRun:
         """Return a synchronous view of ``run`` that shares its state."""
-        seen = cls.__new__(cls)
-        seen.__dict__ = run.__dict__
-        return seen
+        view = cls.__new__(cls)
+        view.__dict__ = run.__dict__
+        return view
 
     def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:  # type: ignore[override]
         """Store a state for the next attempt, and block until it is stored. See `Run.checkpoint`."""

@@ -103,7 +103,7 @@ class Guard(NeedsAsyncWith):
         self._switches = switches
         self._job = job
         self._monitor = keeper
-        self._why: errors.TenureError | None = None
+        self._stop_error: errors.TenureError | None = None
         self._scope: BlockScope | None = None
 
     @property
@@ -115,7 +115,7 @@ class Guard(NeedsAsyncWith):
         if self._scope is not None:
             raise RuntimeError("a guard can only be entered once: call client.guard(...) in each with statement")
         scope = self._scope = BlockScope("client.guard")
-        await self._io_thread.run_async(self._enter, lambda _: self._leave())
+        await self._io_thread.run_async(self._enter, undo=lambda _: self._leave())
         scope.enter()
 
     async def _enter(self) -> None:
@@ -137,12 +137,12 @@ class Guard(NeedsAsyncWith):
             return  # a forked child is leaving its parent's block
         was_cancelled_by_guard = self._scope.exit(error)
         self._io_thread.post(self._leave)
-        if self._why is None:  # No switch has stopped the block.
+        if self._stop_error is None:  # No switch has stopped the block.
             return
         # The block's own exception takes precedence, and only gets a note about the switch.
         if error is None or was_cancelled_by_guard:
-            raise self._why from error
-        error.add_note(str(self._why))
+            raise self._stop_error from error
+        error.add_note(str(self._stop_error))
 
     def check_switches(self) -> None:
         """Cancel the block if a switch forbids it to continue."""
@@ -152,8 +152,8 @@ class Guard(NeedsAsyncWith):
 
     def cut(self, why: errors.TenureError) -> None:
         """Cancel the block because of ``why``. Only the first call has an effect."""
-        if self._why is None and self._scope is not None:
-            self._why = why
+        if self._stop_error is None and self._scope is not None:
+            self._stop_error = why
             self._scope.stop(why.message)
 
 

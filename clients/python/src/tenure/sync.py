@@ -81,6 +81,7 @@ class SyncLease:
     @property
     def valid(self) -> bool:
         """True if the holder may act now. The check is cheap and works from any thread."""
+        # A dismissal asks a leader function to stop, even if its lease is still held.
         return self._lease.valid and state_of(self._lease).dismissal is None
 
     @property
@@ -104,6 +105,7 @@ class SyncLease:
 
     @property
     def lost(self) -> errors.LeaseLost | None:
+        # A leader function that was asked to stop (a dismissal) sees its lease as lost, even if it is still held.
         return self._lease.lost or state_of(self._lease).dismissal
 
     def raise_if_lost(self) -> None:
@@ -140,13 +142,17 @@ class SyncLease:
         return self._io_thread.run(lambda: self._lease.transfer(to_session, timeout=timeout))
 
     def __repr__(self) -> str:
-        return f"<Sync{repr(self._lease)[1:]}"
+        return "<Sync" + repr(self._lease).removeprefix("<")
 
 
 def _blocking(
     method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]], *, short_traceback: bool = False
 ) -> Callable[Concatenate[SyncClient, P], T]:
-    """Turn a coroutine method of `Client` into a method of `SyncClient` that waits for the result."""
+    """Turn a coroutine method of `Client` into a method of `SyncClient` that waits for the result.
+
+    The client's frames are removed from the traceback of a rejected job definition. With ``short_traceback``, they are
+    removed from that of every TypeError and ValueError.
+    """
 
     def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
         bound: Callable[P, Coroutine[Any, Any, T]] = getattr(self._client, method.__name__)
@@ -178,7 +184,8 @@ def _copy_description(method: Callable[..., object], wrapper: Any) -> None:
     treat the blocking wrapper as an async function.
     """
     signature = inspect.signature(method)
-    wrapper.__signature__ = signature.replace(return_annotation=signature.return_annotation.removeprefix("Async"))
+    return_type = signature.return_annotation.removeprefix("Async")  # "AsyncIterator[T]" becomes "Iterator[T]"
+    wrapper.__signature__ = signature.replace(return_annotation=return_type)
     wrapper.__name__ = method.__name__
     wrapper.__qualname__ = f"SyncClient.{method.__name__}"
     wrapper.__doc__ = method.__doc__
@@ -334,6 +341,7 @@ class SyncClient:
             raise lost
 
     def _leave_block(self, lease: SyncLease) -> errors.LeaseLost | None:
+        """Release the lease at the end of its ``with`` block. Return the error if it was lost in the meantime."""
         if not self._io_thread.owner.is_current:
             return None  # a forked child is leaving its parent's block, and must not release the parent's lease
         try:
@@ -356,7 +364,9 @@ class SyncClient:
         return self._acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout)
 
     def _acquire(self, *arguments: Any) -> SyncLease:
-        return SyncLease(Lease(self._io_thread.run(lambda: self._state.acquire(*arguments), LeaseState.give_up)))
+        # `undo` releases a lease that is granted after the caller was interrupted.
+        state = self._io_thread.run(lambda: self._state.acquire(*arguments), undo=LeaseState.give_up)
+        return SyncLease(Lease(state))
 
     def on_granted(self, callback: Callable[[SyncLease], object]) -> None:
         """Set the function to call, in a callback thread, with each transferred lease. See `Client.on_granted`."""
@@ -456,7 +466,7 @@ def connect_sync(address: str | Sequence[str] | None = None, **options: Unpack[C
     async def open_client() -> Client:
         return await connecting
 
-    return SyncClient(io_loop.current().run(open_client, abandon))
+    return SyncClient(io_loop.current().run(open_client, undo=abandon))
 
 
 def unwrap_lease(lease: Lease | SyncLease) -> Lease:

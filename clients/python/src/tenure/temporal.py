@@ -58,15 +58,16 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
     ``key`` distinguishes several workflows of one occurrence. ``options`` are passed to Temporal's ``start_workflow``.
     """
     name = effect_key(run, key)
-    once = {
+    id_options = {
         "id": name,
         "id_conflict_policy": WorkflowIDConflictPolicy.USE_EXISTING,
         "id_reuse_policy": WorkflowIDReusePolicy.REJECT_DUPLICATE,
     }
-    if taken := sorted(once.keys() & options.keys()):
-        message = f"Tenure sets {taken[0]}, so that an occurrence starts one workflow; for several, use key="
-        raise errors.InvalidArgument(message, facts={"field": taken[0]})
-    options = {"args": arguments, "rpc_timeout": START_TIMEOUT, **options, **once}
+    conflicts = sorted(id_options.keys() & options.keys())
+    if conflicts:
+        message = f"Tenure sets {conflicts[0]}, so that an occurrence starts one workflow; for several, use key="
+        raise errors.InvalidArgument(message, facts={"field": conflicts[0]})
+    options = {"args": arguments, "rpc_timeout": START_TIMEOUT, **options, **id_options}
     options["memo"] = {"tenure_job": f"{run.tenant}/{run.job}", **(options.get("memo") or {})}
     if run.manual_retries or run.origin == "backfill":
         # Name this retry or backfill, so that its later attempts do not replace the workflow again.
@@ -85,16 +86,28 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
 
 async def _may_replace(temporal: Any, run: Run, name: str, options: dict[str, Any]) -> bool:
     """Return whether the latest workflow with this id was started before the run's backfill or manual retry."""
-    if (latest := await _describe_workflow(temporal, name, options)) is None:
+    latest = await _describe_workflow(temporal, name, options)
+    if latest is None:
         return False
-    started_by = await latest.memo_value(STARTED_BY, "")
-    # Continue-as-new can replace the memo, but the first run of the chain still has it.
-    if not started_by and latest.raw_info.first_run_id not in ("", latest.run_id):
-        first = await _describe_workflow(temporal, name, options, run_id=latest.raw_info.first_run_id)
-        started_by = await first.memo_value(STARTED_BY, "") if first else ""
+    started_by = await _read_started_by(temporal, name, options, latest)
     sequence, _, retries = started_by.partition(".")
-    # After a restore from a backup, the workflow can have a higher count than the occurrence.
-    return sequence != str(run.sequence) or int(retries) < run.manual_retries
+    if sequence != str(run.sequence):  # The original run, which sets no memo, or another backfill started it.
+        return True
+    # Do not compare with `!=`. After a restore from a backup, the workflow can count more retries than the occurrence.
+    return int(retries) < run.manual_retries
+
+
+async def _read_started_by(temporal: Any, name: str, options: dict[str, Any], latest: Any) -> Any:
+    """Return the memo STARTED_BY of a workflow, or "" if it has none. ``latest`` describes its latest run."""
+    started_by = await latest.memo_value(STARTED_BY, "")
+    if started_by:
+        return started_by
+    # Continue-as-new can replace the memo, but the first run of the chain still has it.
+    first_run_id = latest.raw_info.first_run_id
+    if not first_run_id or first_run_id == latest.run_id:
+        return ""
+    first = await _describe_workflow(temporal, name, options, run_id=first_run_id)
+    return await first.memo_value(STARTED_BY, "") if first else ""
 
 
 async def _describe_workflow(temporal: Any, name: str, options: dict[str, Any], run_id: str | None = None) -> Any:

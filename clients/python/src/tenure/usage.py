@@ -68,11 +68,16 @@ class Price:
         for name in names:
             micros(getattr(self, name) or 0, name)  # This only validates the price.
         object.__setattr__(self, "_highest", max(getattr(self, name) or 0 for name in names))
+        object.__setattr__(self, "_cache", self._cache_prices())
+
+    def _cache_prices(self) -> tuple[float, float, float]:
+        """Return the prices of a cache read, a write and a one-hour write, with defaults for those not given."""
         base = float(self.input)
         read = base if self.cache_read is None else float(self.cache_read)
         write = prices.CACHE_WRITE_FACTOR * base if self.cache_write is None else float(self.cache_write)
-        long = max(prices.LONG_WRITE_FACTOR * base, write) if self.cache_write_1h is None else self.cache_write_1h
-        object.__setattr__(self, "_cache", (read, write, float(long)))
+        if self.cache_write_1h is None:
+            return read, write, max(prices.LONG_WRITE_FACTOR * base, write)
+        return read, write, float(self.cache_write_1h)
 
     def most(self, tokens: int) -> int:
         """Return the cost of this many tokens at the highest stated price, in millionths of a dollar."""
@@ -100,7 +105,8 @@ def max_cost(
 ) -> int | None:
     """Return the most that a request's tokens can cost, in millionths of a dollar, or None if it has no price."""
     if price is not None:
-        return _round_up(input_tokens * max(float(price.input), *price._cache) + output_tokens * float(price.output))
+        highest_input_rate = max(float(price.input), *price._cache)  # A cache write can cost more than plain input.
+        return _round_up(input_tokens * highest_input_rate + output_tokens * float(price.output))
     rates = prices.highest_rates(model, provider, input_tokens)
     if rates is None:
         return None
@@ -132,7 +138,8 @@ def read_usage(
     The cost is never less than one that the provider reports. If it reports none, ``unpriced`` receives the names of
     the tools and counters whose fees are missing. Raise `UnsupportedType` if ``usage`` cannot be read.
     """
-    if price is not None and type(usage) is dict and usage.keys() <= _PLAIN_FIELDS:  # the fast path
+    # The fast path: a dict with nothing but valid token counts that add up needs no format detection.
+    if price is not None and type(usage) is dict and usage.keys() <= _PLAIN_FIELDS:
         prompt = usage.get("prompt_tokens")
         completion = usage.get("completion_tokens", 0)
         if type(prompt) is int and type(completion) is int and prompt >= 0 and completion >= 0:
@@ -145,17 +152,19 @@ def read_usage(
     usd_micros = 0.0
     for parts in _group_by_response(calls):
         costs = [_cost(call, price, model, provider) for call in parts]
-        reported = parts[0].reported
+        reported = parts[0].reported  # the provider's own cost for the whole response, if it states one
         if reported is None:
             if unpriced is not None:
                 unpriced([name for call in parts for name in call.unpriced])
             if None in costs:
                 return None, tokens
-        usd_micros += max(sum(filter(None, costs)), reported or 0)
+        computed = sum(filter(None, costs))
+        usd_micros += max(computed, reported or 0)
     return _round_up(usd_micros), tokens
 
 
 def _group_by_response(calls: list[Call]) -> list[list[Call]]:
+    """Group the calls by response. A call with ``is_part``, such as a generated image, joins the previous call's."""
     responses: list[list[Call]] = []
     for call in calls:
         if not call.is_part:
@@ -174,7 +183,8 @@ def _read(usage: object, provider: str | None) -> list[Call]:
     try:
         return read_calls(usage)
     except Exception as error:  # reading runs the properties of objects from other packages
-        if (call := prices.extract(usage, provider)) is not None:
+        call = prices.extract(usage, provider)
+        if call is not None:
             return [call]
         problem = error if isinstance(error, UnreadableUsage) else f"cannot be read ({error!r})"
         raise errors.UnsupportedType(
@@ -190,15 +200,19 @@ def _cost(call: Call, price: Price | None, model: str | None, provider: str | No
 
     Fees that cannot be counted are added to ``call.unpriced``.
     """
-    if call.region is not None and call.region not in prices.REGION_FACTORS and price is None:
+    has_unknown_region = call.region is not None and call.region not in prices.REGION_FACTORS
+    if has_unknown_region and price is None:
         call.unpriced += (f"inference_geo {call.region}",)
     if call.image_model is not None:
-        if (cost := prices.image_cost(call)) is None:
+        image_cost = prices.image_cost(call)
+        if image_cost is None:
             call.unpriced += ("the tool image_generation",)
-        return cost or 0.0
+            return 0.0
+        return image_cost
     if call.advisor is not None:
-        # The caller's price is that of the requested model, and an advisor is usually dearer.
-        if (listing := prices.find(call.advisor, None, provider, call.provider)) is not None:
+        # An advisor is a second model that the requested model consults. It usually costs more than `price`.
+        listing = prices.find(call.advisor, None, provider, call.provider)
+        if listing is not None:
             return prices.listed_cost(call, listing)
         warn_once("the price of an advisor model is unknown, so its tokens count like those of the requested model")
     if price is None:
@@ -211,7 +225,8 @@ def _cost(call: Call, price: Price | None, model: str | None, provider: str | No
     usd_micros = uncached_input * float(price.input) + call.output * float(price.output)
     usd_micros += call.cache_read * read + short_writes * write + call.long_write * long_write
     usd_micros += call.unexplained * float(price._highest)
-    if call.units and not call.units.keys().isdisjoint(prices.SEARCHES):
+    has_searches = call.units and not call.units.keys().isdisjoint(prices.SEARCHES)
+    if has_searches:  # `price` covers only tokens, so the search fees come from the price list.
         usd_micros += prices.search_fees(call, prices.find(call.model, model, provider, call.provider))
     return usd_micros
 

@@ -167,6 +167,7 @@ class RecordInfo:
 
 def from_message(kind: type[T], message: object, /, **converted: object) -> T:
     """Build a dataclass from the message's fields of the same names, except for those that are given."""
+    # `__match_args__` lists a dataclass's fields in the order of its constructor.
     names: tuple[str, ...] = kind.__match_args__  # type: ignore[attr-defined]
     return kind(*[converted[name] if name in converted else getattr(message, name) for name in names])
 

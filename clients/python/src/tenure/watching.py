@@ -39,7 +39,8 @@ class _Backoff:
         log_if_exhausted(error)
         self.failures += 1
         self._connection.next_channel()
-        delay = negative_jitter(min(BACKOFF_FIRST * 2 ** min(self.failures, 10), BACKOFF_MAX))
+        doublings = min(self.failures, 10)
+        delay = negative_jitter(min(BACKOFF_FIRST * 2**doublings, BACKOFF_MAX))
         await asyncio.sleep(max(delay, error.retry_delay))
 
 
@@ -120,7 +121,7 @@ class Watch(AsyncIterator[Event]):
         self._next_revision = max(self._next_revision, response.revision + 1)
 
     async def _current_revision(self, channel: grpc.aio.Channel) -> int:
-        """Return the cluster's revision. The list of leases is read only because its response states that."""
+        """Return the cluster's revision, which the response to a minimal list of leases includes."""
         request = lease_pb2.ListLeasesRequest(
             tenant=self._request.tenant or self._connection.options.tenant, page_size=1
         )
@@ -132,7 +133,7 @@ class Watch(AsyncIterator[Event]):
         call = self._call
         self._call = None
         self._channel = None
-        if call is not None and self._connection.owner.is_current:
+        if call is not None and self._connection.owner.is_current:  # A forked child must not use the parent's call.
             call.cancel()
 
     async def aclose(self) -> None:
@@ -163,6 +164,6 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
                 raise
             connection.check_usable()
         finally:
-            if connection.owner.is_current:
+            if connection.owner.is_current:  # A forked child must not use the parent's call.
                 call.cancel()
         await backoff.wait_after(error)

@@ -39,7 +39,8 @@ class PretendSidecar(FakeJobs):
 
     async def _call_take_from_limit(self, request: limit_pb2.TakeFromLimitRequest, context: Any) -> Any:
         check_lease_name(request.name)
-        if (left_ms := self._hold_left_ms(request.name)) > request.wait_ms:
+        left_ms = self._hold_left_ms(request.name)
+        if left_ms > request.wait_ms:
             message = f"limit {request.name} is held for another {left_ms} ms"
             raise Rejected(refusal(Code.RESOURCE_EXHAUSTED, "LIMIT_REACHED", retry_delay_ms=left_ms, message=message))
         await until(lambda: self._hold_left_ms(request.name) <= 0)

@@ -139,7 +139,9 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
         case = _Case(handler, job, given, spec_of(handler, given))
     except Rejected as rejected:
         raise rejected.for_caller() from None
-    return case.run() if returns_awaitable(handler) else call_in_thread(asyncio.run, case.run())
+    if returns_awaitable(handler):
+        return case.run()  # The caller awaits it.
+    return call_in_thread(asyncio.run, case.run())
 
 
 def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
@@ -158,18 +160,21 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
 def _copy_declared_spec(handler: Callable[[Any], Any], job: str) -> job_pb2.JobSpec:
     """Return the job's definition from the handler's decorators or the fake cluster, or else an empty one."""
     spec = job_pb2.JobSpec()
-    check_job_name(job.rpartition("/")[2], "job")
+    _, _, name_without_tenant = job.rpartition("/")
+    check_job_name(name_without_tenant, "job")
     specs = specs_of(handler)
     cluster = present()
     if not specs and cluster is not None and job in cluster.sidecar.jobs:
         specs = {job: cluster.sidecar.jobs[job]}
-    found = [specs[job]] if job in specs else list(specs.values())
-    # Any of the handler's jobs will do if they agree in these options.
-    kinds = {(each.schedule.zone, each.delivery, each.payload, each.max_cost_micros, each.max_tokens) for each in found}
-    if len(kinds) > 1:
+    candidates = [specs[job]] if job in specs else list(specs.values())
+    # If `job` names none of the handler's jobs, any of them will do, provided that they agree in these options.
+    variants = {
+        (each.schedule.zone, each.delivery, each.payload, each.max_cost_micros, each.max_tokens) for each in candidates
+    }
+    if len(variants) > 1:
         raise ValueError(f"this handler serves jobs that differ: {', '.join(specs)}. Choose one with job=")
-    if found:
-        spec.CopyFrom(found[0])
+    if candidates:
+        spec.CopyFrom(candidates[0])
         check_spec(spec, "spec")
         check_can_run(spec)
 
@@ -197,7 +202,8 @@ class _Case:
             client = await stack.enter_async_context(connect(agent="test"))
             sidecar = cluster.sidecar
             connection = state_of(client).connection
-            connection.replay_quiet_s = (ALONE_QUIET_S, connection.replay_quiet_s[1])
+            _, concurrent_quiet_s = connection.replay_quiet_s
+            connection.replay_quiet_s = (ALONE_QUIET_S, concurrent_quiet_s)
             client.job(self.job)(self._wrap_handler())
             sidecar.manual_sessions.add(client.session_id)
             stack.callback(sidecar.manual_sessions.discard, client.session_id)
@@ -211,7 +217,7 @@ class _Case:
                 if working.done():  # The worker has ended early, so the attempts would wait forever.
                     ended.cancel()
                 await asyncio.wait({working, ended})
-            working.result()
+            working.result()  # Raise the worker's error, if any.
         if self.raised is not None and self._test_is_broken():
             raise self.raised
         self._check_faults_happened(ended.result())
@@ -223,6 +229,7 @@ class _Case:
         return any(isinstance(each, AssertionError) or getattr(each, "reason", "") == UNSUPPORTED for each in found)
 
     def _check_faults_happened(self, ended: Ended) -> None:
+        """Raise AssertionError if the test asked for a crash or a kill at a point that the run never reached."""
         given: dict[str, Any] = dict(self.given)
         saves = (self.saves, "checkpoints and steps")
         counts = {"crash_after": saves, "kill_after": saves, "crash_in_effect": (self.effects, "finished effects")}
@@ -261,17 +268,14 @@ class _Case:
     # ---- methods for the I/O thread ----------------------------------------------------------------------------
 
     async def _run_attempts(self, sidecar: PretendSidecar, client: Client) -> Ended:
-        """Assign attempts until the occurrence ends or ``attempts`` are used up.
-
-        An attempt does not count if it asks for an approval, or only replays errors.
-        """
+        """Wait until the client serves jobs. Then assign attempts until the occurrence ends or they are used up."""
         await until(lambda: any(session == client.session_id for session, _, _ in sidecar.served))
         history = self._new_history(sidecar)
-        count = self.given.get("attempts", 1)
-        # The loop limits the attempts instead of the job, so that an error which could be retried ends as "retrying".
-        self.spec.retry.attempts_max = count + 1
-        while sum(not (each.waits or each.only_replayed) for each in history.attempts) < count:
-            if len(history.attempts) >= count + WAITS_MAX:
+        attempts_max = self.given.get("attempts", 1)
+        # Give the job one spare attempt, so that a retryable error in the last one ends as "retrying", not "failed".
+        self.spec.retry.attempts_max = attempts_max + 1
+        while _count_used_attempts(history) < attempts_max:
+            if len(history.attempts) >= attempts_max + WAITS_MAX:
                 self.raised = AssertionError(
                     "the handler keeps asking for approvals. Do its arguments change each time?"
                 )
@@ -296,7 +300,7 @@ class _Case:
         sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
         sidecar.on_effect[run.run_id] = functools.partial(self._after_effect, sidecar)
         await until(functools.partial(state_of(client).worker.has_ended, run.run_id))
-        if run.run_id in sidecar.runs:  # the client has given up on its report
+        if run.run_id in sidecar.runs:  # The client has ended the run without delivering its outcome.
             sidecar.lose(run, "holder_lost")
 
     def _new_history(self, sidecar: PretendSidecar) -> History:
@@ -337,10 +341,10 @@ class _Case:
         The ``on_owner_loss`` policy is applied to the run's unfinished effects. It is also applied to idempotency
         records that the handler began through any other client.
         """
-        # A record without a job is no effect. It belongs to the handler if it was begun during this attempt.
-        keys = [each for each in sidecar.records.values() if not each.job]
-        opened = [each for each in keys if (each.key, each.attempt) not in self.older_records]
-        for record in (*sidecar.effects(run.idempotency_key), *opened):
+        # Records without a job come from calls such as `client.begin`. Assume that the handler began the new ones.
+        without_job = [each for each in sidecar.records.values() if not each.job]
+        begun_in_attempt = [each for each in without_job if (each.key, each.attempt) not in self.older_records]
+        for record in (*sidecar.effects(run.idempotency_key), *begun_in_attempt):
             sidecar.lose_owner(record)
         sidecar.lose(run, "holder_lost")
 
@@ -348,6 +352,7 @@ class _Case:
         run = history.run
         last = history.attempts[-1]
         outcome = history.outcome
+        # A crashed attempt has no report. Only some kinds of report have a `result` or a `detail`.
         report = last.report or last.failure
         return Ended(
             state=_name_state(outcome, last),
@@ -361,6 +366,12 @@ class _Case:
             in_doubt=tuple(each.name or each.key for each in history.store.effects_in_doubt(run.idempotency_key)),
             approval_requests=tuple(history.requests),
         )
+
+
+def _count_used_attempts(history: History) -> int:
+    """Count the attempts, except those that asked for an approval or only replayed errors."""
+    uncounted = [each for each in history.attempts if each.waits or each.only_replayed]
+    return len(history.attempts) - len(uncounted)
 
 
 def _name_state(outcome: Outcome, last: Attempt) -> State:

@@ -89,10 +89,10 @@ def sidecar(**settings: object) -> Iterator[Sidecar]:
         environment |= {f"TENURE_{key.upper()}": str(value) for key, value in wanted.items()}
         with (directory / "log").open("wb") as log:
             process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        found = Sidecar(f"unix:{wanted['socket']}", directory / "log", process)
+        running = Sidecar(f"unix:{wanted['socket']}", directory / "log", process)
         try:
-            _wait_until_ready(found)
-            yield found
+            _wait_until_ready(running)
+            yield running
         finally:
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
@@ -110,14 +110,14 @@ def _inherit_environment(executable: str) -> dict[str, str]:
     return environment
 
 
-def _wait_until_ready(found: Sidecar) -> None:
+def _wait_until_ready(starting: Sidecar) -> None:
     """Wait until the sidecar accepts a session. Raise RuntimeError if it exits or takes too long."""
     deadline = time.monotonic() + START_S
     while True:
         try:
-            connect_sync(found.address, connect_timeout=TRY_S).close()
+            connect_sync(starting.address, connect_timeout=TRY_S).close()
             return
         except errors.TenureError as error:
-            if found.process.poll() is not None or time.monotonic() > deadline:
-                log = found.log.read_text()[-2000:]
+            if starting.process.poll() is not None or time.monotonic() > deadline:
+                log = starting.log.read_text()[-2000:]
                 raise RuntimeError(f"the sidecar did not start: {error.message}; its log: {log}") from None
