@@ -97,7 +97,10 @@ class Bootstrap:
     def may_vote_in(self, term: int) -> bool:
         """Return True if this node has no voting restriction, or was admitted in a term before ``term``."""
         admission_term = self._store.amnesiac_term
-        return admission_term is None or NOT_A_VOTER_YET < admission_term < term
+        if admission_term is None:
+            return True
+        was_admitted = admission_term > NOT_A_VOTER_YET
+        return was_admitted and term > admission_term
 
     def standing(self) -> VotingStatus:
         """Return the voting status that this node reports to its leader."""
@@ -135,7 +138,7 @@ class Bootstrap:
         """Return True while this node is trying to bootstrap, from a restored state or from an empty log."""
         if self._store.origin is not None:
             return self.restored.is_waiting()
-        return self._enabled and not self.is_voter() and self._last_index() == 1
+        return self._enabled and not self.is_voter() and self._last_index() == _EMPTY_LOG.index
 
     def next_timer_s(self) -> float:
         return self._hello_due_s if self._in_progress() else math.inf
@@ -162,14 +165,16 @@ class Bootstrap:
         return False
 
     def _has_confirmed(self, peer: str) -> bool:
-        """Return True if ``peer`` has reported this node's starting state, and is not campaigning with its vote.
+        """Return True if ``peer`` has reported the same starting state, and cannot be counting a forgotten vote.
 
-        This node could have cast such a vote before it lost its store.
+        This node may have voted for ``peer`` before it lost its store.
         """
         if peer not in self._same_start:
             return False
         term, reported_s = self._same_start[peer]
-        return term <= self._start().term or reported_s >= self._forgotten_after_s
+        never_campaigned = term <= self._start().term
+        old_campaigns_are_over = reported_s >= self._forgotten_after_s
+        return never_campaigned or old_campaigns_are_over
 
     def on_connected(self, peer: str) -> None:
         """Make the next Hello due now. A restored node that is waiting also forgets the peer's earlier report."""
@@ -208,7 +213,10 @@ class Admission:
 
         A quorum must have confirmed this leader since the node asked for admission, and the node must have caught up.
         """
-        if self._index is None and confirmed_round >= self._confirm_round:
+        if self._index is None:
+            if confirmed_round < self._confirm_round:
+                return None
             # Fix the entry that the node must reach, so that it need not chase a growing log.
             self._index = last_index
-        return Admit(self._index) if self._index is not None and match >= self._index else None
+        has_caught_up = match >= self._index
+        return Admit(self._index) if has_caught_up else None

@@ -168,7 +168,7 @@ class Changes:
         raft = self._raft
         if pending is None:
             return
-        # This also catches a new term: no leader commits an entry in the turn in which it is elected.
+        # A leader that was re-elected meanwhile also fails this check, because it has no commit in its new term yet.
         if not self._leads():
             self._end(pending, ChangeOutcome.LATER, "the cluster is changing its leader")
             return

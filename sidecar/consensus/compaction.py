@@ -97,9 +97,9 @@ class Compaction:
         # This snapshot serves the requests so far. A later request waits for the next one.
         self._waiters = self._wanted
         self._wanted = []
+        is_empty = index < 2  # Entry 1 is the same in every log and holds no state.
         is_covered = snapshot is not None and snapshot.index >= index
-        # There is nothing new to write. Entry 1 is the same in every log and holds no state.
-        if index < 2 or is_covered:
+        if is_empty or is_covered:
             if snapshot is None:
                 self._end(index=0, size_bytes=0, error="there is no state to snapshot yet")
             else:
@@ -147,8 +147,10 @@ class Compaction:
         now_s = self._clock.monotonic_s()
         if self._raft.transfers():
             self._catching_up_until_s = now_s + CATCH_UP_S
-        fraction = 1 if now_s < self._catching_up_until_s else LOG_FRACTION
-        bytes_max = max(self._settings.size_bytes, snapshot.size_bytes // fraction if snapshot else 0)
+        is_catching_up = now_s < self._catching_up_until_s
+        snapshot_bytes = snapshot.size_bytes if snapshot else 0
+        scaled_bytes_max = snapshot_bytes if is_catching_up else snapshot_bytes // LOG_FRACTION
+        bytes_max = max(self._settings.size_bytes, scaled_bytes_max)
         times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
 
         is_postponed = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
@@ -172,9 +174,8 @@ class Compaction:
             raise result
         assert isinstance(result, SnapshotMeta)
 
-        # In both cases below, a snapshot file becomes obsolete. ``_retain_due`` has it deleted.
         if replacements != self._raft.replacements:
-            self._retain_due = True
+            self._retain_due = True  # ``retain`` deletes the file with the diverged state.
             self._end(index=0, size_bytes=0, error="the state differed from that of the other nodes, and was replaced")
             return
         snapshot = self._store.snapshot
@@ -182,7 +183,7 @@ class Compaction:
         if snapshot is None or result.index > snapshot.index:
             keep_entries = self._settings.entries // TAIL_FRACTION
             self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
-        self._retain_due = True
+        self._retain_due = True  # ``retain`` deletes the older of the two snapshot files.
         self._cooldown_until_s = self._clock.monotonic_s() + self._settings.rest_s
         self._end(result.index, result.size_bytes, error=None)
 
@@ -235,6 +236,7 @@ class Compaction:
 
         Call this once the log store has durably recorded the newest snapshot.
         """
-        if self._retain_due and not self._writing and self._raft.incoming is None and self._store.snapshot is not None:
+        is_file_in_progress = self._writing or self._raft.incoming is not None
+        if self._retain_due and not is_file_in_progress and self._store.snapshot is not None:
             self._retain_due = False
             self._snapshots.retain(self._store.snapshot)

@@ -219,8 +219,8 @@ class Digests:
         """
         reported = len(comparison.digests)
         majority_has_reported = reported * 2 > self._voters
-        has_timed_out = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S and majority_has_reported
-        is_final = has_timed_out or reported == self._voters
+        has_timed_out = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S
+        is_final = reported == self._voters or (has_timed_out and majority_has_reported)
         if not comparison.is_unanimous() and is_final:
             self._forget_wrong()
             # Without a majority, this node's state may be the correct one, so allow other nodes to copy it.
@@ -276,8 +276,10 @@ class Digests:
         raft = self._raft
         now_s = self._clock.monotonic_s()
         leader = raft.leader()
+        if leader is None or self._computing or comparison.repairs == REPAIRS_MAX:
+            return
         attempt_is_due = leader != self._asked_leader or now_s - self._asked_s > REPAIR_RETRY_S
-        if leader is None or self._computing or not attempt_is_due or comparison.repairs == REPAIRS_MAX:
+        if not attempt_is_due:
             return
         majority_digest = comparison.majority_digest(self._voters)
         if raft.leads():
@@ -317,6 +319,7 @@ class Digests:
         def on_written(index: int, size_bytes: int, error: str | None) -> None:
             self._raft.send_state(peer, request.index)
 
+        has_started = self._raft.send_state(peer, request.index)
         # If there is no snapshot at that entry yet, write one from the capture and send it afterwards.
-        if not self._raft.send_state(peer, request.index) and comparison.captured is not None:
+        if not has_started and comparison.captured is not None:
             self._compaction.write(comparison.index, comparison.terms, comparison.captured, on_written)

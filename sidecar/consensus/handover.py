@@ -196,7 +196,7 @@ class Handover:
             self.start(successor, _log_failure)
 
     def _find_faster_peers(self, own_s: float, now: float) -> list[tuple[float, str]]:
-        """Return the slowest write time and the id of each possible successor that writes faster than ``own_s``."""
+        """Return (slowest write time, id) for each possible successor whose writes take far less than ``own_s``."""
         raft = self._raft
         faster = []
         for peer, progress in sorted(raft.progress.items()):

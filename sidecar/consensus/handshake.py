@@ -245,11 +245,13 @@ class Handshake:
     def _reject_hello(self, connection: Connection, hello: _Hello, reason: str, detail: str) -> None:
         """Reject the connection. First send the peer what it needs to diagnose the rejection, if anything."""
         # After a membership change, an unknown caller may be a new or a removed node. Report that it is no member.
-        must_notify = reason == "unknown" and self._owner.contacts.committed_index > 0 and connection.dialed is None
+        is_inbound = connection.dialed is None
+        members_have_changed = self._owner.contacts.committed_index > 0
+        must_notify = reason == "unknown" and members_have_changed and is_inbound
         if must_notify:
             connection.put(msgspec.msgpack.encode(_Rejected(no_member=True)))
         # The dialled node belongs to another cluster. Send a Hello anyway, so that it detects the conflict too.
-        must_introduce = reason in ("history", "voters") and connection.dialed is not None
+        must_introduce = reason in ("history", "voters") and not is_inbound
         if must_introduce:
             connection.nonce = hello.nonce
             self.send_hello(connection)
@@ -291,10 +293,14 @@ class Handshake:
 
         In that case ``current`` still works, and must stay the active connection.
         """
-        if current is None or hello.life != current.life or hello.seen == current.nonce:
+        if current is None:
             return False
-        age_s = self._owner.loop.time() - current.in_use_since
-        return current.confirmed or age_s < self._owner.settings.welcome_s
+        peer_has_restarted = hello.life != current.life
+        peer_has_lost_current = hello.seen == current.nonce  # ``seen`` names the peer's last active connection.
+        if peer_has_restarted or peer_has_lost_current:
+            return False
+        welcome_may_be_in_flight = self._owner.loop.time() - current.in_use_since < self._owner.settings.welcome_s
+        return current.confirmed or welcome_may_be_in_flight
 
     def _find_objection(self, connection: Connection, hello: _Hello) -> tuple[str, str] | None:
         """Validate a peer's Hello. Return a metric label and a log message if it must be rejected, or else None."""
@@ -315,7 +321,7 @@ class Handshake:
                 f"it has this node's id {ours.node_id!r}: a peer address points to this node, or two nodes share an id"
             )
 
-        # A failure is returned last, so the objections below take precedence.
+        # An authentication failure is reported only if none of the more specific objections below applies.
         authentication_failure = self._authenticate(connection, hello)
         if authentication_failure is None:
             # Only an authenticated peer's history is checked, because that check can halt this node (history.py).
@@ -344,7 +350,7 @@ class Handshake:
         return "voters", f"its peers are {theirs}, ours are {ours}: all nodes must have the same list"
 
     def _authenticate(self, connection: Connection, hello: _Hello) -> tuple[str, str] | None:
-        """Return an objection unless the Hello comes from the node that it names, and that node was meant."""
+        """Return an objection if the Hello is from another node than the dialled one, or may be replayed or forged."""
         if connection.dialed is not None and connection.dialed.peer != hello.node_id:
             return "other", f"{hello.node_id!r} responded at the address of {connection.dialed.peer!r}: check peers"
         if connection.dialed is None and hello.nonce != connection.nonce:
@@ -431,8 +437,10 @@ class Handshake:
         link = connection.link
         now = self._owner.loop.time()
         assert link is not None
-        # Start a new series of rejections after a gap. Time spent waiting to become a member does not count either.
-        if now - link.displaced_at > self._owner.settings.silence_s or self._rejections[link.peer].no_member:
+        # ``displaced_since`` starts a series of rejections as a duplicate, which makes this process exit if it lasts.
+        follows_gap = now - link.displaced_at > self._owner.settings.silence_s
+        was_waiting_to_be_added = self._rejections[link.peer].no_member
+        if follows_gap or was_waiting_to_be_added:
             link.displaced_since = now
         link.displaced_at = now
         self._rejections[link.peer] = rejection

@@ -67,11 +67,12 @@ class ListenPeriod:
         """Prevent the bootstrap if the calling peer shows that the cluster already exists."""
         # The nodes in the settings may be bootstrapping together with this one. bootstrap.py asks them for their logs.
         is_unlisted_member = has_history(about) and peer not in self._peers
-        if about.roster_index > 0 or is_unlisted_member:
+        members_have_changed = about.roster_index > 0
+        if members_have_changed or is_unlisted_member:
             self.called_by = peer
 
     def allows_bootstrap(self) -> bool:
-        """Count the time since the last call as listening. Return True if the period ended and no member called."""
+        """Count down the listening period. Return True if it is over and no member of an existing cluster connected."""
         now = self._clock.monotonic_s()
         if self._checked_s is not None:
             self.left_s -= min(now - self._checked_s, self._step_max_s)
@@ -107,7 +108,10 @@ class OtherClusters:
         self.on_second_cluster: Callable[[str], None] = lambda reason: None  # called when ``second_cluster`` changes
 
     def suspect(self, reason: str) -> None:
-        """Apply rule 4 although no member has called. Pass "" to withdraw the suspicion, unless one has since."""
+        """Stop serving as a suspected second cluster (rule 4), or serve again if ``reason`` is "".
+
+        This does nothing once a member of the other cluster has connected and confirmed the suspicion.
+        """
         if not self.is_confirmed:
             self.second_cluster = reason
             self.on_second_cluster(reason)

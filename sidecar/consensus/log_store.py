@@ -287,9 +287,10 @@ class SqliteLogStore:
         found = StoreIdentity(state.cluster_id, state.node_id)
         if found != self._identity:
             raise wrong_owner_error(self._path, found, self._identity)
-        # Other voters in the settings do not matter if none were recorded, if the log holds the member list
-        # (_REPLICATED), or if the node has never taken part.
-        if self._voters and state.voters not in ((), _REPLICATED, self._voters) and _has_history(state):
+        # The voters in the settings must match the recorded ones, unless the node has never taken part in a cluster.
+        has_recorded_voters = state.voters not in ((), _REPLICATED)
+        voters_differ = has_recorded_voters and self._voters and state.voters != self._voters
+        if voters_differ and _has_history(state):
             raise _voters_mismatch_error(self._path, state.voters, self._voters)
         if state.transaction < mark:
             raise corruption_error(
@@ -372,7 +373,8 @@ class SqliteLogStore:
 
     def _never_used(self) -> bool:
         state = self._state
-        return not (self._entries or state.term or state.vote or state.snapshot or state.amnesiac_term is not None)
+        has_data = self._entries or state.term or state.vote or state.snapshot
+        return not has_data and state.amnesiac_term is None
 
     # -- read ----------------------------------------------------------------------------------------------------------
 
@@ -697,10 +699,12 @@ class SqliteLogStore:
 
 
 def _has_history(state: _State) -> bool:
-    """Return True if the node may have voted, or has replicated entries. Every log starts with entry 1."""
-    is_voter = state.amnesiac_term != NOT_A_VOTER_YET
-    unused_last_index = 0 if is_voter else 1
-    return state.last_index > unused_last_index or state.snapshot is not None
+    """Return True if the node may have voted, or has replicated entries."""
+    if state.snapshot is not None:
+        return True
+    if state.amnesiac_term == NOT_A_VOTER_YET:
+        return state.last_index > 1  # Every log starts with entry 1, so only later entries were replicated.
+    return state.last_index > 0  # A voter may have voted as soon as it has a log.
 
 
 def _voters_mismatch_error(path: Path, found: tuple[str, ...], wanted: tuple[str, ...]) -> StoreError:

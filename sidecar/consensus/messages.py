@@ -287,8 +287,10 @@ _decoder = msgspec.msgpack.Decoder(Envelope)
 
 def agreed_protocol(ours: tuple[int, int], theirs: tuple[int, int]) -> int | None:
     """Return the highest protocol version in both ranges, or None if the ranges do not overlap."""
-    highest = min(ours[1], theirs[1])
-    return highest if highest >= max(ours[0], theirs[0]) else None
+    our_min, our_max = ours
+    their_min, their_max = theirs
+    highest = min(our_max, their_max)
+    return highest if highest >= max(our_min, their_min) else None
 
 
 def encode(term: int, round_number: int, wall_ms: int, body: Body, protocol: int = PROTOCOLS[0]) -> bytes:
@@ -303,8 +305,8 @@ def decode(frame: bytes, bytes_max: int, protocols: tuple[int, int] = PROTOCOLS)
         envelope = _decoder.decode(frame)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise MalformedFrame(f"not a message: {error}") from error
-    if not protocols[0] <= envelope.version <= protocols[1]:
-        lowest, highest = protocols
+    lowest, highest = protocols
+    if not lowest <= envelope.version <= highest:
         raise MalformedFrame(f"message of version {envelope.version}, this node supports {lowest} to {highest}")
     if isinstance(envelope.body, Append):
         _check_append(envelope.body, envelope.term)

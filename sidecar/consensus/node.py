@@ -124,7 +124,9 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def idle_heartbeat_ms(self) -> int:
         """Return the heartbeat interval of an idle cluster. Three such intervals fit into an election timeout."""
-        return max(self.heartbeat_ms, min(self.heartbeat_ms * 5 // 2, self.election_min_ms * 5 // 16))
+        slowed_ms = self.heartbeat_ms * 5 // 2
+        longest_safe_ms = self.election_min_ms * 5 // 16  # just under a third
+        return max(self.heartbeat_ms, min(slowed_ms, longest_safe_ms))
 
     def frame_bytes_max(self) -> int:
         """Return the maximum size of a frame between nodes with these settings."""
@@ -515,9 +517,9 @@ class Node:
         were sent. A sole voter sends no vote requests, so it must sync its new term before it sends to its learners.
         """
         raft = self._raft
-        # ``members`` holds the other voters. A commit in the current term proves that the term is on disk.
-        if raft.outbox and not raft.members and not raft.commits_in_own_term():
-            return False
+        is_sole_voter = not raft.members
+        if raft.outbox and is_sole_voter and not raft.commits_in_own_term():
+            return False  # Until its first commit, the new term may not be on disk.
         return raft.leads() and all(isinstance(message.body, Append) for message in raft.outbox)
 
     def _send_all(self) -> None:
@@ -615,8 +617,10 @@ class Node:
         if both_are_followers:
             return math.inf
         # An idle leader sends fewer heartbeats, and so receives fewer responses.
-        idle = self._leader_is_idle if leader == peer else self._raft.leads() and self._raft.is_idle
-        return self._idle_slack_s if idle else 0.0
+        if leader == peer:
+            return self._idle_slack_s if self._leader_is_idle else 0.0
+        is_idle_leader = self._raft.leads() and self._raft.is_idle
+        return self._idle_slack_s if is_idle_leader else 0.0
 
     def frame_received(self, peer: str, frame: bytes) -> None:
         """Decode a frame and add it to the inbox.
@@ -681,7 +685,8 @@ class Node:
     def has_had_leader(self) -> bool:
         """Return True if the log has grown beyond its empty or restored start."""
         origin = self._store.origin
-        return self._raft.last_index() > (origin.index if origin else 1)
+        start_index = origin.index if origin else 1  # An empty log holds only entry 1.
+        return self._raft.last_index() > start_index
 
     def contacts(self) -> Contacts:
         return self._raft.rosters.contacts(self.settings.node_id, self._raft.commit_index(), self.cluster_identity())
@@ -699,7 +704,8 @@ class Node:
     def may_bootstrap(self) -> bool:
         """Return True if this node is empty or restored, and no leader has shown it which cluster it belongs to."""
         raft = self._raft
-        if raft.last_index() <= 1:
+        is_empty = raft.last_index() <= 1
+        if is_empty:
             return True
         return not raft.is_voter() and not raft.leader()
 

@@ -128,8 +128,9 @@ class Progress:
     def on_connected(self, now_s: float) -> None:
         """Restart probing on a new connection. Messages in flight were lost with the old connection."""
         self._forget_in_flight()
-        # Resend from the last acknowledged entry. Without an acknowledgement, keep the current guess.
-        self.next_index = max(self.match + 1, FIRST_NEXT_INDEX) if self.match else self.next_index
+        if self.match:
+            # Resend everything after the last acknowledged entry.
+            self.next_index = max(self.match + 1, FIRST_NEXT_INDEX)
         if self.standing in (VotingStatus.EMPTY, VotingStatus.ASKING):
             # The follower may have lost its store again, and its status would not show that.
             self._forget_store()
@@ -178,8 +179,9 @@ class Progress:
     def on_commit_sent(self, commit_index: int, last_index: int) -> None:
         """Record that ``commit_index`` was sent to the follower."""
         self.commit_sent = commit_index
-        # Until the whole log is committed, the forwarded request may be in one of the remaining entries.
-        self.awaits_commit = self.awaits_commit and commit_index < last_index
+        # The follower's forwarded request may be in any entry, so it waits until the whole log is committed.
+        if commit_index >= last_index:
+            self.awaits_commit = False
 
     def on_sent(self, round_number: int, count: int, size_bytes: int) -> None:
         self.next_index += count

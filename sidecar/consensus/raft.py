@@ -302,7 +302,10 @@ class Raft(Library):
 
         Clock offsets and the last contact with a quorum are computed from that time.
         """
-        if self._rounds_sent_s and self._rounds_sent_s[-1][0] == self.round:
+        if not self._rounds_sent_s:
+            return
+        latest_round, _ = self._rounds_sent_s[-1]
+        if latest_round == self.round:
             self._rounds_sent_s[-1] = (self.round, self._now())
 
     def _send(self, peer: str, body: Body, round_number: int = 0) -> None:
@@ -375,9 +378,8 @@ class Raft(Library):
     def _use_last_roster(self) -> None:
         """Switch to the latest roster (member list) in the log, committed or not.
 
-        When a leader appends the removal of a member, it stops replicating to that member, so the member never receives
-        the entry. A member that held the entry would no longer campaign, and would not vote for a node that lacks the
-        entry. Until the removal is committed, the cluster may need that member as a candidate or as a voter.
+        A leader stops replicating to a member as soon as it appends that member's removal. The member thus never learns
+        of the entry, and keeps campaigning and voting. The cluster may need that until the removal is committed.
         """
         if self.roster is self.rosters.last:
             return
@@ -452,7 +454,8 @@ class Raft(Library):
         if applied >= committed:
             return
         # Never postpone twice in a row. Otherwise a follower that keeps receiving entries would apply none.
-        self._applies_later = self.store.dirty and not self.leads() and not self._applies_later
+        was_postponed = self._applies_later
+        self._applies_later = self.store.dirty and not self.leads() and not was_postponed
         if self._applies_later:
             return
 
@@ -614,7 +617,7 @@ class Raft(Library):
         elif lineage is Lineage.SHARED:
             self._on_append(peer, body)
         else:
-            # It is unknown whether this leader started from the same backup, so replace the state with its own.
+            # It is unknown whether the leader started from the same backup, so take over the leader's state.
             self._request_snapshot(peer, body)
 
     def _request_snapshot(self, peer: str, append: Append) -> None:
@@ -985,14 +988,13 @@ class Raft(Library):
         return sent_entries or sent_repair
 
     def _can_send_from(self, index: int) -> bool:
-        """Return True if the log still holds the entries from ``index`` on, and the entry before them.
-
-        A log that was reset to a snapshot starts with two placeholder no-ops (see ``sentinels``), which must never be
-        sent. This method therefore returns False if ``index`` is the second entry of a compacted log and is a no-op.
-        """
+        """Return True if the log still holds the entries from ``index`` on, and the entry before them."""
         first = self.first_index()
-        if index == first + 1 and first > 1:
-            return self.store.entry(1).command != NO_OP
+        is_compacted = first > 1
+        if is_compacted and index == first + 1:
+            # A log that was reset to a snapshot starts with two placeholder no-ops, which must never be sent.
+            may_be_placeholder = self.store.entry(1).command == NO_OP
+            return not may_be_placeholder
         return index > first
 
     def _send_commit_index(self) -> None:
@@ -1122,8 +1124,12 @@ class Raft(Library):
         """Return when a round was sent, or None if it is not remembered. Remembered rounds are consecutive."""
         if not self._rounds_sent_s:
             return None
-        position = round_number - self._rounds_sent_s[0][0]
-        return self._rounds_sent_s[position][1] if 0 <= position < len(self._rounds_sent_s) else None
+        oldest_round, _ = self._rounds_sent_s[0]
+        position = round_number - oldest_round
+        if not 0 <= position < len(self._rounds_sent_s):
+            return None
+        _, sent_s = self._rounds_sent_s[position]
+        return sent_s
 
     def _forget_echoed_rounds(self) -> None:
         """Drop the send times of old rounds, once every follower has responded to a later one."""
@@ -1170,7 +1176,7 @@ class Raft(Library):
         sent = not self.state_is_wrong and self._send_chunks(peer, progress.transfer, heartbeat)
         if heartbeat and not sent:
             # Entry 1, of term 0, is the same in every log, so every follower accepts this heartbeat.
-            self._send(peer, Append(1, 0, 1), self.round + 1)
+            self._send(peer, Append(previous_index=1, previous_term=0, commit_index=1), self.round + 1)
         return sent
 
     def _send_chunks(self, peer: str, transfer: Transfer, heartbeat: bool) -> bool:
@@ -1261,7 +1267,7 @@ class Raft(Library):
             self.snapshots.receive_begin(meta)
         except StoreError as error:
             self.drop_incoming(error)
-            # ``_on_chunk`` needs a transfer to continue with. It stores nothing, and reports 0 bytes to the leader.
+            # ``_on_chunk`` requires ``incoming``. Its write then fails too, so it asks the leader to start again.
             self.incoming = IncomingSnapshot(meta)
 
     def complete_incoming(self) -> IncomingSnapshot | None:
@@ -1352,17 +1358,17 @@ class Raft(Library):
         """Record this node's new snapshot and truncate the log before it, keeping a tail for slow followers."""
         self.store.set_snapshot(meta)
         # Keep the snapshot's last entry and the one before it, because pysyncobj's log must start with two entries.
-        position = meta.index - 1 - self.first_index()
-        # Move the cut back, one entry at a time, until the tail reaches either limit.
+        first_kept = meta.index - 1 - self.first_index()  # a position in the store
+        # Also keep earlier entries, until they reach ``keep_entries`` or ``keep_bytes``.
         tail_bytes = 0
-        while position > 0 and keep_entries > 0:
-            tail_bytes += len(self.store.entry(position - 1).command)
+        while first_kept > 0 and keep_entries > 0:
+            tail_bytes += len(self.store.entry(first_kept - 1).command)
             if tail_bytes > keep_bytes:
                 break
-            position -= 1
+            first_kept -= 1
             keep_entries -= 1
-        if position > 0:
-            self.store.truncate_to(position)
+        if first_kept > 0:
+            self.store.truncate_to(first_kept)
 
     # ---- admitting nodes with an empty store, see bootstrap.py ------------------------------------------------------
 

@@ -176,7 +176,7 @@ class Reads:
             self._reply(read.peer, read.number, index)
         else:
             done = read.done
-            self._complete(lambda: done(index > 0))
+            self._complete(lambda: done(index != _FAILED))
 
     # ---- scheduling ------------------------------------------------------------------------------------------------
 

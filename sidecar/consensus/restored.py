@@ -137,9 +137,11 @@ class PeerStartStates:
         """Return True if a peer's report shows that it was restored from another backup than this node."""
         if report.origin and self.checksum():
             return report.origin != self.checksum()
-        # Without both checksums, a longer log may also belong to a cluster that has moved on.
-        same_end = report.last_index == self._index()
-        return report.origin != self.checksum() if same_end else 1 < report.last_index < self._index()
+        # At least one checksum is missing, so compare the lengths of the logs.
+        if report.last_index == self._index():
+            return report.origin != self.checksum()  # True if only one of the two nodes has a checksum
+        # Only a shorter log proves another backup. An empty one (index 1) has none, and a longer one may have grown.
+        return 1 < report.last_index < self._index()
 
     def _log_conflict(self) -> None:
         conflict = self._describe_conflict() if self.is_waiting() else ""

@@ -371,7 +371,10 @@ def decode_backup(path: Path, content: bytes) -> tuple[Header, memoryview]:
 
 
 def _delete(path: Path) -> None:
-    """Remove a file if it exists. Releasing a large file's space is slow, and happens when a thread closes it."""
+    """Remove a file if it exists, without waiting for its space to be freed.
+
+    Freeing a large file is slow, and happens when its last descriptor is closed. So another thread closes that.
+    """
     with contextlib.suppress(FileNotFoundError):
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:

@@ -155,18 +155,20 @@ class TcpPeerTransport:
             if family == socket.AF_INET6:
                 # Let a listener on [::] accept IPv4 too, as the listener for agents does. Keep other IPv6 sockets
                 # IPv6-only, because an empty host binds a separate socket for IPv4.
-                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, self.settings.listen[0] != "::")
+                listen_host, _ = self.settings.listen
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, listen_host != "::")
             listener.bind((address, port))
             listener.listen(128)
         except OSError as error:
             listener.close()
             return self._raise_unless_bound(error, port)
         self._listeners.append(listener)
-        self.bound_to.append(listener.getsockname()[:2])
-        return int(self.bound_to[-1][1])
+        bound_host, bound_port = listener.getsockname()[:2]
+        self.bound_to.append((bound_host, bound_port))
+        return int(bound_port)
 
     def _raise_unless_bound(self, error: OSError, port: int) -> int:
-        """Re-raise a bind error. Ignore an unavailable address if binding another address has succeeded.
+        """Raise ``error``, unless the address is merely unavailable and another one is bound. Then return ``port``.
 
         A name such as localhost often also resolves to an address family that is disabled on this machine.
         """
@@ -414,10 +416,11 @@ class TcpPeerTransport:
 
     def _on_inbound_wrapped(self, connection: Connection, sock: socket.socket, task: asyncio.Task[None]) -> None:
         """Clean up if ``_wrap_inbound`` failed or was cancelled."""
-        if connection.transport is None:
+        is_established = connection.transport is not None and not task.cancelled()
+        if is_established:
+            return
+        if connection.transport is None:  # Otherwise the transport owns the socket.
             sock.close()
-        elif not task.cancelled():
-            return  # the connection is established
         self._kill_unfinished(connection)
 
     def _kill_unfinished(self, connection: Connection) -> None:
@@ -532,7 +535,7 @@ class TcpPeerTransport:
 
     def _announce_loss(self, link: Link) -> None:
         """Report the disconnect that ``drop`` has recorded, unless it has been reported already."""
-        reset = link.loss
+        reset = link.loss  # whether the peer closed the connection, or None if there is nothing to report
         link.loss = None
         if reset is not None and not self._stopped:
             assert self._events is not None
@@ -564,14 +567,15 @@ class TcpPeerTransport:
         was_paused = now - due_at > settings.sign_of_life_s
         was_paused_long = now - due_at > settings.silence_s / 2
         keepalive_s = settings.sign_of_life_s * _AFTER_HEARTBEAT
-        least_slack_s = settings.silence_s / 4
+        slack_max_s = settings.silence_s / 4
+        least_slack_s = slack_max_s
         for link in self.links.values():
             connection = link.current
             if connection is None:
                 continue
             # Slack is the extra silence that the node allows, as when the cluster is idle. The cap keeps keepalives
             # frequent enough that the peer does not drop the connection.
-            slack_s = min(self._events.slack_s(link.peer), settings.silence_s / 4)
+            slack_s = min(self._events.slack_s(link.peer), slack_max_s)
             least_slack_s = min(least_slack_s, slack_s)
             if was_paused_long:
                 connection.received_at = now

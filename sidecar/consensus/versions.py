@@ -87,7 +87,7 @@ class Versions:
         # Use each report only once. The reports about the current level are in ``reported``, and the others are out of
         # date.
         self._known_since.clear()
-        self._common_since_s = min(known_since_s, *reported, math.inf)
+        self._common_since_s = min([known_since_s, *reported])
 
         # Store wall-clock time, which survives a restart. Skip a small correction, to save a disk write.
         since_wall_ms = self._clock.wall_ms() - self.common_for_ms()

@@ -20,8 +20,10 @@ def why_no_link(target: str, page_url: str) -> str:
         return "the target is a job, and agents must not approve"
     if receiver_of(target) in PAGERS:
         return "a pager shows its alerts widely"
-    # The generic format carries only the link's path.
-    return "the sidecar's setting page_url is not set" if receiver_of(target) in CHATS and not page_url else ""
+    # A chat needs a complete URL, whereas the generic format carries only the link's path.
+    if receiver_of(target) in CHATS and not page_url:
+        return "the sidecar's setting page_url is not set"
+    return ""
 
 
 def new_link(approval: str) -> str:

@@ -26,27 +26,31 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
     job = machine.job(notification.tenant, notification.job)
     if row is None or job is None:
         return notification, False
-    is_trusted = not is_job(notification.target) and notification.target == machine.trusted_approval_target(row)
+    is_url = not is_job(notification.target)
+    is_trusted = is_url and notification.target == machine.trusted_approval_target(row)
     data = _describe_request(machine, row, job, is_trusted=is_trusted)
 
-    reasons = [why_no_link(notification.target, page_url)]
-    if not is_trusted and not is_job(notification.target):
-        reasons.insert(0, _why_untrusted(machine, row, job, notification.target))
-    if no_link := ", and ".join(filter(None, reasons)):
-        data["no_link_reason"] = no_link
+    no_link_reasons = []
+    if is_url and not is_trusted:
+        no_link_reasons.append(_why_untrusted(machine, row, job, notification.target))
+    if why := why_no_link(notification.target, page_url):
+        no_link_reasons.append(why)
+    if no_link_reasons:
+        data["no_link_reason"] = ", and ".join(no_link_reasons)
 
     _, request = row.approval_request()
     if request.cause is ApprovalCause.CHANGE:
         # Below feature level 3, the stored text presents the unverified actor as the author.
         notification = replace(notification, reason=describe_change(job))
-    return replace(notification, facts=msgspec.json.encode(data)), not no_link
+    gets_link = not no_link_reasons
+    return replace(notification, facts=msgspec.json.encode(data)), gets_link
 
 
 def _describe_request(machine: Machine, row: Occurrence, job: Job, *, is_trusted: bool) -> dict[str, object]:
     facts = machine.approval_facts(row)
-    # Keep only the first and last author. A target job gets the notification as its payload, whose size is limited.
     changed_by = facts.changed_by
     if not is_trusted and len(changed_by) > 2:
+        # The target may be a job, whose payload has a size limit. So keep only the first and the last author.
         changed_by = (changed_by[0], changed_by[-1])
     data: dict[str, object] = {
         "warnings": facts.warnings,

@@ -123,8 +123,9 @@ class _Connection:
         if not 200 <= status < 300:
             remedy = "check its user name and password" if status == 407 else "list internal hosts in NO_PROXY"
             raise HttpError(f"the answer was {describe_status(status)}; {remedy}")
-        # These bytes did not come through TLS, so they must not be taken for the receiver's.
-        if self._http.trailing_data[0]:
+        # Bytes after the proxy's response did not come through TLS, so they must not be taken for the receiver's.
+        extra_bytes, _ = self._http.trailing_data
+        if extra_bytes:
             raise HttpError("it sent data before the TLS handshake")
 
     async def exchange(self, request: h11.Request, body: bytes = b"") -> h11.Response:
@@ -132,16 +133,20 @@ class _Connection:
         self._http = http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
         # The write is not awaited, because a server may respond without reading the request.
         self._writer.write(http.send(request) + http.send(h11.Data(data=body)) + http.send(h11.EndOfMessage()))
-        left = HEAD_BYTES_MAX
-        while not isinstance(event := http.next_event(), h11.Response):
-            if event is h11.NEED_DATA:
-                if not left:
-                    raise HttpError(f"the answer has more than {HEAD_BYTES_MAX // 1024} KiB of headers")
-                if not (data := await self._reader.read(left)):
-                    raise HttpError("the connection was closed without a complete answer")
-                left -= len(data)
-                http.receive_data(data)
-        return event
+        bytes_left = HEAD_BYTES_MAX
+        while True:
+            event = http.next_event()
+            if isinstance(event, h11.Response):
+                return event
+            if event is not h11.NEED_DATA:
+                continue  # an interim response, such as 100 Continue
+            if not bytes_left:
+                raise HttpError(f"the answer has more than {HEAD_BYTES_MAX // 1024} KiB of headers")
+            data = await self._reader.read(bytes_left)
+            if not data:
+                raise HttpError("the connection was closed without a complete answer")
+            bytes_left -= len(data)
+            http.receive_data(data)
 
     async def read_body(self) -> bytes:
         """Return the start of the response's body. A slow or broken body does not invalidate the status."""

@@ -116,9 +116,10 @@ class Levels:
     def _raise_if_due(self) -> None:
         """Raise the level to the one that all voters support: at once in a new cluster, otherwise after a wait."""
         voters = self._node.status()
-        levels = [voter.level for voter in voters.versions.values() if voter.level]
-        # Different levels mean an upgrade, which gets its waiting period even in a new cluster (rule 3).
-        self._bootstrapping = self._bootstrapping and len(set(levels)) == 1
+        reported_levels = {voter.level for voter in voters.versions.values() if voter.level}
+        if len(reported_levels) != 1:
+            # Different levels mean an upgrade, which gets its waiting period even in a new cluster (rule 3).
+            self._bootstrapping = False
         if voters.common_level <= self._machine.level or self._proposed:
             return
         if not all(connected for connected, _, _ in voters.peers.values()):
@@ -158,10 +159,11 @@ class Levels:
             # Name the release that introduced the level. If the level is newer than this node's own release, use the
             # release of the voter that reported the level instead.
             release = RELEASES.get(latest.level, latest.release)
-            return Upgrade(latest.level, release, self.behind(latest.level), 0)
+            return Upgrade(latest.level, release, self.behind(latest.level), finishes_wall_ms=0)
         left_ms = max(0, self._after_ms - voters.common_for_ms)
         finishes_s = (self._clock.wall_ms() + left_ms) // 1_000
-        return Upgrade(voters.common_level, RELEASES[voters.common_level], [], finishes_s * 1_000)
+        release = RELEASES[voters.common_level]
+        return Upgrade(voters.common_level, release, behind=[], finishes_wall_ms=finishes_s * 1_000)
 
     def behind(self, level: int) -> list[str]:
         """List the voters that do not support ``level``, each with the release that it runs."""

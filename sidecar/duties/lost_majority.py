@@ -57,10 +57,12 @@ class LostMajority:
 
     def describe(self) -> str:
         """Return the diagnosis of this node or of a peer, with the remedy. Return "" if there is none."""
-        if not (self._lost or any(report.vitals.lost_voters for report in self._reports.values())):
+        has_diagnosis = self._lost or any(report.vitals.lost_voters for report in self._reports.values())
+        if not has_diagnosis:
             return ""
         # Nodes may know of different numbers of lost voters. Show the most complete list.
-        lost = max([self._lost, *(vitals.lost_voters for vitals in self._connected_peers().values())], key=len)
+        of_peers = [vitals.lost_voters for vitals in self._connected_peers().values()]
+        lost = max([self._lost, *of_peers], key=len)
         if not lost or self._node.status().leader:
             return ""
         return (

@@ -126,7 +126,7 @@ class Notifier:
                     self._wake(event.tenant, 0.0)
 
     def _wake(self, tenant: str, after_s: float) -> None:
-        """Read a tenant's outbox soon. This never postpones a poll that another tenant is waiting for."""
+        """Schedule a poll of a tenant's outbox in ``after_s``, unless an earlier wakeup is already scheduled."""
         self._changed[tenant] = None
         when_s = self._clock.monotonic_s() + after_s
         if when_s < self._wake_s:
@@ -162,7 +162,7 @@ class Notifier:
             self._refresh_alerts(now_s)
 
     def _tidy(self) -> None:
-        """Read the receivers' requests to wait from the log, and forget what is out of date."""
+        """Refresh the waits that receivers have requested (Retry-After), and drop the state of idle tenants."""
         now_ms = self._proposer.cluster_now_ms()
         self._quiet_ms = {target: until_ms for target, until_ms in self._quiet_ms.items() if until_ms > now_ms}
         for row in self._machine.notifications.values():
@@ -203,13 +203,15 @@ class Notifier:
         tenant = self._tenants[name]
         while tenant.plan.get(target) and self._is_free(name, target):
             batch = tenant.plan[target].popleft()
-            # The plan can be older than the last results.
+            # Notifications may have been delivered or abandoned since the plan was made.
             current = (rows.get(row.number) for row in batch.rows)
             batch.rows = [row for row in current if row is not None and tenant.outbox.is_pending(row)]
-            if batch.rows and _collides(batch, tenant.in_flight.values()):
-                # The two could arrive out of order, so this target waits for the next plan.
+            if not batch.rows:
+                continue
+            if _collides(batch, tenant.in_flight.values()):
+                # This message and one in flight could arrive out of order, so this target waits for the next plan.
                 del tenant.plan[target]
-            elif batch.rows:
+            else:
                 self._start(tenant, batch)
 
     def _start(self, tenant: _TenantDeliveries, batch: Batch) -> None:
@@ -218,9 +220,10 @@ class Notifier:
         tenant.in_flight[row.target] = batch
 
         def release_queue(outcome: Outcome, *, failed: bool = True) -> None:
-            """Allow the next message to this target, whatever the outcome of the proposal.
+            """Free the target for its next message.
 
-            If the proposal failed, these notifications are still pending, and the next plan starts with them.
+            If the delivery has ``failed``, or the proposal has, these notifications are still pending. The rest of the
+            target's plan is then dropped, so that no later message passes them.
             """
             del tenant.in_flight[row.target]
             if failed or isinstance(outcome, Failed):
@@ -291,7 +294,10 @@ class Notifier:
         *,
         is_target_gone: bool,
     ) -> None:
-        """Propose an entry for each notification, as lower feature levels need. Only memory holds abandoned ones."""
+        """Record each notification with its own command, at feature levels without ``RecordMessage``.
+
+        ``RecordDelivery`` cannot abandon a notification, so this leader remembers the abandoned ones in memory.
+        """
         rows = batch.rows
         if not trouble:
             tenant.outbox.abandoned.update(batch.overtakes)
@@ -316,14 +322,16 @@ class Notifier:
 
         def on_triggered(outcome: Outcome) -> None:
             if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED:
-                # This attempt was already made, and the facts in its payload have changed since. Its result counts.
+                # This attempt was already proposed with a different payload. Use the result of that proposal.
                 outcome = self._machine.cached_result(key.tenant, key.name) or outcome
-            # The trigger may have been applied, so record no attempt. The next poll then retries with the same request
-            # key, which cannot trigger the job twice.
             if isinstance(outcome, Failed):
+                # The trigger may have been applied, so record no attempt. The next poll then retries with the same
+                # request key, which cannot trigger the job twice.
                 release_queue(outcome)
+            elif isinstance(outcome, Rejected):
+                record_attempt(Attempt(error=outcome.message))
             else:
-                record_attempt(Attempt(outcome.message if isinstance(outcome, Rejected) else ""))
+                record_attempt(Attempt())
 
         why = f"{row.job or row.budget} {row.event}"
         payload = encode_payload(self.diagnose([row])[0], self._page_url)
@@ -348,14 +356,15 @@ class Notifier:
             else:
                 self._post([replace(row, link=link)], record_attempt)
 
-        # For a fleet budget, the only trusted target is the budget's own, which an operator of all tenants has set.
+        # ``for_fleet`` lets the link decide for a fleet budget too. That is safe, because such a link goes only to the
+        # budget's own target, which an operator of all tenants has set.
         command = AddApprovalLink(
             tenant=row.tenant, approval=row.approval, digest=digest_of(link), actor=BY_HOOK, for_fleet=True
         )
         self._propose(command, on_link_added)
 
     def _refresh_alerts(self, now_s: float) -> None:
-        """Send Alertmanager its open alerts again, a part at a time. The next round makes up for a failure."""
+        """Resend open alerts to Alertmanager, REFRESH_MAX for each target and call. Failures await the next round."""
         alerts = self._machine.open_alerts
         if now_s >= self._refresh_s:
             # Start a round. A target that is still in ``_stale`` first finishes its previous one.
@@ -376,7 +385,7 @@ class Notifier:
                     self._refresh(*key, part)
 
     def _refresh(self, tenant: str, target: str, alerts: list[Notification]) -> None:
-        # The target is busy meanwhile, so that an alert cannot arrive after its end.
+        # An empty batch marks the target as busy, so that an alert's resolution cannot overtake this message.
         in_flight = self._tenants[tenant].in_flight
         in_flight[target] = Batch([])
 

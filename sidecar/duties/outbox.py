@@ -68,7 +68,8 @@ class Outbox:
         self._delivered_ms: dict[tuple[str, Subject, str, int], int] = {}
 
     def is_pending(self, row: Notification) -> bool:
-        return row.next_ms >= 0 and row.number not in self.abandoned
+        is_abandoned = row.next_ms < 0 or row.number in self.abandoned
+        return not is_abandoned
 
     def on_failed(self, row: Notification, now_ms: int, *, rejected: bool) -> None:
         """Remember whether the receiver rejected the latest attempt, which permits overtaking (rule 3)."""
@@ -96,9 +97,11 @@ class Outbox:
 
     def forget_old(self, now_ms: int) -> bool:
         """Drop the records that no longer delay any message. Return whether none are left."""
-        # The first entry is the oldest.
-        while self._delivered_ms and next(iter(self._delivered_ms.values())) + REMIND_MS <= now_ms:
-            del self._delivered_ms[next(iter(self._delivered_ms))]
+        while self._delivered_ms:
+            oldest = next(iter(self._delivered_ms))
+            if now_ms < self._delivered_ms[oldest] + REMIND_MS:
+                break
+            del self._delivered_ms[oldest]
         # A stream that has been quiet for the longest gap starts again with the shortest.
         self._paces = {key: pace for key, pace in self._paces.items() if now_ms < pace.next_ms + GAP_MAX_MS}
         return not (self._delivered_ms or self._paces)
@@ -129,22 +132,24 @@ class Outbox:
 
         plan: dict[str, deque[Batch]] = {}
         for batch in sorted(batches, key=lambda each: each.rows[0].number):
-            batch.overtakes += [number for row in batch.rows for number in overtakes.get(row.number, ())]
+            for row in batch.rows:
+                batch.overtakes.extend(overtakes.get(row.number, ()))
             plan.setdefault(batch.rows[0].target, deque()).append(batch)
         return plan
 
     def _one_by_one(self, rows: list[Notification], now_ms: int) -> Iterator[Batch]:
-        """Yield the messages about one subject for a target that gets one for each notification."""
-        head = rows[0]
-        rejected_ms = self._rejected_ms.get(head.number)
+        """Yield one message for each due notification, in order. All ``rows`` have the same subject and target."""
+        oldest = rows[0]
+        rejected_ms = self._rejected_ms.get(oldest.number)
         first_untried = next((at for at, row in enumerate(rows) if not row.tries), len(rows))
         has_untried_behind_tried = 0 < first_untried < len(rows)
+        has_waited_long = oldest.created_ms + PATIENCE_MS <= now_ms
         # Rule 3: the first untried notification may overtake old ones that the receiver rejects.
-        if has_untried_behind_tried and rejected_ms is not None and head.created_ms + PATIENCE_MS <= now_ms:
+        if has_untried_behind_tried and has_waited_long and rejected_ms is not None:
             if now_ms < rejected_ms + REJECTION_FRESH_MS:
-                yield Batch([rows[first_untried]], [row.number for row in rows[:first_untried]])
+                yield Batch([rows[first_untried]], overtakes=[row.number for row in rows[:first_untried]])
             else:  # The receiver may have been repaired, so the oldest gets another chance first.
-                yield Batch([head])
+                yield Batch([oldest])
             return
         for row in rows:
             if row.next_ms > now_ms:
@@ -158,9 +163,10 @@ class Outbox:
         if not due:
             return []
         only_repeats = all(is_repeat.values())
-        # Once a job has recovered, a late report of its failures would mislead a chat.
+        # Repeats wait (rule 5). In a chat they stop waiting when the job recovers, which clears ``takes_repeats``,
+        # because a later report of its failures would mislead.
         may_come_late = receiver in PAGERS or all(row.takes_repeats for row in rows)
-        if only_repeats and may_come_late and not urgent:  # rule 5
+        if only_repeats and may_come_late and not urgent:
             return []
 
         if _is_paced(rows[0], receiver):
@@ -193,30 +199,37 @@ def _stream(row: Notification, receiver: Receiver) -> _Stream:
     if receiver is Receiver.PAGERDUTY:
         # Each alert is a stream. ``shared_ms`` identifies an alert that several jobs share.
         return row.target, row.shared_ms or (row.subject, row.is_review)
-    # Each approval request has its own link, so it needs its own message.
-    return row.target, row.approval if receiver in CHATS else ""
+    if receiver in CHATS:
+        # Each approval request has its own link, so it needs its own message.
+        return row.target, row.approval
+    return row.target, ""
 
 
 def _one_state_each(rows: list[Notification], is_repeat: Mapping[int, bool]) -> Iterator[Notification]:
-    """Yield the oldest notifications for a pager, so that it sees each alert open before it sees it end."""
+    """Yield the notifications that can share one message to a pager.
+
+    A message shows only the last state of each alert. So if an alert has opened and then ended, its end is left for
+    the next message, or the pager would never see it open.
+    """
     is_pagerduty = receiver_of(rows[0].target) is Receiver.PAGERDUTY
     latest: dict[object, Notification] = {}
-    unseen: set[object] = set()  # the alerts with news in this message
-    closed: set[object] = set()  # the alerts whose further notifications need another message
+    with_news: set[object] = set()  # the alerts for which this message has more than repeats
+    postponed: set[object] = set()  # the alerts whose further notifications need another message
     for row in rows:
         # A PagerDuty stream holds only one alert.
-        key = None if is_pagerduty else row.alert
-        before = latest.get(key)
+        alert = None if is_pagerduty else row.alert
+        before = latest.get(alert)
         if before is not None:
             needs_own_message = is_pagerduty and row.budget
-            would_hide_news = before.is_ending != row.is_ending and key in unseen
+            would_hide_news = before.is_ending != row.is_ending and alert in with_news
             if needs_own_message or would_hide_news:
-                closed.add(key)
-        if key not in closed:
-            latest[key] = row
-            if not is_repeat[row.number]:
-                unseen.add(key)
-            yield row
+                postponed.add(alert)
+        if alert in postponed:
+            continue
+        latest[alert] = row
+        if not is_repeat[row.number]:
+            with_news.add(alert)
+        yield row
 
 
 def _is_paced(first: Notification, receiver: Receiver) -> bool:
@@ -232,7 +245,10 @@ def _is_paced(first: Notification, receiver: Receiver) -> bool:
 def _order_across_targets(
     pending: list[Notification], receivers: Mapping[str, Receiver], now_ms: int
 ) -> tuple[list[Notification], dict[int, list[int]]]:
-    """Return the notifications that wait for no other target, and those that each of them overtakes."""
+    """Keep each job's failures and recoveries in order when they go to different targets (rules 2 and 3).
+
+    Return the notifications that may be sent now, and for each one's number the older ones that it would overtake.
+    """
     free: list[Notification] = []
     overtakes: dict[int, list[int]] = {}
     failing = {row.target for row in pending if row.trouble}
@@ -247,8 +263,10 @@ def _order_across_targets(
         lane = (row.job, row.target)
         lanes = earlier.setdefault(row.job, {})
         # Rule 2: a recovery waits for the job's earlier failures at other targets, and the other way round.
-        ahead = [rows for (target, ends), rows in lanes.items() if target != row.target and ends != row.is_ending]
-        # Rule 3: it may overtake them only if all are stuck.
+        ahead = [
+            rows for (target, is_ending), rows in lanes.items() if target != row.target and is_ending != row.is_ending
+        ]
+        # Rule 3: the notification may overtake those ahead of it only if all of them are stuck.
         if lane in waiting or not all(_is_stuck(rows[0], failing, now_ms) for rows in ahead):
             waiting.add(lane)
         else:

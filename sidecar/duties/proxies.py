@@ -51,10 +51,11 @@ def _matches(entry: str, host: str, port: int) -> bool:
     try:
         address = ipaddress.ip_address(host)
     except ValueError:  # The host is a name. An entry covers its own domain and all subdomains.
-        return f".{host}".endswith(f".{entry.removeprefix('*').strip('.')}")
+        domain = entry.removeprefix("*").strip(".")
+        return host == domain or host.endswith(f".{domain}")
     try:
         return address in ipaddress.ip_network(entry.strip("[]"), strict=False)
-    except ValueError:
+    except ValueError:  # The entry is a name, which covers no address.
         return False
 
 

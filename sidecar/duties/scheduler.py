@@ -128,7 +128,7 @@ class Scheduler:
         """
         offsets = dict(self._node.clock_offsets_ms())
         skewed = self._find_skewed(offsets)
-        is_outvoted = skewed and self.voters() - len(skewed) < self.voters() // 2 + 1
+        is_outvoted = skewed and self.voters() - len(skewed) < self.voters() // 2 + 1  # too few agree for a majority
         return self._clock.wall_ms() + (_median_offset_ms(offsets) if is_outvoted else 0)
 
     def _find_skewed(self, offsets: dict[str, int]) -> dict[str, int]:
@@ -145,6 +145,7 @@ class Scheduler:
         if due_ms is None or due_ms >= wall_ms or not self._node.is_leader():
             return 0
         if self._refused:
+            # The most overdue job may have been set aside, so find the most overdue of the others.
             behind = self._machine.jobs_to_settle(wall_ms, len(self._refused) + JOBS_MAX)
             schedulable = [job for job in behind if job.next_due_ms > 0 and (job.tenant, job.name) not in self._refused]
             due_ms = min((job.next_due_ms for job in schedulable), default=wall_ms)

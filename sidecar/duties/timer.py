@@ -83,7 +83,8 @@ class AlignedTimer(DutyTimer):
     def _schedule(self, when_s: float) -> None:
         """Schedule a poll on the beat, unless it is wanted so soon that it counts as immediate."""
         now_s = self._clock.monotonic_s()
-        if when_s - now_s > LEADER_BEAT_S / 2:
+        is_immediate = when_s - now_s <= LEADER_BEAT_S / 2
+        if not is_immediate:
             beat_s = LEADER_BEAT_S if self._leads() else FOLLOWER_BEAT_S
             when_s = round_to_beat(max(when_s, now_s + beat_s), beat_s)
         super()._schedule(when_s)

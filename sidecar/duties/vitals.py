@@ -50,7 +50,10 @@ class PeerReport(NamedTuple):
     @property
     def started_wall_ms(self) -> int:
         """The peer's start time on the receiving node's clock, rounded to a second. 0 if it is unknown."""
-        return round((self.wall_ms - self.vitals.uptime_ms) / 1000) * 1000 if self.vitals.uptime_ms else 0
+        if not self.vitals.uptime_ms:
+            return 0
+        started_ms = self.wall_ms - self.vitals.uptime_ms
+        return round(started_ms / 1000) * 1000
 
 
 class ClusterEvent(NamedTuple):
@@ -139,10 +142,14 @@ def cgroup_bounds(groups: Path = Path("/proc/self/cgroup"), root: Path = Path("/
         return
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if controllers not in ("", "memory"):
+        if controllers == "":  # cgroup v2
+            top = root
+            name = "memory.max"
+        elif controllers == "memory":  # cgroup v1
+            top = root / "memory"
+            name = "memory.limit_in_bytes"
+        else:
             continue
-        # cgroup v1 names its controllers, and v2 names none.
-        top, name = (root / "memory", "memory.limit_in_bytes") if controllers else (root, "memory.max")
         inner = PurePosixPath(path.lstrip("/"))
         for group in (inner, *inner.parents):
             with contextlib.suppress(OSError, ValueError):  # the file contains "max" if there is no limit

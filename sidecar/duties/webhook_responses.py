@@ -58,13 +58,14 @@ def interpret(response: Response, now_wall_ms: int) -> Attempt:
     text = response.body.decode(errors="replace").strip()
     if 200 <= status < 300:
         # Teams reports a failure, with its real status, in the body of a successful response.
-        if not (failure := _TEAMS_FAILURE.match(text)):
+        teams_failure = _TEAMS_FAILURE.match(text)
+        if teams_failure is None:
             return Attempt()
-        status = int(failure[1])
+        status = int(teams_failure[1])
 
     fields = _json_object(text)
-    code = fields["code"] if isinstance(fields.get("code"), int) else 0
-    cause = text if text in _KNOWN_BODIES else _DISCORD_CODES.get(code, "")
+    discord_code = fields["code"] if isinstance(fields.get("code"), int) else 0
+    cause = text if text in _KNOWN_BODIES else _DISCORD_CODES.get(discord_code, "")
     if 300 <= status < 400:
         cause = "redirects are not followed"
     elif status == 401 and "www-authenticate" in response.headers and not cause:
@@ -75,7 +76,7 @@ def interpret(response: Response, now_wall_ms: int) -> Attempt:
     return Attempt(
         error=error,
         retry_after_ms=_retry_after_ms(response, fields, now_wall_ms),
-        gone=status == 410 or (status, code) == (404, _DISCORD_DELETED),
+        gone=status == 410 or (status, discord_code) == (404, _DISCORD_DELETED),
         # These statuses may be caused by this message. A timeout, a rate limit or a gateway's error is not.
         rejected=400 <= status <= 500 and status not in (408, 429),
         excerpt="".join(each if each.isprintable() else " " for each in text[:EXCERPT_MAX]),
@@ -96,8 +97,9 @@ def _retry_after_ms(response: Response, fields: dict[str, Any], now_wall_ms: int
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", value):
         wait_ms = float(value) * 1_000
     elif until_ms := _parse_date_ms(value):
-        # Both dates come from the receiver's clock, so an offset between the two clocks does not matter.
-        wait_ms = until_ms - (_parse_date_ms(response.headers.get("date", "")) or now_wall_ms)
+        # Prefer the receiver's own current time, so that an offset between the two clocks does not matter.
+        sent_ms = _parse_date_ms(response.headers.get("date", "")) or now_wall_ms
+        wait_ms = until_ms - sent_ms
     else:
         return 0
     return math.ceil(max(0, min(wait_ms, RETRY_AFTER_MAX_MS)))

@@ -54,7 +54,7 @@ def _split_url(url: str) -> SplitResult:
         raise ValueError("a webhook URL must not contain '.' or '..' path segments")
     try:
         port_of(parts)
-    except ValueError:  # Its message quotes the text, which is a password if that contains a '/'.
+    except ValueError:  # The original error quotes the "port", which in https://user:pass/word@host is a password.
         raise ValueError("its port is not a number from 0 to 65535") from None
     return parts
 

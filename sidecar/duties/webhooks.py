@@ -33,13 +33,14 @@ class Message:
 
 def why_not_sent(url: str, allowed: Sequence[str], key_file: Path | None) -> str:
     """Return the reason why a sidecar with these settings sends nothing to a URL, or "" if it does."""
-    why = check_allowed(url, allowed)
-    if not why and receiver_of(url) is Receiver.GENERIC:
+    if why := check_allowed(url, allowed):
+        return why
+    if receiver_of(url) is Receiver.GENERIC:  # Only the generic format needs a signing key.
         try:
-            keys_for(key_file, url)  # Only the generic format needs a signing key.
+            keys_for(key_file, url)
         except ValueError as error:
             return str(error)
-    return why
+    return ""
 
 
 class Webhooks:
@@ -61,9 +62,13 @@ class Webhooks:
 
         def on_finished(_: asyncio.Task[Attempt]) -> None:
             self._tasks.discard(task)
-            if not task.cancelled():
-                error = task.exception()  # Its text may contain the URL.
-                done(task.result() if error is None else Attempt(f"internal error: {type(error).__name__}"))
+            if task.cancelled():
+                return
+            error = task.exception()
+            if error is None:
+                done(task.result())
+            else:  # Report only the error's type, because its text may contain the secret URL.
+                done(Attempt(f"internal error: {type(error).__name__}"))
 
         task.add_done_callback(on_finished)
 
@@ -102,7 +107,7 @@ class Webhooks:
             return Attempt(str(error), in_doubt=error.was_sent)
 
         result = interpret(response, self._clock.wall_ms())
-        # An unusable hooks_key file made the message go without credentials, so name that as the likely cause.
+        # If the hooks_key file is unusable, the message was sent without credentials. Name that as the likely cause.
         if response.status in (401, 403):
             try:
                 authorization_for(self._key_file, message.url)

@@ -64,7 +64,8 @@ class Spans:
         trace_id, _, flags = _parse(context)
         decision: Any = self._provider.sampler.should_sample(_as_parent(parent), trace_id, "").decision
         # The last two hexadecimal digits are the flags, and their lowest bit means "sampled".
-        return f"{context[:-2]}{flags & ~1 | decision.is_sampled():02x}"
+        flags = (flags & ~1) | decision.is_sampled()
+        return f"{context[:-2]}{flags:02x}"
 
     def add(
         self, name: str, context: str, parent: str, from_ms: int, until_ms: int, facts: Mapping[str, Any], error: str

@@ -196,9 +196,9 @@ class AppliedWindow:
         if applied.above & bit:
             return False
         applied.above |= bit
-        # Raise ``floor`` past the consecutive applied sequence numbers that directly follow it, so that the bitmap
-        # stays small. ``contiguous`` counts these numbers: they are the trailing 1 bits of the bitmap.
-        contiguous = (~applied.above & (applied.above + 1)).bit_length() - 1
+        # Keep the bitmap small: raise ``floor`` to just below the first number that is not applied yet.
+        lowest_clear_bit = ~applied.above & (applied.above + 1)
+        contiguous = lowest_clear_bit.bit_length() - 1
         self._raise_floor(applied, contiguous)
         return True
 

@@ -85,6 +85,7 @@ STOPS_HEADROOM = 64
 # A tenant is small, and may exceed a full proposal limit, while it holds less than one part in this many.
 SMALL_TENANT_PART = 64
 NEVER = float("inf")
+_NO_HANDLE = 0  # refers to no proposal, because sequence numbers start at 1
 # A proposal fails with NO_LEADER once it has waited for LEADER_WAIT_S and the node has had no leader for at least
 # LEADER_GRACE_S.
 LEADER_WAIT_S = 1.7
@@ -173,8 +174,10 @@ class Captured:
 
     def encode(self, give_way: Callable[[], object] = never_yield) -> list[bytes]:
         """Encode the snapshot as chunks. Joined together, they form the payload that ``Proposer.load`` accepts."""
+        # The chunks form a ``_Snapshot``, which is the msgpack array [tag, machine, window].
         start = [array_start(1 + len(_Snapshot.__struct_fields__)), msgspec.msgpack.encode(_TAG)]
-        return [*start, *as_bytes(self._machine.encode(give_way)), msgspec.msgpack.encode(self._window)]
+        machine = as_bytes(self._machine.encode(give_way))
+        return [*start, *machine, msgspec.msgpack.encode(self._window)]
 
     def digest(self, give_way: Callable[[], object] = never_yield) -> str:
         window = msgspec.msgpack.encode(self._window)
@@ -291,14 +294,14 @@ class Proposer:
         * ``recall``: do not run the request. Return its remembered result, or EXPIRED_REQUEST if there is none.
         * ``by``: the author to record for the request.
         """
-        # A node that is also stopping reports the shutdown instead, below. Handle 0 refers to no proposal.
+        # If a halted node is also stopping, ``_check_admission`` reports the shutdown instead.
         if self.halted and not self._stopping:
             done(self._make_halt_outcome(getattr(command, "session", "")))
-            return 0
+            return _NO_HANDLE
         rejection = self._check_admission(command, timeout_ms)
         if rejection is not None:
             done(rejection)
-            return 0
+            return _NO_HANDLE
         return self._propose(command, done, timeout_ms, key, patient=patient, recall=recall, by=by).sequence
 
     def withdraw(self, handle: int) -> None:
@@ -383,7 +386,8 @@ class Proposer:
 
     def _make_halt_outcome(self, session: str) -> Outcome:
         """Return a halted node's response: "session has ended" if it knows the session, or else a failure."""
-        # A session that this node does not know may be alive in the other cluster, so it is not reported as ended.
+        # A node halts when it runs a second cluster (consensus/history.py). A session that it does not know may be
+        # alive in the first cluster, so that session is not reported as ended.
         if self.machine.session(session) is None:
             return self._make_halt_failure(definite=True)
         return _renewal_outcome(session, SessionsRenewed(ended=(session,)))
@@ -437,11 +441,11 @@ class Proposer:
         if (failure := self._check_enabled(command)) is not None:
             return failure
 
-        # The hard limits. Commands that stop work have extra capacity, because they are needed most under overload.
+        # The hard limits. Commands that stop work may exceed them, because they are needed most under overload. So may
+        # a tenant with few proposals, so that another tenant cannot lock it out.
         stops_work = type(command) in STOPS
         tenant = _tenant_of(command)
         limit = self.settings.inflight_max
-        # A tenant with few proposals is admitted even if another tenant has filled the node.
         tenant_pending = self._pending_of.get(tenant, 0)
         reserve = limit // SMALL_TENANT_PART
         if stops_work:
@@ -654,10 +658,10 @@ class Proposer:
         """Return True if the proposal was certainly not applied, and never will be once it fails (rule 4)."""
         if pending.maybe_applied or pending.sequence in self._staged:
             return False
-        # A request can no longer be applied if it never reached a log or the network, or if an applied entry is stamped
-        # later than the request's deadline. Stamps never go backwards, so any later entry would reject the request as
-        # expired.
-        return not pending.handed or self.machine.stamp.cluster_ms > pending.request.not_after_ms
+        if not pending.handed:
+            return True  # It never reached a log or the network.
+        # Once the applied log has passed the request's deadline, any later entry would reject it as expired.
+        return self.machine.stamp.cluster_ms > pending.request.not_after_ms
 
     # ---- without a leader --------------------------------------------------------------------------------------
 
@@ -694,11 +698,11 @@ class Proposer:
         ]
         for pending in overdue:
             definite = self._definite(pending)
-            if definite or not pending.patient:
-                message = "no leader with a quorum is known to this node"
-                self._fail(
-                    pending, Failed(failure=Failure.NO_LEADER, definite=definite, message=message, retry_delay_ms=200)
-                )
+            if pending.patient and not definite:
+                continue
+            message = "no leader with a quorum is known to this node"
+            failed = Failed(failure=Failure.NO_LEADER, definite=definite, message=message, retry_delay_ms=200)
+            self._fail(pending, failed)
 
     # ---- as a follower -------------------------------------------------------------------------------------------
 
@@ -773,7 +777,9 @@ class Proposer:
             self._wanted_at = self.machine.level
             self._limits_proposed = False
             self._wanted = as_of_level(self._wanted_at, self.settings.limits, self.settings.explicit_limits)
-        return None if self._limits_proposed or self._wanted == self.machine.limits else self._wanted
+        if self._limits_proposed or self._wanted == self.machine.limits:
+            return None
+        return self._wanted
 
     def _tick_due_ms(self) -> float:
         """Return the cluster time at which a Tick is needed, or NEVER.
@@ -784,8 +790,10 @@ class Proposer:
         deadline_ms = self.machine.next_deadline_ms()
         if deadline_ms is None:
             return NEVER
-        is_covered = deadline_ms <= self._stamped_ms and self._applied_stamp_ms < self._stamped_ms
-        return NEVER if is_covered else deadline_ms
+        has_unapplied_batch = self._applied_stamp_ms < self._stamped_ms
+        if has_unapplied_batch and self._stamped_ms >= deadline_ms:
+            return NEVER
+        return deadline_ms
 
     def _own_command_due_s(self, now_s: float) -> float:
         """Return the monotonic time at which this leader should propose SetLimits or a Tick, or NEVER."""
@@ -824,9 +832,9 @@ class Proposer:
             items.append(encode_item(Item("", 0, Request(command=own_command))))
             size += len(items[0])
         while len(items) < self.settings.batch_items_max:
-            # Give the first item the full size limit, without subtracting the batch overhead. Its size was checked when
-            # it was queued, so it always fits.
-            queued = self._queue.take(self.settings.entry_bytes_max - size if items else self.settings.entry_bytes_max)
+            # The first item gets the whole limit, so that it always fits. Its size was checked when it was queued.
+            bytes_left = self.settings.entry_bytes_max - size if items else self.settings.entry_bytes_max
+            queued = self._queue.take(bytes_left)
             if queued is None:
                 break
             # An item that a follower forwarded has no ``pending`` on this node.
@@ -846,11 +854,14 @@ class Proposer:
             self._observer.item_dropped("malformed")
             return
         for item, encoded in items:
-            cause = "malformed" if item is None else self._find_drop_cause(peer, item, encoded)
-            if item is None or cause:
+            if item is None:
+                self._observer.item_dropped("malformed")
+                continue
+            if cause := self._find_drop_cause(peer, item, encoded):
                 self._observer.item_dropped(cause)
-            elif not (self._window.holds(item.origin, item.sequence) or self._queue.holds(item.origin, item.sequence)):
-                # The item is not a resent copy of one that is already applied or queued.
+                continue
+            is_resent = self._window.holds(item.origin, item.sequence) or self._queue.holds(item.origin, item.sequence)
+            if not is_resent:
                 self._queue.put(Queued(item.origin, item.sequence, encoded))
                 self._wake()
 
@@ -1035,7 +1046,10 @@ class Proposer:
         return Captured(self.machine.capture(), self._window.dump())
 
     def load(self, payload: bytes | memoryview, give_way: Callable[[], object] = never_yield) -> Callable[[], None]:
-        """Build a snapshot's state on any thread, and return its swap. Raise MalformedBatch for an invalid payload."""
+        """Build a snapshot's state on any thread, and return a function that makes it the current state.
+
+        Raise MalformedBatch for an invalid payload.
+        """
         snapshot = decode_snapshot(payload)
         swap_machine = self.machine.load(snapshot.machine, give_way)
         window = AppliedWindow.load(snapshot.window)
@@ -1160,4 +1174,5 @@ def _is_forgotten(request: Request, result: Result) -> bool:
     outcome of the first attempt.
     """
     has_session_ended = isinstance(result, Rejected) and result.reason is Reason.SESSION_NOT_FOUND
-    return has_session_ended and request.key is not None and bool(request.key.origin)
+    came_on_stream = request.key is not None and bool(request.key.origin)
+    return has_session_ended and came_on_stream

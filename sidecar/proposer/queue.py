@@ -42,7 +42,8 @@ class Queue:
         return (origin, sequence) in self._held
 
     def put(self, queued: Queued) -> None:
-        if queued.pending is None:
+        is_forwarded = queued.pending is None
+        if is_forwarded:
             self._held.add((queued.origin, queued.sequence))
         self._items.append(queued)
         self._bytes += len(queued.encoded)

@@ -81,7 +81,11 @@ class Deadlines:
                 yield waiter
 
     def next_s(self) -> float:
-        return self._heap[0][0] if self._heap else float("inf")
+        """Return the earliest deadline, or infinity if there is none."""
+        if not self._heap:
+            return float("inf")
+        deadline_s, _, _ = self._heap[0]
+        return deadline_s
 
 
 # Maps a session id to the stream on which its renewals arrived and to the waiting callers.

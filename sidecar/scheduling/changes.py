@@ -226,7 +226,8 @@ def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[OffsetRange, ...]:
     end = (block + 1) * BLOCK_MS
     # Start a day early, because the effect of an earlier change may extend into this block.
     changes = zone.changes(start - DAY_MS, end)
-    pieces = [OffsetRange(start - DAY_MS, changes[0].at_ms if changes else end, (zone.offset_ms(start - DAY_MS),))]
+    first_change_ms = changes[0].at_ms if changes else end
+    pieces = [OffsetRange(start - DAY_MS, first_change_ms, offsets=(zone.offset_ms(start - DAY_MS),))]
     for index, change in enumerate(changes):
         next_change_ms = changes[index + 1].at_ms if index + 1 < len(changes) else end
         pieces += _pieces_after(change, next_change_ms, rule)
@@ -246,7 +247,7 @@ def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]
     skips_repeated_times = uses_gap_end or rule in (Rule.FIRST, Rule.SHIFT)
     if is_gap and uses_gap_end:
         # The piece carries the gap, whose times are due at its start.
-        yield OffsetRange(at, end, new, (at + change.old_ms, at + change.new_ms))
+        yield OffsetRange(at, end, new, gap=(at + change.old_ms, at + change.new_ms))
     elif is_gap and is_dst and rule is Rule.SHIFT:
         # For the length of the gap, the skipped times are due too, under the old offset.
         middle = min(at + size_ms, end)
@@ -255,7 +256,7 @@ def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]
     elif is_fold and skips_repeated_times:
         # Nothing is due in the second pass through the fold.
         middle = min(at + size_ms, end)
-        yield OffsetRange(at, middle, ())
+        yield OffsetRange(at, middle, offsets=())
         yield OffsetRange(middle, end, new)
     else:
         yield OffsetRange(at, end, new)

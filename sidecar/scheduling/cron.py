@@ -144,9 +144,10 @@ class Days:
         """Count the matching days from ``day`` up to but excluding ``end``."""
         year, _, yday = split_day(day)
         last_year, _, last_yday = split_day(end)
-        whole = sum(len(self.of_year(between)) for between in range(year, last_year))
-        # Whole years count from 1 January, so correct both ends.
-        return whole + bisect_left(self.of_year(last_year), last_yday) - bisect_left(self.of_year(year), yday)
+        in_whole_years = sum(len(self.of_year(between)) for between in range(year, last_year))
+        in_last_year = bisect_left(self.of_year(last_year), last_yday)
+        before_start = bisect_left(self.of_year(year), yday)
+        return in_whole_years + in_last_year - before_start
 
 
 class Pattern:
@@ -190,8 +191,10 @@ class Pattern:
             return 0
         day, minute = divmod(-(-from_ms // MINUTE_MS), DAY_MINUTES)  # rounded up to a whole minute
         last_day, last_minute = divmod(-(-until_ms // MINUTE_MS), DAY_MINUTES)
-        whole = self.days.count(day, last_day) * len(self.minutes)
-        return whole + self._before(last_day, last_minute) - self._before(day, minute)
+        in_whole_days = self.days.count(day, last_day) * len(self.minutes)
+        on_last_day = self._before(last_day, last_minute)
+        before_start = self._before(day, minute)
+        return in_whole_days + on_last_day - before_start
 
     def matches(self, local_ms: int) -> bool:
         return local_ms % MINUTE_MS == 0 and self.next(local_ms) == local_ms
@@ -253,8 +256,10 @@ def _errors(expression: str) -> list[CronError]:
         return [CronError("cron", text, NAMES, _explain_field_count(text, len(fields)))]
     readable = _is_readable(fields)
     found = [error for index, field in enumerate(fields) for error in _errors_of_field(index, field, readable)]
-    if found or readable:
+    if found:
         return found
+    if readable:
+        return []
     # Each field is valid on its own but the whole expression is not, so it names a date that does not exist.
     return [never_fires_error(text)]
 
@@ -363,12 +368,15 @@ def _check_term(index: int, term: str) -> str:
 def _rewrite_backward_range(index: int, value: str) -> str:
     """Rewrite a backward range as forward ranges: ``22-5`` becomes ``22-23,0-5``. Return "" for any other value."""
     ends = [_number(index, end) for end in value.split("-")]
-    if len(ends) != 2 or None in ends:
+    if len(ends) != 2:
         return ""
     start, end = ends
+    if start is None or end is None:
+        return ""
     first = FIRST[index]
     last = FIRST[index] + SIZES[index] - 1
-    if start is None or end is None or not first <= end < start <= last:
+    is_backward = first <= end < start <= last
+    if not is_backward:
         return ""
     parts = ((start, last), (first, end))
     return ",".join(f"{low}-{high}" if low < high else f"{low}" for low, high in parts)

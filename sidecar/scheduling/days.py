@@ -20,9 +20,9 @@ class EveryDays:
         if until_ms <= from_ms:
             return 0
         first = self.next(from_ms)
-        last = self.next(until_ms)
-        assert first is not None and last is not None
-        return (last - first) // self._interval
+        first_beyond = self.next(until_ms)
+        assert first is not None and first_beyond is not None
+        return (first_beyond - first) // self._interval
 
     def matches(self, local_ms: int) -> bool:
         return (local_ms - self._anchor) % self._interval == 0

@@ -47,8 +47,10 @@ class Exclusions:
         for start, end in sorted(self._all(from_ms, until_ms)):
             if end <= from_ms or start >= until_ms:
                 continue
-            if joined and start <= joined[-1][1]:
-                joined[-1] = (joined[-1][0], max(joined[-1][1], end))
+            touches_previous = joined and start <= joined[-1][1]
+            if touches_previous:
+                previous_start, previous_end = joined[-1]
+                joined[-1] = (previous_start, max(previous_end, end))
             else:
                 joined.append((start, end))
         return joined

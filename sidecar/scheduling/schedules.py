@@ -180,7 +180,8 @@ class Compiled:
         days, rest_ms = divmod(spec.interval_ms, DAY_MS)
         if spec.kind is ScheduleKind.MANUAL:
             return "Only when triggered"
-        if spec.after_ms >= 0:
+        has_delay = spec.after_ms >= 0
+        if has_delay:
             return f"Once, {exact_duration(spec.after_ms) or '0 s'} after it is applied"
         if spec.kind is ScheduleKind.ONCE:
             return f"Once at {self._local(spec.at_ms)}"
@@ -249,7 +250,8 @@ def compile_schedule(spec: Schedule) -> Compiled:
 
 def _interval(spec: Schedule, at: Zone) -> Times:
     """Return the due times of an interval. Whole days follow the zone's calendar; other intervals use elapsed time."""
-    if spec.interval_ms % DAY_MS or at.name == "UTC":
+    is_whole_days = spec.interval_ms % DAY_MS == 0
+    if not is_whole_days or at.name == "UTC":
         return IntervalTimes(spec.interval_ms, spec.anchor_ms)
     # An anchor of 0 means that none was given. In that case use the zone's recent UTC offset, because its offset in
     # 1970 may have been different.
@@ -271,10 +273,11 @@ def problems(spec: Schedule) -> list[Problem]:
     found = _validate(spec)
     if not found and spec.kind is ScheduleKind.CRON:
         found = [_from_cron_error(error) for error in cron.misread_terms(spec.cron)]
-    if found or spec.kind is ScheduleKind.MANUAL:
+    if found:
         return found
-    # The due time is a delay from the moment when the job is applied, so there is no due time to check yet.
-    if spec.after_ms >= 0:
+    # A delay counts from when the job is applied. Like a manual schedule, it has no due time to check yet.
+    has_delay = spec.after_ms >= 0
+    if spec.kind is ScheduleKind.MANUAL or has_delay:
         return []
     compiled = compile_schedule(spec)
     # Search an endless schedule from a recent date, because one from 1970 would use obsolete time zone rules.

@@ -171,8 +171,10 @@ def _suggest_names(name: str) -> list[str]:
     wanted = name.strip().replace(" ", "_").casefold()
     if wanted in folded:
         return [folded[wanted]]
-    cities = [known for fold, known in folded.items() if fold.rsplit("/", 1)[-1] == wanted]
-    return cities[:3] or [folded[near] for near in difflib.get_close_matches(wanted, folded, n=3, cutoff=0.7)]
+    same_city = [known for lower, known in folded.items() if lower.rsplit("/", 1)[-1] == wanted]
+    if same_city:
+        return same_city[:3]
+    return [folded[near] for near in difflib.get_close_matches(wanted, folded, n=3, cutoff=0.7)]
 
 
 @cache

@@ -145,7 +145,8 @@ def _signed_by(certificate: Path, key: Path, issuer: Certificate) -> bool:
     try:
         check_server_handshake(certificate, key, issuer)
     except CertificateError as error:
-        return getattr(error.__cause__, "verify_code", None) not in NOT_SIGNED
+        is_signature_error = getattr(error.__cause__, "verify_code", None) in NOT_SIGNED
+        return not is_signature_error
     return True
 
 
@@ -153,12 +154,11 @@ def _run_handshake(server: ssl.SSLContext, client: ssl.SSLContext, certificate: 
     """Run a TLS handshake in memory. Raise CertificateError if either side rejects the other."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
-    sides = {
-        "client": server.wrap_bio(to_server, to_client, server_side=True),
-        "server": client.wrap_bio(to_client, to_server, server_side=False),
-    }
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+    client_side = client.wrap_bio(to_client, to_server, server_side=False)
     for _ in range(FLIGHTS_MAX):
-        for role, side in sides.items():  # ``role`` names the opposite side, whose certificate ``side`` verifies.
+        # Each side verifies the certificate in the opposite role.
+        for side, role in ((server_side, "client"), (client_side, "server")):
             try:
                 side.do_handshake()
             except ssl.SSLWantReadError:

@@ -193,7 +193,8 @@ def _issue(
     if not 1 <= days <= AUTHORITY_DAYS:
         raise CertificateError(f"a certificate must be valid for 1 to {AUTHORITY_DAYS} days, not {days}")
     with explaining_file_errors(directory), _lock_directory(directory):
-        if (owner := find_cluster(directory)) not in ("", cluster_id):
+        owner = find_cluster(directory)
+        if owner and owner != cluster_id:
             raise CertificateError(
                 f"{directory} holds the CA of the cluster {owner}, not {cluster_id}. Nothing was changed. What to do: "
                 f"correct the cluster id, or give a new cluster an empty directory"
@@ -202,7 +203,9 @@ def _issue(
         copied = [name for name in members if (directory / name / NODE_SETTINGS).is_file()]
         authorities = load_certificates(directory / "ca.pem")
         # Check every file before writing any, so that a rejection changes nothing.
-        for place, name in [(directory, name) for name in members] + [(directory / name, name) for name in copied]:
+        originals = [(directory, name) for name in members]
+        copies = [(directory / name, name) for name in copied]
+        for place, name in originals + copies:
             uris = members[name].names.get_values_for_type(x509.UniformResourceIdentifier)
             require_replaceable(place / f"{name}.pem", uris, authorities, now)
 
@@ -307,7 +310,7 @@ def _member(
     if not can_keep or certificate is None:
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = _sign_member(authority, name, member, key, days, now)
-        # Write the certificate first. After a crash between the writes, it lets the next run replace the pair.
+        # Write the certificate first. If a crash left only a key, ``require_replaceable`` would reject the next run.
         write_file(path, _pem([certificate, *authority.links]), 0o644)
         write_file(key_path, _pem_of_key(key), 0o600)
     return Issued(name, path, key_path, certificate.not_valid_after_utc, renewed=not can_keep)

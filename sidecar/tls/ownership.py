@@ -51,16 +51,15 @@ def require_replaceable(
     files = [each for each in (path, path.with_suffix(".key")) if os.path.lexists(each)]
     if not files:
         return
-    problem = "no readable certificate shows whose it is"
-    if certificates := load_certificates(path):
-        certificate = certificates[0]
-        is_for_other_identity = not {*uris} & {*uris_of(certificate)}
-        if is_for_other_identity:
-            problem = f"it is the certificate of {', '.join(uris_of(certificate)) or 'something else'}"
-        elif any(_was_issued_by(certificate, ca, now) for ca in authorities):
-            return
-        else:
-            problem = "it was signed by a CA that is not in this directory"
+    certificates = load_certificates(path)
+    if not certificates:
+        problem = "no readable certificate shows whose it is"
+    elif set(uris).isdisjoint(uris_of(certificates[0])):
+        problem = f"it is the certificate of {', '.join(uris_of(certificates[0])) or 'something else'}"
+    elif not any(_was_issued_by(certificates[0], ca, now) for ca in authorities):
+        problem = "it was signed by a CA that is not in this directory"
+    else:
+        return
     raise CertificateError(
         f"{files[0]} would be overwritten, but {problem}. Nothing was changed. What to do: move "
         f"{' and '.join(each.name for each in files)} away, or choose another name or directory"

@@ -67,7 +67,8 @@ def _uris(extensions: bytes) -> list[str]:
 def _time(tag: int, text: str) -> datetime.datetime:
     """Parse an X.509 time. The short form has a two-digit year, which stands for 1950 to 2049."""
     if tag == _SHORT_TIME:
-        text = ("20" if text < "50" else "19") + text
+        century = "20" if text[:2] < "50" else "19"
+        text = century + text
     return datetime.datetime.fromisoformat(f"{text[:8]}T{text[8:]}").replace(tzinfo=datetime.UTC)
 
 

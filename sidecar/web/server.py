@@ -97,10 +97,13 @@ class DashboardServer(HttpServer):
 
         If no such URL exists, the URL is "" and the problem explains why.
         """
+        # A server that listens on all interfaces is reached through loopback.
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         if host not in self._hosts:
             return "", f"it listens on {host}, port {self.port}, but the page_hosts setting does not list {host}"
-        return f"http://{f'[{host}]' if ':' in host else host}:{self.port}", ""
+        is_ipv6 = ":" in host
+        url_host = f"[{host}]" if is_ipv6 else host
+        return f"http://{url_host}:{self.port}", ""
 
     async def handle(self, request: h11.Request, body: bytes, client: str) -> Response:
         response = await self._route(request, body, client)

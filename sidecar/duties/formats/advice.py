@@ -13,14 +13,16 @@ from sidecar.core.extensions.notifications.notifications import Notification
 def describe_advice(rows: Iterable[Notification]) -> str:
     """Return the advice and the actions, or "" unless they are the same for all rows."""
     first, *others = _read(rows, "diagnosis")
-    if not first or not first["advice"] or any(each != first for each in others):
+    if not first or not first["advice"]:
+        return ""
+    if any(each != first for each in others):
         return ""
     actions = f" Actions: {' / '.join(first['actions'])}." if first["actions"] else ""
     return f"What to do: {first['advice']}{actions}"
 
 
 def advise_settling(rows: Iterable[Notification]) -> str:
-    """Return one sentence that settles the unconfirmed costs of all rows. It ends a line, so that it can be copied."""
+    """Return advice on settling the rows' unconfirmed costs, or "" if there are none. Put it last in its line."""
     found = list(filter(None, _read(rows, "unconfirmed")))
     if not found:
         return ""

@@ -39,7 +39,10 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
 
 
 def backdated_resolutions(rows: Sequence[Notification], sender: Sender) -> list[object]:
-    """Return the body of the second request. In the same request, Alertmanager might process them in either order."""
+    """Return the resolved alerts with an earlier ``endsAt``, for an Alertmanager whose clock is behind.
+
+    They need a request of their own, because Alertmanager may process the alerts of one request in any order.
+    """
     ended = (row for row in _latest(rows) if row.is_ending)
     return [_alert(row, sender) | _times(row, sender) | {"endsAt": iso(row.wall_ms - SKEW_MAX_MS)} for row in ended]
 
@@ -57,7 +60,7 @@ def _times(row: Notification, sender: Sender) -> dict[str, str]:
     starts_ms = row.wall_ms if row.budget else row.since_ms
     ends_ms = sender.wall_ms + EXPIRY_MS
     if row.is_ending:
-        # Alertmanager merges only intervals that overlap, so the backdated one must not be empty.
+        # The start must also precede the earlier end that ``backdated_resolutions`` sends afterwards.
         starts_ms = min(starts_ms, row.wall_ms - SKEW_MAX_MS - 1_000)
         ends_ms = row.wall_ms
     return {"startsAt": iso(min(starts_ms, ends_ms)), "endsAt": iso(ends_ms)}

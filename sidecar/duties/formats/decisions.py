@@ -42,12 +42,13 @@ def _steps(row: Notification) -> Iterator[tuple[str, str]]:
     if is_pager:  # One alert can stand for several requests.
         yield "All open requests: ", f"tenure approval ls --tenant={row.tenant}"
 
-    # The notifier adds no approval facts for a pager, so its reason is computed here.
-    why = why_no_link(row.target, "") if is_pager else json.loads(row.facts or b"{}").get("no_link_reason")
-    if why:
-        label = f"This message has no approval link, because {why}. An operator can create one: "
-        yield label, command("link", row.tenant, row.approval)
-        if why.startswith(UNTRUSTED):
-            # Other names could need quoting or end the code span, so they get a placeholder.
-            job = row.job if re.fullmatch(r"[\w.-]+", row.job, re.ASCII) else "JOB"
-            yield "To trust this webhook, with its whole address as URL: ", f"{command('trust', row.tenant, job)} URL"
+    # A pager's notification has no approval facts to read the reason from.
+    why = why_no_link(row.target, page_url="") if is_pager else json.loads(row.facts or b"{}").get("no_link_reason")
+    if not why:
+        return
+    label = f"This message has no approval link, because {why}. An operator can create one: "
+    yield label, command("link", row.tenant, row.approval)
+    if why.startswith(UNTRUSTED):
+        # A job name with special characters could need quoting or end the code span, so it gets a placeholder.
+        job = row.job if re.fullmatch(r"[\w.-]+", row.job, re.ASCII) else "JOB"
+        yield "To trust this webhook, with its whole address as URL: ", f"{command('trust', row.tenant, job)} URL"

@@ -77,11 +77,12 @@ def cause_of(row: Notification) -> str:
     if row.what == kinds.HELD:
         parsed = parse(reason)
         if parsed.why is Why.KEY_FORMAT:
-            reason = parsed.detail  # The other causes of a blocked job are ordinary words.
+            reason = parsed.detail  # Omit this reason code, which unlike "budget" or "limit" means nothing to users.
+    is_error_quoted = error in reason[:CAUSE_MAX]
+    if is_error_quoted:
+        error = ""
     # Each part is shortened by itself, so that a long reason cannot push out the error.
     parts = [part for part in (reason, error) if part]
-    if len(parts) == 2 and error in reason[:CAUSE_MAX]:
-        parts.pop()  # The reason already quotes the error.
     return ": ".join(shorten(part, CAUSE_MAX // len(parts)) for part in parts)
 
 
@@ -155,7 +156,10 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
 
     subjects = by_subject(rows)
     if len(subjects) <= DETAILED_MAX:
-        lines = [line for each in subjects for line in (headline(each), *advice_lines(each[-1:]))]
+        lines: list[str] = []
+        for story in subjects:
+            lines.append(headline(story))
+            lines += advice_lines([story[-1]])
         lines += _approval_facts(rows[-1])
     else:
         lines = _summarize(subjects)
@@ -249,9 +253,9 @@ def _approval_facts(row: Notification) -> list[str]:
 
 
 def _describe_arguments(arguments: str) -> str:
-    """Return a line with JSON's escapes for the characters that ``shorten`` would drop."""
+    """Return a line with a call's arguments, in which invisible characters appear as JSON escapes."""
     start = arguments[:ARGUMENTS_MAX]
-    text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in start)
+    text = "".join(each if each.isprintable() else json.dumps(each).strip('"') for each in start)
     # Escape repeated spaces too, which would be collapsed into one.
     text = text.replace("  ", r" \u0020")
     part = "" if start == arguments else f" (only the first {len(start)} of {len(arguments):,} characters)"
@@ -282,7 +286,7 @@ def dashboard_url(rows: Sequence[Notification], page_url: str) -> str:
     if has_several_subjects or not last.job:
         return f"{start}budgets" if all(row.budget for row in rows) else start
     job = f"{quote(last.tenant, safe='')}/{quote(last.job, safe='')}"
-    # A notification that counts repeats has the due time of the last one, and the sequence of the first.
+    # A notification that counts repeats does not identify a single occurrence.
     counts_repeats = any(row.times != 1 or row.count != 1 for row in rows)
     occurrences = {(row.due_ms, row.sequence) for row in rows}
     is_about_whole_job = last.what in (kinds.LATE, kinds.HELD, TEST)
@@ -295,9 +299,10 @@ def _encode_url(url: str) -> str:
     """Percent-encode the characters that could end a link in a chat's markup."""
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")
-    # Brackets stay only around an IPv6 address.
-    safe = "%/:?#&=+,;$!" + ("[]" if host.startswith("[") else "")
-    return f"{scheme}://{quote(host, safe=safe)}{slash}{quote(path, safe=safe.rstrip('[]'))}"
+    safe_in_path = "%/:?#&=+,;$!"
+    is_ipv6 = host.startswith("[")
+    safe_in_host = safe_in_path + "[]" if is_ipv6 else safe_in_path
+    return f"{scheme}://{quote(host, safe=safe_in_host)}{slash}{quote(path, safe=safe_in_path)}"
 
 
 def join_fitting(parts: Iterable[str], length_max: int) -> str:

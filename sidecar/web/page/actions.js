@@ -11,14 +11,15 @@ const HOUR = 3_600_000
 const fullName = job => `${job.tenant}/${job.name}`
 
 // Return the buttons that suit the job's condition. `subject` completes their accessible names.
-// `forAll` is a button that stands in for those that concern only one occurrence.
+// `forAll` is an optional button, such as "Retry all…", that replaces Retry and Settle.
 export function jobActions(job, reload, subject = fullName(job), forAll = null) {
   if (!canAct()) return []
   const condition = job.condition.replace('JOB_CONDITION_', '')
   const action = (text, onclick) => button(text, onclick, subject)
   const automaticPause = { tenant: job.tenant, job: job.name, switchId: job.switchId, scope: 'SWITCH_SCOPE_JOB', mode: 'SWITCH_MODE_PAUSE' }
   return [
-    forAll || job.canRetry && action('Retry…', () => retry(job, job, reload)),
+    forAll,
+    !forAll && job.canRetry && action('Retry…', () => retry(job, job, reload)),
     !forAll && condition === 'HELD' && action('Settle…', () => location.assign(occurrenceUrl({ ...job, job: job.name }))),
     // A range of missed due times cannot be retried, and neither can anything below feature level 3.
     condition === 'MISSED' && !job.canRetry && action('Backfill…', () => backfill(job, reload)),
@@ -128,8 +129,10 @@ async function cancelOccurrences(job, occurrences, by) {
   const unfinished = lists.flat()
   const ours = unfinished.filter(row => wanted.has(keyOf(row)))
   if (!ours.length) return 'Nothing was undone, because the work has already ended.'
-  if (ours.length < unfinished.length) throw new Error('the job has other unfinished work. A kill of the job cancels all of it.')
-  if ((await call('JobService.GetJob', { tenant, name })).job.switchId) throw new Error('the job is stopped by a switch. A kill of the job cancels its queued work.')
+  const hasOtherWork = ours.length < unfinished.length
+  if (hasOtherWork) throw new Error('the job has other unfinished work. A kill of the job cancels all of it.')
+  const current = await call('JobService.GetJob', { tenant, name })
+  if (current.job.switchId) throw new Error('the job is stopped by a switch. A kill of the job cancels its queued work.')
   const killed = await call('SwitchService.SetSwitch', { ...by, scope: 'SWITCH_SCOPE_JOB', tenant, job: name, mode: 'SWITCH_MODE_KILL' })
   await call('SwitchService.ClearSwitch', { ...by, requestId: `${by.requestId}-on`, tenant, switchId: killed.switch.switchId })
   return `A brief kill of the job cancelled ${pluralize(ours.length, 'occurrence')}. Finished ones are unchanged.`
@@ -187,22 +190,28 @@ export function backfill(job, reload, row) {
   const now = Date.now()
   // One entry can stand for a range of due times.
   const rowStart = row && (Number(row.firstDueWallMs) || row.dueWallMs)
-  const request = ({ hours, repeatForgotten, repeatAtMostOnce }) => ({
-    tenant: job.tenant, name: job.name, fromWallMs: String(row ? rowStart : now - hours * HOUR), toWallMs: String(row ? Number(row.dueWallMs) + 1 : now),
-    repeatForgotten: Boolean(repeatForgotten), repeatAtMostOnce: Boolean(repeatAtMostOnce),
-  })
+  function request({ hours, repeatForgotten, repeatAtMostOnce }) {
+    const from = row ? rowStart : now - hours * HOUR
+    const to = row ? Number(row.dueWallMs) + 1 : now
+    return {
+      tenant: job.tenant, name: job.name, fromWallMs: String(from), toWallMs: String(to),
+      repeatForgotten: Boolean(repeatForgotten), repeatAtMostOnce: Boolean(repeatAtMostOnce),
+    }
+  }
   const onlyCreated = due => due.filter(each => each.what === 'created')
   const confirmations = h('div', { class: 'fields' })
   confirmAction({
     question: `Backfill ${fullName(job)}?`, submitLabel: 'Backfill', outcomeText: 'The backfill is queued.', reload, fields: [...row ? [] : [field('Period', choice('hours', PERIODS))], confirmations],
     preview: async values => {
       const { due = [] } = await call('JobService.BackfillJob', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
-      const leftOut = Object.entries(LEFT_OUT).flatMap(([what, [why, flag]]) => {
+      const leftOut = []
+      for (const [what, [why, flag]] of Object.entries(LEFT_OUT)) {
         const count = due.filter(each => each.what === what).length
+        if (!count) continue
+        leftOut.push(`${count} left out: ${why}.`)
         // A checkbox stays once it is offered, so that the user can untick it again.
-        if (count && flag && !confirmations.querySelector(`[name=${flag}]`)) confirmations.append(checkbox(flag, REPEATS[flag]))
-        return count ? `${count} left out: ${why}.` : []
-      })
+        if (flag && !confirmations.querySelector(`[name=${flag}]`)) confirmations.append(checkbox(flag, REPEATS[flag]))
+      }
       const created = onlyCreated(due)
       const unneeded = due.filter(each => !LEFT_OUT[each.what]).length - created.length
       if (!created.length) return leftOut.length ? ['Nothing will run.', ...leftOut] : ['Nothing to backfill: every occurrence has succeeded, is running or is waiting.']

@@ -78,8 +78,9 @@ function groupRow(group, index, budget, showJobs, reload) {
   const forAll = canAct() && isMany && repairAll
   const resumeAll = canAct() && job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload))
   const { exampleError } = withoutHidden(group)
-  // The explanation is about one occurrence. It would bury the error that many have in common.
-  const explains = !group.doubt && !(exampleError && group.occurrences > 1)
+  // The job's explanation is about one occurrence, so omit it where it would bury an error that many have in common.
+  const hasSharedError = exampleError && group.occurrences > 1
+  const explains = !group.doubt && !hasSharedError
   const jobNames = h('span', { class: 'soft' }, ': ', group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`)
   const owners = group.owners > 1 ? `${group.owners} owners` : job.owner && `owner ${job.owner}`
   const buttons = count > 1 ? [forAll, resumeAll, action('Show jobs', () => showJobs(group))] : jobActions(job, reload, subject, forAll)

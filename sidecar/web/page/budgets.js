@@ -37,8 +37,9 @@ function runsOutAt(use) {
   const starts = number(use.startsWallMs)
   const ends = number(use.endsWallMs)
   const passed = now() - starts
-  const at = starts + passed * capWithRaise(use) / counted(use)
-  return passed > (ends - starts) / 10 && at < ends ? at : Infinity
+  const projected = starts + passed * capWithRaise(use) / counted(use)
+  const hasEnoughData = passed > (ends - starts) / 10
+  return hasEnoughData && projected < ends ? projected : Infinity
 }
 
 export async function load() {

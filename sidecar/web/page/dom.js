@@ -24,28 +24,34 @@ const keyOf = node => `${node.nodeName} ${node.dataset?.key ?? node.ariaLabel ??
 // Make the children of `parent` equal to `wanted`. Nodes are updated in place, so that the focus, the selection, scroll
 // positions and open <details> survive. Siblings are matched by their tag and their `data-key`, label or first class.
 export function patch(parent, wanted) {
-  const spare = Map.groupBy(parent.childNodes, keyOf)
+  const unused = Map.groupBy(parent.childNodes, keyOf)
   const nodes = wanted.map(fresh => {
-    const node = spare.get(keyOf(fresh))?.shift()
-    if (!node) return fresh
-    if (node.nodeValue !== fresh.nodeValue) node.nodeValue = fresh.nodeValue
-    if (!node.attributes) return node
-    for (const name of new Set([...node.getAttributeNames(), ...fresh.getAttributeNames()])) {
-      const value = fresh.getAttribute(name)
-      if (name === 'open' || value === node.getAttribute(name)) continue
-      if (name === 'style') node.style.cssText = fresh.style.cssText // The CSP forbids setting the attribute.
-      else if (name === 'value') node.value = node.defaultValue = value
-      else if (value === null) node.removeAttribute(name)
-      else node.setAttribute(name, value)
-    }
-    for (const name of ['onclick', 'onchange', 'onfocus', 'ontoggle']) node[name] = fresh[name]
-    patch(node, [...fresh.childNodes])
-    return node
+    const existing = unused.get(keyOf(fresh))?.shift()
+    if (!existing) return fresh
+    updateNode(existing, fresh)
+    return existing
   })
-  for (const node of [...spare.values()].flat()) node.remove()
+  for (const node of [...unused.values()].flat()) node.remove()
   for (const [at, node] of nodes.entries()) {
     if (parent.childNodes[at] !== node) parent.insertBefore(node, parent.childNodes[at])
   }
+}
+
+// Give `node` the text, attributes, handlers and children of `fresh`. The attribute `open` stays as the user left it.
+function updateNode(node, fresh) {
+  if (node.nodeValue !== fresh.nodeValue) node.nodeValue = fresh.nodeValue
+  const isText = !node.attributes
+  if (isText) return
+  for (const name of new Set([...node.getAttributeNames(), ...fresh.getAttributeNames()])) {
+    const value = fresh.getAttribute(name)
+    if (name === 'open' || value === node.getAttribute(name)) continue
+    if (name === 'style') node.style.cssText = fresh.style.cssText // The CSP forbids setting the attribute.
+    else if (name === 'value') node.value = node.defaultValue = value
+    else if (value === null) node.removeAttribute(name)
+    else node.setAttribute(name, value)
+  }
+  for (const name of ['onclick', 'onchange', 'onfocus', 'ontoggle']) node[name] = fresh[name]
+  patch(node, [...fresh.childNodes])
 }
 
 export const $ = (selector, within = document) => within.querySelector(selector)

@@ -90,13 +90,18 @@ function draw(elements, address) {
   const nameOf = element => element.ariaLabel ?? element.textContent
   const focused = document.activeElement
   const focusedName = focused.matches('main :is(a, button)') && nameOf(focused)
-  if (currentAddress !== address) $('main').replaceChildren()
+  const hasNavigated = currentAddress !== address
+  if (hasNavigated) $('main').replaceChildren()
   patch($('main'), [elements].flat(Infinity).filter(Boolean))
-  if (currentAddress !== address) {
-    const here = $('main [data-here]')
+  if (hasNavigated) {
+    const linkedHeading = $('main [data-here]')
     scrollTo(0, 0)
-    if (currentAddress || here) (here ?? $('h1'))?.focus({ preventScroll: true })
-    here?.scrollIntoView()
+    if (linkedHeading) {
+      linkedHeading.focus({ preventScroll: true })
+      linkedHeading.scrollIntoView()
+    } else if (currentAddress) { // The first view of a page load does not take the focus.
+      $('h1')?.focus({ preventScroll: true })
+    }
   } else if (focusedName && focusedName !== nameOf(document.activeElement)) {
     // The focused row has moved within its list.
     [...document.querySelectorAll('main a, main button')].find(each => nameOf(each) === focusedName)?.focus({ preventScroll: true })

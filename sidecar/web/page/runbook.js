@@ -16,8 +16,9 @@ const anchor = heading => heading.toLowerCase().replace(/[^\w\- ]/g, '').replace
 // Return the dashboard's address for a link to a runbook, or false for a document that the dashboard does not serve.
 function resolveLink(target) {
   const [, file, section = ''] = /^([\w.-]*)#?(.*)$/.exec(target) ?? []
-  const page = Object.keys(FILES).find(each => FILES[each] === file) ?? (file === '' && 'runbook')
-  return page && `#/${page}/${section}`
+  if (file === '') return `#/runbook/${section}`
+  const page = Object.keys(FILES).find(each => FILES[each] === file)
+  return page ? `#/${page}/${section}` : false
 }
 
 // Render code, bold text, emphasis and links. The split leaves plain text at the even indexes.
@@ -50,7 +51,8 @@ function block(text, page, section) {
       h('tbody', null, rows.map(row => h('tr', null, row.map(cell => h('td', null, inline(cell, page)))))))
   }
   const items = text.split(/^(?:\* |\d+\. )/m)
-  if (items.length > 1 && items[0] === '') return h(text[0] === '*' ? 'ul' : 'ol', null, items.slice(1).map(item => h('li', null, inline(item, page))))
+  const isList = items.length > 1 && items[0] === ''
+  if (isList) return h(text[0] === '*' ? 'ul' : 'ol', null, items.slice(1).map(item => h('li', null, inline(item, page))))
   return h('p', null, inline(text, page))
 }
 

@@ -36,7 +36,10 @@ export const fullTime = ms => `${whole.format(ms)} ${zone}`
 export const clockTime = ms => h('time', { class: 'soft', title: fullTime(number(ms)) }, toSecond.format(number(ms)))
 
 function formatTime(ms) {
-  if (absolute) return ofDay.format(ms) === ofDay.format(now()) ? inZone.format(ms) : `${ofDay.format(ms)} ${inZone.format(ms)}`
+  if (absolute) {
+    const isToday = ofDay.format(ms) === ofDay.format(now())
+    return isToday ? inZone.format(ms) : `${ofDay.format(ms)} ${inZone.format(ms)}`
+  }
   const away = ms - now()
   return away > 0 ? `in ${duration(away)}` : `${duration(-away)} ago`
 }
@@ -78,7 +81,9 @@ export const number = value => Number(value ?? 0)
 export function dollars(micros, digits = 2) {
   const usd = number(micros) / 1e6
   const isTiny = usd > 0 && usd < 10 ** -digits
-  return usd.toLocaleString('en', { style: 'currency', currency: 'USD', minimumFractionDigits: usd < 1 ? digits : 2, ...(isTiny && { maximumSignificantDigits: 2 }) })
+  const options = { style: 'currency', currency: 'USD', minimumFractionDigits: usd < 1 ? digits : 2 }
+  if (isTiny) options.maximumSignificantDigits = 2
+  return usd.toLocaleString('en', options)
 }
 
 export const count = value => Math.round(number(value)).toLocaleString('en', number(value) >= 1e5 ? { notation: 'compact', maximumSignificantDigits: 3 } : {})

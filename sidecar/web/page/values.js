@@ -40,9 +40,10 @@ function print(node, classes, indent = '\n') {
 export function formatJson(text) {
   try {
     if (text.startsWith(TAGGED)) return print(...parse(text.slice(TAGGED.length)).reverse())
-    // Parsing drops a repeated key, which an approver must see.
     const formatted = print(parse(text))
-    return formatted.match(SCALAR)?.length === text.match(SCALAR)?.length ? formatted : text
+    // Parsing drops a repeated key. An approver must see that key, so such a text stays unformatted.
+    const isComplete = formatted.match(SCALAR)?.length === text.match(SCALAR)?.length
+    return isComplete ? formatted : text
   } catch {
     return text
   }

@@ -114,7 +114,8 @@ def capacity_of(section: Section) -> int:
 
 def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
     """Return the names of the jobs that a command defines."""
-    inner = command if isinstance(command, ApplyJobs) else getattr(command, "jobs", None)  # a file wraps it
+    # A command that applies a whole file has its ApplyJobs in the field ``jobs``.
+    inner = command if isinstance(command, ApplyJobs) else getattr(command, "jobs", None)
     if not isinstance(inner, ApplyJobs):
         return {}
     names: dict[str, list[str]] = {}
@@ -215,8 +216,8 @@ class Audit(Part):
         """Append a row, and evict rows to keep the whole log and the row's partition within their limits."""
         # Sizes count objects, so a row that names three jobs counts three times.
         while self._total + len(row.objects) > ALL_PARTITIONS_MAX:
-            _, largest, section = next(iter(self._by_size))
-            self._evict((largest, section))
+            _, largest_tenant, largest_section = next(iter(self._by_size))
+            self._evict((largest_tenant, largest_section))
         self.table[row.number] = row
         self._index(row)
 

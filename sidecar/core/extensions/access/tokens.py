@@ -88,7 +88,7 @@ class Tokens(Part):
         return row if row is not None and wall_ms < row.expires_wall_ms else None
 
     def descendants(self, token_id: str, wall_ms: int) -> list[Token]:
-        """Return the valid tokens that a token has created, directly or through others. It may have been removed."""
+        """Return the valid tokens that descend from ``token_id``, even if that token itself has been removed."""
         children: dict[str, list[Token]] = defaultdict(list)
         for row in self.table.values():
             # The children of a removed token have passed to its parent, and remember it in ``ended``.
@@ -106,7 +106,9 @@ class Tokens(Part):
         self._remove([row for row in self.table.values() if row.expires_wall_ms <= now_ms])
 
         creator = self._by_digest.get(command.creator)
-        if command.creator and creator is None:  # Otherwise a request in flight would escape a cascade.
+        # The caller's token may have been revoked while this request was in flight. The new token would then survive
+        # a cascading revocation.
+        if command.creator and creator is None:
             message = "cannot create an access token: the caller's own token has expired or been revoked"
             return reject(Reason.TOKEN_CREATOR_INVALID, message)
         if (command.tenant, command.name) in self.table or command.digest in self._by_digest:
@@ -174,9 +176,13 @@ class Tokens(Part):
 
     def _find_ended(self, command: RevokeToken) -> list[str]:
         """Return the ids of the removed tokens that match the command and still have descendants."""
-        ended = dict.fromkeys(each for row in self.table.values() for each in row.ended)
-        named = (each.token_id for each in ended if (each.tenant, each.name) == (command.tenant, command.name))
-        return sorted(each for each in named if command.token_id in ("", each))
+        ids = []
+        for ancestor in dict.fromkeys(each for row in self.table.values() for each in row.ended):
+            has_name = (ancestor.tenant, ancestor.name) == (command.tenant, command.name)
+            fits_id = not command.token_id or command.token_id == ancestor.token_id
+            if has_name and fits_id:
+                ids.append(ancestor.token_id)
+        return sorted(ids)
 
     def _add(self, row: Token) -> None:
         self.table[(row.tenant, row.name)] = self._by_digest[row.digest] = row
@@ -201,9 +207,10 @@ class Tokens(Part):
                     self._usage.add(row.tenant, -1)
 
     def _pass_to_grandparent(self, child: Token, removed_parent: Token) -> None:
-        # The child remembers its removed ancestors, oldest first. The cuts never drop the one removed now.
-        ancestor = Ancestor(removed_parent.tenant, removed_parent.name, child.parent)
-        ended = (*removed_parent.ended[: ENDED_MAX - 1], ancestor, *child.ended)
+        """Make ``child`` a child of its grandparent, and add the removed parent to its removed ancestors."""
+        ancestor = Ancestor(removed_parent.tenant, removed_parent.name, token_id=child.parent)
+        older_ancestors = removed_parent.ended[: ENDED_MAX - 1]  # leaves a slot for ``ancestor``
+        ended = (*older_ancestors, ancestor, *child.ended)
         adopted = replace(child, parent=removed_parent.parent, ended=ended[:ENDED_MAX])
         self.table[child.tenant, child.name] = adopted
         self._by_digest[child.digest] = adopted

@@ -45,13 +45,14 @@ class Alerts:
             self._put(row)
 
     def open(self, row: Notification) -> tuple[Notification, list[Notification]]:
-        """Open or repeat an alert. Return the notification for it, and any alert that must be resolved instead."""
+        """Open or repeat an alert. Return its notification, and the alerts to resolve because OPEN_MAX was reached."""
         others = self._by_source.get((row.tenant, row.job, row.budget), {})
         known = others.get((row.target, row.alert))
         is_full = known is None and len(others) >= OPEN_MAX
         evicted = []
         if is_full:
-            oldest = min(others.values(), key=lambda alert: alert.is_review)  # An alert about holds goes last.
+            # Evict the oldest alert that is not about held occurrences: ``min`` returns the first with a False key.
+            oldest = min(others.values(), key=lambda alert: alert.is_review)
             evicted = self._close([oldest])
 
         row = replace(row, shared_ms=known.shared_ms if known else self._choose_shared(row))
@@ -75,17 +76,20 @@ class Alerts:
             return 0
         at_target = self.by_target.get((row.tenant, row.target), {})
         newest = list(islice(reversed(at_target.values()), SEPARATE_MAX))
-        start_ms = row.created_ms - SHARING_MS
-        # Jobs share an alert only in a burst, when SEPARATE_MAX alerts have opened within SHARING_MS.
-        if len(newest) < SEPARATE_MAX or newest[-1].created_ms <= start_ms:
+        recent_since_ms = row.created_ms - SHARING_MS
+        is_burst = len(newest) >= SEPARATE_MAX and newest[-1].created_ms > recent_since_ms
+        if not is_burst:
             return 0
         shared_ms = max(each.shared_ms for each in newest)
-        still_accepts_jobs = shared_ms > max(start_ms, 0)
-        # A new shared alert is identified by its time, which must not be 0, because 0 means separate.
-        return shared_ms if still_accepts_jobs else max(row.created_ms, 1)
+        has_recent_shared_alert = shared_ms > 0 and shared_ms > recent_since_ms
+        if has_recent_shared_alert:
+            return shared_ms
+        # Start a shared alert. Its time identifies it and must not be 0, because 0 means separate.
+        return max(row.created_ms, 1)
 
     def _put(self, row: Notification) -> None:
-        if row.shared_ms and row.number not in self.table:
+        joins_shared_alert = row.shared_ms and row.number not in self.table
+        if joins_shared_alert:
             self._members[row.tenant, row.target, row.shared_ms] += 1
         self.table[row.number] = row
         self.by_target.setdefault((row.tenant, row.target), {})[row.number] = row

@@ -87,7 +87,7 @@ class BlockedJobs(JobListener):
     # ---- causes that hold a job at once --------------------------------------------------------------------------
 
     def on_job_paused(self, job: Job, reason: str) -> None:
-        # Every automatic pause is news, because a person has ended the previous one.
+        # Forget the reported causes, so that a job that was resumed and is now paused again is reported again.
         self._put(replace(self._watch_of(job), causes=()))
         self._report_blocked(job, PAUSED, reason)
 
@@ -104,8 +104,9 @@ class BlockedJobs(JobListener):
         if spec.when_spent is WhenSpent.ASK and has_approver:
             return  # the approval request is the notification
 
-        is_short = shortage.can_ever_fit and shortage.ends_wall_ms - self._context.stamp.wall_ms <= SHORT_WAIT_MS
-        if is_short and spec.when_spent is not WhenSpent.SKIP:
+        ends_soon = shortage.can_ever_fit and shortage.ends_wall_ms - self._context.stamp.wall_ms <= SHORT_WAIT_MS
+        is_short_wait = ends_soon and spec.when_spent is not WhenSpent.SKIP  # SKIP drops the occurrence instead.
+        if is_short_wait:
             return
         text = shortage.text
         if spec.when_spent is WhenSpent.ASK and self._context.has(Feature.NAMED_REQUESTS):
@@ -125,18 +126,20 @@ class BlockedJobs(JobListener):
             self._put(replace(watch, check_ms=max(now_ms, row.ready_ms) + LONG_WAIT_MS))
 
         limit = self._limits.blocking_limit(job.tenant, needed_limits(job))
-        if limit is not None and limit.held_until_ms >= now_ms + LONG_WAIT_MS and not row.parked:
+        if limit is None or row.parked:  # A parked occurrence waits for a pause or a drain anyway.
+            return
+        if limit.held_until_ms >= now_ms + LONG_WAIT_MS:
             self._report_blocked(job, LIMIT, f"{limit.name}: {self._limits.describe_block(limit)}", row)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
         self._notifier.end_approval_alerts(row)
-        is_still_held = self._note_end(row)
-        if is_still_held and row.state is OccurrenceState.SUCCEEDED:
-            return  # This success is no recovery.
+        is_still_blocked = self._note_end(row)
+        if is_still_blocked and row.state is OccurrenceState.SUCCEEDED:
+            return  # ``notify_ended`` would report the job as recovered.
         self._notifier.notify_ended(row)
 
     def _note_end(self, row: Occurrence) -> bool:
-        """Update the job's row for an occurrence that has ended. Return whether the job is still held."""
+        """Update the job's watch for an occurrence that has ended. Return whether the job is still blocked."""
         key = (row.tenant, row.job)
         watch = self.table.get(key)
         if watch is None:
@@ -148,9 +151,10 @@ class BlockedJobs(JobListener):
             check_ms = self._context.now_ms + LONG_WAIT_MS if index.unfinished else 0
             watch = replace(watch, check_ms=check_ms, dropped=False)
         elif reasons.parse(row.reason).why in OVERLAPPED:
-            # An overlap with a run is normal. An overlap with an occurrence that only waits shows a blocked job.
-            watch = replace(watch, dropped=watch.dropped or not index.running)
-        elif not index.unfinished:
+            # Being dropped for a running occurrence is normal. Being dropped while none runs suggests a blocked job.
+            if not index.running:
+                watch = replace(watch, dropped=True)
+        elif not index.unfinished:  # Nothing waits any more.
             watch = replace(watch, check_ms=0, dropped=False)
 
         # The job runs again, so a later block is reported anew.
@@ -181,8 +185,9 @@ class BlockedJobs(JobListener):
             return
         self._put(replace(watch, check_ms=self._context.now_ms + LONG_WAIT_MS, dropped=False))
 
-        # Judge by the oldest occurrence. A job that runs, or was already reported, needs no notification.
-        row = self._occurrences.table[(*key, *index.unfinished[0])]
+        # A job that runs, was already reported, or waits on purpose needs no notification.
+        oldest_unfinished = index.unfinished[0]
+        row = self._occurrences.table[(*key, *oldest_unfinished)]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
         self._report_long_wait(self._jobs.table[key], row, has_dropped_others=watch.dropped)
@@ -200,8 +205,12 @@ class BlockedJobs(JobListener):
             too_old = RELEASES[feature - 1]
             self._report_blocked(job, waiting.cause.value, f"the next attempt needs a client newer than {too_old}", row)
         elif has_dropped_others:
-            otherwise = "it is deferred" if row.is_deferred else "it has not got a worker"
-            why = waiting or otherwise
+            if waiting:
+                why = str(waiting)
+            elif row.is_deferred:
+                why = "it is deferred"
+            else:
+                why = "it has not got a worker"
             self._report_blocked(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)
 
     def _is_meant_to_wait(self, row: Occurrence) -> bool:
@@ -210,8 +219,11 @@ class BlockedJobs(JobListener):
             return True
         if row.is_deferred:
             return False
-        # The timer of a retry also ran during its attempt and backoff, so count its wait from when it became ready.
-        return row.ready_ms + (LONG_WAIT_MS if row.attempt else 0) > self._context.now_ms
+        is_retry = row.attempt > 0
+        if is_retry:
+            # The time of the earlier attempt and of the backoff does not count as waiting.
+            return self._context.now_ms < row.ready_ms + LONG_WAIT_MS
+        return self._context.now_ms < row.ready_ms
 
     # ---- the table -----------------------------------------------------------------------------------------------
 

@@ -78,13 +78,14 @@ class BudgetAlerts(Part):
         return {ALERTS: list(self.table.values())}
 
     def next_deadline_ms(self) -> int | None:
-        """Return a cluster time no later than the end of the next window, or None if no alert can end with it."""
+        """Return the cluster time at which the next window or temporary raise ends, or None if no alert is open."""
         if not self.table:
             return None
-        return self._context.now_ms + self._budgets.until_wall_ms - self._context.stamp.wall_ms
+        left_ms = self._budgets.until_wall_ms - self._context.stamp.wall_ms
+        return self._context.now_ms + left_ms
 
     def after_request(self) -> None:
-        """Judge the budgets that have changed in this apply. ``Gates`` forgets them afterwards."""
+        """Open, escalate or end the alerts of the budgets that have changed in this apply."""
         budgets = self._budgets
         has_changes = budgets.changed or budgets.renewed
         if not has_changes or not self._context.has(Feature.ALERTS):
@@ -109,11 +110,13 @@ class BudgetAlerts(Part):
 
     def on_blocked(self, shortage: Shortage) -> None:
         """Judge a cap that has just stopped a run. It can count as exhausted although a little is left."""
-        if self._context.has(Feature.ALERTS) and shortage.can_ever_fit:
-            budget = self._budgets.table[shortage.budget.key].seen_by("")
-            # A tenant may be blocked by its own overrun, which leaves the budget open to others.
-            if shortage.need > budget.remaining_under(shortage.cap):
-                self._judge(budget, shortage.cap, blocks=True)
+        if not self._context.has(Feature.ALERTS) or not shortage.can_ever_fit:
+            return
+        # The view of tenant "" leaves out overruns, each of which blocks only the tenant that caused it.
+        budget = self._budgets.table[shortage.budget.key].seen_by("")
+        blocks_without_overruns = shortage.need > budget.remaining_under(shortage.cap)
+        if blocks_without_overruns:
+            self._judge(budget, shortage.cap, blocks=True)
 
     def _judge(self, budget: Budget, cap: Cap, *, blocks: bool = False) -> None:
         """End, open or escalate the alert of one cap. ``blocks`` is true if the cap has just stopped a run."""
@@ -187,11 +190,12 @@ class BudgetAlerts(Part):
         for target in (budget.spec.notify, *defaults):
             if not target:
                 continue
+            if not is_job(target):
+                return (target,)
             # A job that is the only spender would trigger itself in every window.
-            is_own_cause = len(spenders) == 1 and (tenant, target) in spenders
+            is_only_spender = len(spenders) == 1 and (tenant, target) in spenders
             # A fleet budget has no tenant in which a job could be triggered.
-            may_trigger = bool(tenant) and not is_own_cause
-            if not is_job(target) or may_trigger:
+            if tenant and not is_only_spender:
                 return (target,)
 
         # The amounts of a fleet budget include those of other tenants, so no job's target may receive them.
@@ -201,11 +205,12 @@ class BudgetAlerts(Part):
         return tuple(dict.fromkeys(target for target in found if not is_job(target)))
 
     def _notify(self, alert: Alert, what: str, spent: int, reason: str) -> None:
+        tenant, budget_name = alert.budget
         notification = Notification(
             number=0,
             target="",
             what=what,
-            tenant=alert.budget[0],
+            tenant=tenant,
             job="",
             owner="",
             runbook_url="",
@@ -213,7 +218,7 @@ class BudgetAlerts(Part):
             since_ms=alert.start_ms,
             due_ms=alert.end_ms,
             reason=reason,
-            budget=alert.budget[1],
+            budget=budget_name,
             unit=alert.cap.unit.name.lower(),
             window=alert.cap.window.name.lower(),
             spent=spent,
@@ -230,14 +235,17 @@ def _key(budget: Key, cap: Cap) -> AlertKey:
     return budget, cap.unit, cap.window
 
 
-def _why_ended(alert: Alert, most: int, opened: int, spent: int) -> str:
-    """Return why the alert no longer applies to a cap of ``most`` in the window ``opened``, or "" if it does."""
-    if opened != alert.opened:
+def _why_ended(alert: Alert, cap_amount: int, window_id: int, spent: int) -> str:
+    """Return why an alert has ended, given the current cap, window and spending. Return "" if it still applies."""
+    if window_id != alert.opened:
         return "a new window has started"
-    mark_percent = 100 if alert.exhausted else WARNING_PERCENT
-    if most > alert.cap.amount and spent * 100 < most * mark_percent:
+    threshold_percent = 100 if alert.exhausted else WARNING_PERCENT
+    is_below_threshold = spent * 100 < cap_amount * threshold_percent
+    if cap_amount > alert.cap.amount and is_below_threshold:
         return "the cap was raised"
-    return "costs were corrected" if spent * 100 < most * RECOVERY_PERCENT else ""
+    if spent * 100 < cap_amount * RECOVERY_PERCENT:
+        return "costs were corrected"
+    return ""
 
 
 def _describe(alert: Alert, spent: int) -> str:

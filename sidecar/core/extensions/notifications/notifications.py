@@ -107,5 +107,5 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def event(self) -> str:
-        """The kind as programs receive it. They route on it, and know a hold as a failure."""
+        """The event type that receivers route on. A held occurrence is reported to them as a failure."""
         return FAILED if self.what == NEEDS_REVIEW else self.what

@@ -42,8 +42,9 @@ def receiver_of(target: str) -> Receiver:
     host, path = _host_and_path(target)
     if host in _SLACK_HOSTS and path[:1] == ["services"]:
         return Receiver.SLACK
-    # A further segment after the id and the token, such as /github, selects another format.
-    if host.removeprefix("ptb.").removeprefix("canary.") in _DISCORD_HOSTS and path[-3:-2] == ["webhooks"]:
+    is_discord_host = host.removeprefix("ptb.").removeprefix("canary.") in _DISCORD_HOSTS
+    # The path must end in /webhooks/ID/TOKEN. A further segment, such as /github, selects another format.
+    if is_discord_host and path[-3:-2] == ["webhooks"]:
         return Receiver.DISCORD
     is_old_teams = host in _TEAMS_OLD_HOSTS and path[:1] == ["webhook"]
     if host.endswith(_TEAMS_DOMAINS) or is_old_teams:
@@ -78,7 +79,7 @@ def option_of(url: str, name: str) -> str:
 
 
 def has_unknown_options(url: str) -> bool:
-    """Return whether the fragment has other content. Released versions accept any fragment, so this is no error."""
+    """Return whether the URL's fragment has options other than ``format`` and ``routing_key``. They are ignored."""
     return any(name not in ("", "format", "routing_key") for name in _parse_options(url))
 
 

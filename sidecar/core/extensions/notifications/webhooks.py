@@ -168,8 +168,12 @@ class Notifications(JobListener):
 
     def quota(self, tenant: str) -> int:
         """Return the most notifications that a tenant can have. The newest one is always kept."""
-        quota = self._tenants.quota(tenant, NOTIFICATIONS_KIND) if self._context.has(Feature.TENANT_ISOLATION) else None
-        return NOTIFICATIONS_MAX if quota is None else max(1, min(quota, NOTIFICATIONS_MAX))
+        if not self._context.has(Feature.TENANT_ISOLATION):
+            return NOTIFICATIONS_MAX
+        quota = self._tenants.quota(tenant, NOTIFICATIONS_KIND)
+        if quota is None:
+            return NOTIFICATIONS_MAX
+        return max(1, min(quota, NOTIFICATIONS_MAX))
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
@@ -210,18 +214,21 @@ class Notifications(JobListener):
         return self._done_result()
 
     def record_message(self, command: RecordMessage) -> Done:
-        """Record a message's outcome for each notification in it. A success abandons the ones that it has overtaken."""
-        for number, tries, times in command.sent:
+        """Record a message's outcome for each notification in it.
+
+        A delivered message also abandons the older notifications that would now arrive out of order.
+        """
+        for number, tries, times_sent in command.sent:
             row = self.notifications.get(number)
             # Another number of tries means that this attempt's outcome is already recorded.
             if row is None or row.tries != tries:
                 continue
             if command.trouble:
                 self._record_failure(row, command.trouble, command.retry_after_ms, gone=command.gone)
-            elif row.times <= times:
+            elif row.times <= times_sent:
                 self._remove(row)
             else:  # The event was repeated while the message was on its way.
-                self._put(replace(row, times_sent=max(times, row.times_sent), trouble=""))
+                self._put(replace(row, times_sent=max(times_sent, row.times_sent), trouble=""))
         is_delivered = not command.trouble
         if is_delivered:
             for number in command.overtaken:
@@ -266,7 +273,7 @@ class Notifications(JobListener):
             self._recover_if_settled(key, row)
 
     def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
-        # The last hold may have ended. Whether the job has recovered depends on how this occurrence ends.
+        # A held occurrence that is queued again no longer needs review. The job's recovery awaits its outcome.
         self._end_review((job.tenant, job.name))
 
     def on_occurrence_resolved(self, row: Occurrence) -> None:
@@ -284,8 +291,10 @@ class Notifications(JobListener):
 
     def _recover_if_settled(self, key: Key, row: Occurrence) -> None:
         """Report the job's recovery if only held occurrences were delaying it, and none is left."""
-        trouble = self.troubles.get(key)
-        if trouble is not None and not trouble.needs_success and self._longest_held(key) is None:
+        incident = self.troubles.get(key)
+        if incident is None or incident.needs_success:
+            return
+        if self._longest_held(key) is None:
             self._recover(key, row)
 
     def _recover(self, key: Key, row: Occurrence) -> None:
@@ -300,22 +309,22 @@ class Notifications(JobListener):
         def has_ended(alert: Notification) -> bool:
             if alert.approval or alert.is_review:
                 return False
-            # A hold from before REVIEW_ALERTS has the alert of a failure.
-            about = self._occurrences.table.get((*key, alert.due_ms, alert.sequence))
-            is_hold = alert.what == FAILED and about is not None and self._is_held(about)
+            # Before REVIEW_ALERTS, a held occurrence opened a FAILED alert, which must stay open during the hold.
+            occurrence = self._occurrences.table.get((*key, alert.due_ms, alert.sequence))
+            is_hold = alert.what == FAILED and occurrence is not None and self._is_held(occurrence)
             return not is_hold
 
         self._stop_repeats(key, of_review=False)
         if self.alerts.table:
-            self._resolve(self.alerts.close(*key, "", has_ended))
+            self._resolve(self.alerts.close(*key, budget="", has_ended=has_ended))
 
     def _end_review(self, key: Key) -> None:
-        """End the alert about a job's holds, if none is left."""
+        """End the job's "needs review" alert if none of its occurrences is held any more."""
         if not self.alerts.table and not self._repeated:
-            return
+            return  # There is nothing to end, so save the search for held occurrences.
         if self._longest_held(key) is None:
             self._stop_repeats(key, of_review=True)
-            self._resolve(self.alerts.close(*key, "", lambda alert: alert.is_review))
+            self._resolve(self.alerts.close(*key, budget="", has_ended=lambda alert: alert.is_review))
 
     def _is_held(self, row: Occurrence) -> bool:
         return row.held and self._context.has(Feature.REVIEW_ALERTS)
@@ -330,7 +339,7 @@ class Notifications(JobListener):
             return bool(alert.approval) and (alert.due_ms, alert.sequence) == (row.due_ms, row.sequence)
 
         if self.alerts.table:
-            self._resolve(self.alerts.close(row.tenant, row.job, "", has_ended))
+            self._resolve(self.alerts.close(row.tenant, row.job, budget="", has_ended=has_ended))
 
     def on_held(self, job: Job, reason: str, row: Occurrence | None) -> None:
         """Report that the job is blocked (blocked_jobs.py). ``row`` is the waiting occurrence, if there is one."""
@@ -363,7 +372,8 @@ class Notifications(JobListener):
             return longest_held.ended_wall_ms
 
         known = self.troubles.get(key)
-        if known is None or not known.needs_success:
+        continues_incident = known is not None and known.needs_success  # An incident of only holds is replaced.
+        if not continues_incident:
             self.troubles[key] = new_incident
         return self.troubles[key].since_ms
 
@@ -421,9 +431,13 @@ class Notifications(JobListener):
         self.add(notification)
 
     def _is_barred(self, job: Job, target: str) -> bool:
-        """Return whether the target is a protected job that an agent may have chosen (protection.py)."""
-        receiver = self._jobs.table.get((job.tenant, target))
-        if receiver is None or not receiver.spec.protected or job.spec.protected:
+        """Return whether ``job`` may not notify ``target``, because that would let an agent trigger a protected job.
+
+        Agents can edit the targets of an unprotected job, but not the default targets (protection.py).
+        """
+        target_job = self._jobs.table.get((job.tenant, target))
+        is_target_protected = target_job is not None and target_job.spec.protected
+        if not is_target_protected or job.spec.protected:
             return False
         approvers = [policy.notify for policy in (job.spec.approval, job.unapproved) if policy]
         is_named_by_job = target in (*job.spec.hooks, *approvers, job.trusted_notify)
@@ -434,8 +448,8 @@ class Notifications(JobListener):
     def on_job_removed(self, key: Key) -> None:
         self.troubles.pop(key, None)
         self._stop_repeats(key, of_review=False)
-        # Holds outlast their job.
-        self._resolve(self.alerts.close(*key, "", lambda alert: not alert.is_review))
+        # The "needs review" alert stays open, because held occurrences outlast their job.
+        self._resolve(self.alerts.close(*key, budget="", has_ended=lambda alert: not alert.is_review))
 
     # ---- chats and pagers ----------------------------------------------------------------------------------------
 
@@ -443,10 +457,11 @@ class Notifications(JobListener):
         """Queue a notification under the next number, or count it in a pending one."""
         receiver = receiver_of(row.target) if self._context.has(Feature.ALERTS) else Receiver.GENERIC
         if receiver in PAGERS and row.is_ending:
-            has_reached_target = self._end_alerts(row)
-            # Resolving an alert has already notified its pager. The recovery of a budget does nothing else there.
-            if has_reached_target or row.budget:
-                return
+            was_resolved_at_target = self._end_alerts(row)
+            if was_resolved_at_target:
+                return  # The pager already gets the alert's resolution.
+            if row.budget:
+                return  # In a pager, a budget's recovery only resolves alerts.
         elif receiver in PAGERS:
             self._last += 1
             row, evicted = self.alerts.open(replace(row, number=self._last, created_ms=self._context.now_ms))
@@ -480,17 +495,18 @@ class Notifications(JobListener):
         self._put(merged)
 
     def _end_alerts(self, ending: Notification) -> bool:
-        """Resolve the alerts that a notification ends. Return whether one of them was at its own target."""
+        """Resolve all alerts about the subject of ``ending``. Return whether any was open at ``ending.target``."""
         # Collect the targets here, because ``close`` does not return a shared alert that still has other members.
-        ended: list[str] = []
+        ended_targets: list[str] = []
 
         def has_ended(alert: Notification) -> bool:
-            if alert.subject == ending.subject:
-                ended.append(alert.target)
-            return alert.subject == ending.subject
+            if alert.subject != ending.subject:
+                return False
+            ended_targets.append(alert.target)
+            return True
 
         self._resolve(self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended))
-        return ending.target in ended
+        return ending.target in ended_targets
 
     def _resolve(self, alerts: list[Notification]) -> None:
         """Queue the notifications that resolve these alerts in their pagers."""
@@ -541,7 +557,7 @@ class Notifications(JobListener):
     def _evict_if_full(self, tenant: str) -> None:
         """Free capacity for one notification by dropping the oldest. Prefer to keep those that resolve an alert."""
         if self._context.has(Feature.TENANT_ISOLATION):
-            # One for one, so that a lowered quota deletes no backlog.
+            # Evict only one row, even far above the quota, so that lowering a quota does not delete the backlog.
             if len(self.outboxes.get(tenant, ())) >= self.quota(tenant):
                 rows = self.outboxes[tenant].values()
                 expendable = (row for row in islice(rows, SPARED_MAX) if not _is_pending_resolve(row))
@@ -573,8 +589,9 @@ def _is_pending_resolve(row: Notification) -> bool:
 
 
 def _is_by_notification(row: Occurrence) -> bool:
-    """Return whether a notification triggered the occurrence. A caller that types that name also has an identity."""
+    """Return whether a notification triggered the occurrence."""
     if not row.steps:
         return False
     created = row.steps[0]
+    # A caller can also give BY_HOOK as its actor, but then the caller's identity is recorded too.
     return created.actor == BY_HOOK and not created.identity

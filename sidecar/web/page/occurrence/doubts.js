@@ -35,7 +35,8 @@ const base64 = text => btoa(Array.from(new TextEncoder().encode(text), byte => S
 export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
   const { label, takesResult, resolveRecord, resolveOccurrence } = action
   const needsResult = action.kind === 'NEXT_ACTION_ADD_RESULT'
-  // Leaving a field refreshes the preview. A request at that moment would swallow the click on Settle.
+  // Fetch this once, outside the preview. Clicking Settle leaves a field, which refreshes the preview, and a preview
+  // that waits for a response would keep the button disabled during that click.
   const laterEffects = row.held && (resolveRecord || action.name === 'retry') && warnOfLaterEffects(row)
   const subject = resolveRecord ? describe(entry) : `this occurrence of ${row.tenant}/${row.job}`
   const resultLabel = `Result that the handler receives, as JSON${needsResult ? '' : ' (optional)'}`

@@ -23,7 +23,7 @@ export async function load(job = '', state = '', key = '', page = '') {
   const found = { filter: { job, state, key }, page, rows: [], next: page }
   try {
     for (let sent = 0; sent < REQUESTS_MAX && found.rows.length < PAGE_SIZE; sent++) {
-      // The API counts holds as unknown. A small page could be filled by them again and again.
+      // The API's "unknown" includes held occurrences, which are dropped here. Request full pages to get past them.
       const pageSize = state === 'unknown' ? PAGE_SIZE : PAGE_SIZE - found.rows.length
       const { occurrences = [], nextPageToken } = await call('JobService.ListOccurrences', { ...request, pageSize, pageToken: found.next })
       found.rows.push(...occurrences.filter(row => state !== 'unknown' || !row.held))

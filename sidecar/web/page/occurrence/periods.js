@@ -67,12 +67,13 @@ function fold({ attempt, calls = [] }, isLast, { pinned }) {
   // An earlier attempt folds without a size limit, until the user unfolds it.
   const size = isLast || pinned.has(attempt) ? FOLD_MAX : Infinity
   const groups = []
-  let previous = null
+  let previousBlock = null
   calls.forEach((call, at) => {
-    const key = isQuiet(call, at) ? Math.floor(at / size) : null
-    if (key !== null && key === previous) groups.at(-1).push(call)
+    // Neighbours share a group if both are quiet and lie in the same block of `size` calls.
+    const block = isQuiet(call, at) ? Math.floor(at / size) : null
+    if (block !== null && block === previousBlock) groups.at(-1).push(call)
     else groups.push([call])
-    previous = key
+    previousBlock = block
   })
   return groups.flatMap(group => group.length < FOLD_MIN ? group.map(call => [call]) : [group])
 }
