@@ -38,7 +38,8 @@ def setting(name: str, default: str, arguments: list[str]) -> str:
 
 def is_alive(arguments: list[str]) -> bool:
     """Return True if ``/healthz`` returns 200. If HTTP is disabled, check that the socket accepts a connection."""
-    if not (address := setting("http_listen", HTTP_LISTEN, arguments)):
+    address = setting("http_listen", HTTP_LISTEN, arguments)
+    if not address:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(TIMEOUT_S)
             connection.connect(setting("socket", "", arguments) or setting("agent_socket", SOCKET, arguments))

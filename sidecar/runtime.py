@@ -126,7 +126,7 @@ class Runtime:
     async def backup(self) -> Iterator[bytes]:
         """Return a backup of this node's applied state, as the chunks of a file. Raise StoreError on failure."""
         capture = self.node.capture_state()
-        if isinstance(capture, str):
+        if isinstance(capture, str):  # the reason why the state cannot be captured
             raise StoreError(capture)
         identity = StoreIdentity(self.settings.cluster_id, self.settings.node_id)
         arguments = (capture, identity, VERSION, self.clock.wall_ms(), self.node.cluster_identity())

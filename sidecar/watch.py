@@ -165,20 +165,22 @@ class WatchHub:
         ``on_cut`` is called if the hub drops the watcher while the consumer is still processing a delivery. The
         consumer's next iteration then raises SlowWatcherError.
         """
-        watcher = _Watcher(from_revision or self._machine.revision + 1, wanted or WatchFilter(), on_cut)
+        start_revision = from_revision or self._machine.revision + 1  # 0 means "from now on".
+        watcher = _Watcher(start_revision, wanted or WatchFilter(), on_cut)
         self.watches.acquire(watcher.owners)
         self._watchers.add(watcher)
         try:
             if from_revision > self._machine.revision + 1:
                 await self._confirm(from_revision)
+            # The time and revision of the last delivery. These initial values make the first delivery due at once.
             sent_s = -self._progress_s
-            sent_revision = -1  # forces an immediate first delivery
+            sent_revision = -1
             while not self._closed:
                 events = self._scan(watcher)
                 revision = watcher.next_revision - 1
                 # The time of the next empty delivery (rule 4), or None if there is no progress to report.
-                progress_s = sent_s + self._progress_s if revision > sent_revision else None
-                if events or self._has_passed(progress_s):
+                report_at_s = sent_s + self._progress_s if revision > sent_revision else None
+                if events or self._has_passed(report_at_s):
                     sent_revision = revision
                     sent_s = self._now_s()
                     watcher.busy_since_s = sent_s
@@ -187,7 +189,7 @@ class WatchHub:
                 elif revision < self._machine.revision:
                     await asyncio.sleep(0)  # yield, so that skipping many events does not block the event loop
                 else:
-                    await self._wait(watcher, progress_s)
+                    await self._wait(watcher, report_at_s)
         finally:
             self._remove(watcher)
 
@@ -217,7 +219,7 @@ class WatchHub:
             raise SlowWatcherError(watcher.next_revision)
         history = self._machine.event_history
         wanted = watcher.wanted
-        # The eviction of other tenants' events does not fail the watch (rule 2).
+        # Evicted events fail the watch only if they belonged to a watched tenant (rule 2).
         if watcher.next_revision < history.first_revision():
             first_revision = history.first_revision_of(wanted.tenants)
             if watcher.next_revision < first_revision:
@@ -250,7 +252,7 @@ class WatchHub:
             # An idle watcher has read all earlier events, and its timer will report the progress (rule 4).
             is_idle = watcher.has_timer and watcher.next_revision == oldest
             if is_idle and not any(map(watcher.wanted.matches, events)):
-                # Skip the events here. Waking every watcher would delay the watchers that they concern.
+                # Advance the cursor without waking the watcher, which would delay those that have events to deliver.
                 watcher.next_revision = newest + 1
                 continue
             watcher.wake()

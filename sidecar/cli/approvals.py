@@ -77,8 +77,13 @@ async def trust(
         tenant=tenant, job=name, notify=url, actor=actor, reason=reason, request_id=calls.new_request_id()
     )
     response: approval_pb2.TrustApprovalTargetResponse = await calls.send(target, request)
-    result = "is now trusted" if response.warnings else "now gets approval links"
-    calls.print_result(target, response, f"{name}: approval.notify {result if url else 'is no longer trusted'}")
+    if not url:
+        result = "is no longer trusted"
+    elif response.warnings:  # The warnings explain why the URL still gets no approval links.
+        result = "is now trusted"
+    else:
+        result = "now gets approval links"
+    calls.print_result(target, response, f"{name}: approval.notify {result}")
 
 
 @calling

@@ -162,8 +162,13 @@ async def revoke(
     untracked = _find_untracked_children(tokens, revoked)
 
     if target.json:
-        lists = {"also_revoked": response.revoked, "surviving": [*response.surviving, *untracked]}
-        target.print({"revoked": name} | {key: [*map(calls.as_dict, found)] for key, found in lists.items() if found})
+        result: dict[str, object] = {"revoked": name}
+        if response.revoked:
+            result["also_revoked"] = [calls.as_dict(each) for each in response.revoked]
+        surviving = [*response.surviving, *untracked]
+        if surviving:
+            result["surviving"] = [calls.as_dict(each) for each in surviving]
+        target.print(result)
         return
     print(f"{name} is revoked")
     if response.revoked:
@@ -185,11 +190,15 @@ def _find_untracked_children(
 
     Below feature level 3, a token recorded only its creator's name, and not its id.
     """
-    creators = {(tenant, f"token {each}") for tenant, each in revoked}
-    remaining = [each for each in tokens if (each.tenant, each.name) not in revoked]
-    # A token's creator is a token of the same tenant, or one for all tenants ("").
-    children = [each for each in remaining if creators & {(each.tenant, each.made_by), ("", each.made_by)}]
-    return [each for each in children if not each.creator_id]
+    revoked_identities = {(tenant, f"token {name}") for tenant, name in revoked}  # as ``made_by`` spells them
+    children = []
+    for token in tokens:
+        if token.creator_id or (token.tenant, token.name) in revoked:
+            continue
+        # A token's creator is a token of the same tenant, or one for all tenants ("").
+        if (token.tenant, token.made_by) in revoked_identities or ("", token.made_by) in revoked_identities:
+            children.append(token)
+    return children
 
 
 def _revoke_command(target: Target, name: str, tenant: str, reason: str, flags: str) -> str:
@@ -210,19 +219,20 @@ async def _send_revocation(
         response: access_pb2.RevokeTokenResponse = await calls.send(target, request)
     except Exception as error:
         failure = failures.explain(error)
-        if failure is not None and failure.reason == "UNKNOWN_FIELD":
+        if failure is None:
+            raise
+        if failure.reason == "UNKNOWN_FIELD":
             message = "nothing was revoked: this sidecar is too old for --cascade and --id"
             raise CliError(message, reason=failure.reason, todo="upgrade it, or revoke each token by name") from error
-        if failure is None or failure.reason != "TOKEN_NOT_FOUND":
+        if failure.reason != "TOKEN_NOT_FOUND":
             raise
 
-        # The tenants that do have such a token. If there is no other one, the original error stands.
-        tenants = [each.tenant for each in tokens if each.name == name and request.id in ("", each.id)]
+        same_name = [each for each in tokens if each.name == name]
+        tenants = [each.tenant for each in same_name if not request.id or each.id == request.id]
         if not tenants or request.tenant in tenants:
-            raise
-        # The selected tenant has no access token of this name, but another tenant does. Revoke that token only if it
-        # belongs to a dashboard link, because such names are random and so unambiguous. With a name that a person
-        # chose, the other tenant's token could be an unrelated one.
+            raise  # A wrong tenant is not the cause.
+        # Another tenant has a token of this name. A name that a person chose could mean an unrelated token there.
+        # Only the random name of a dashboard link is safe to revoke without asking.
         if len(tenants) > 1 or not is_link_name(name):
             flags = " or ".join(f"--tenant {display.quote(each)}" if each else "--all-tenants" for each in tenants)
             scopes = " and ".join(map(_format_scope, tenants))

@@ -70,9 +70,9 @@ def print_budgets(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
     target.table(headings, ("when spent", "reserved", "scope", "new window (UTC)")).print(rows)
     output.lines(_describe_overrun(budget, use) for budget, use in uses if use.overrun)
     for budget in budgets:
-        # One line for each budget, about the cap with the largest fraction of unconfirmed cost.
-        if use := max(budget.uses, key=lambda each: each.in_doubt / max(1, each.cap.amount), default=None):
-            output.lines(_describe_unconfirmed(budget, use))
+        if budget.uses:
+            most_affected = max(budget.uses, key=lambda each: each.in_doubt / max(1, each.cap.amount))
+            output.lines(_describe_unconfirmed(budget, most_affected))
     _print_settle_advice(target, budgets)
 
 
@@ -192,27 +192,31 @@ def _list_raise_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[
 
 def _list_settle_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
     unsettled_ids = {run.run_id for run in budget.unsettled}
-    # The costliest settled run serves as an example. Unsettled runs get their own commands below.
-    if costly := next((each for each in budget.costliest_runs if each.run_id not in unsettled_ids), None):
+    settled = [run for run in budget.costliest_runs if run.run_id not in unsettled_ids]
+    if settled:
+        costly = settled[0]  # only an example for the command
         yield "do", "If a run's cost is wrong, set its real total:"
         yield "", _settle_command(costly.run_id, costly.tenant, costly.spent, costly.spent, flags)
     for run in budget.unsettled:
         yield "unsettled", f"run {run.run_id} of {run.job}: {format_unconfirmed(run.in_doubt)}"
         yield "do", "Look up the run's real total in the provider's bill. If it is only the confirmed cost, run:"
         yield "", _settle_command(run.run_id, run.tenant, run.reported, run.in_doubt, flags)
-    if (more := budget.unsettled_total - len(budget.unsettled)) > 0:
+    more = budget.unsettled_total - len(budget.unsettled)
+    if more > 0:
         yield "unsettled", f"and {more} more, which are listed once these are settled"
 
 
 def _raise_command(budget: budget_pb2.Budget, flags: str) -> str:
     """Return a command that raises the budget by what waiting work lacks, and at least a tenth of its smallest cap."""
-    # Largest first, so that the smallest cap of each unit is the one that stays in ``increases``.
-    uses = sorted(budget.uses, key=lambda use: -use.cap.amount)
-    # A new raise replaces the current one, so it must include that amount.
-    increases = {Unit(use.cap.unit): use.raised + max(1, use.cap.amount // 10) for use in uses}
-    for use in uses:
-        unit = Unit(use.cap.unit)
-        increases[unit] = max(increases[unit], use.raised + use.shortfall)
+    increases: dict[Unit, int] = {}
+    largest_cap_first = sorted(budget.uses, key=lambda use: -use.cap.amount)
+    for unit in {Unit(use.cap.unit) for use in budget.uses}:
+        uses = [use for use in largest_cap_first if Unit(use.cap.unit) is unit]
+        smallest = uses[-1]
+        # A new raise replaces the current raise, so both amounts include ``raised``.
+        minimum = smallest.raised + max(1, smallest.cap.amount // 10)
+        for_waiting_work = max(use.raised + use.shortfall for use in uses)
+        increases[unit] = max(minimum, for_waiting_work)
     amount_flags = _amount_flags(increases.get(Unit.USD_MICROS), increases.get(Unit.TOKENS))
     scope_flag = f" --tenant {budget.tenant}" if budget.tenant else " --fleet"
     return f"tenure budget raise {display.quote(budget.name)}{amount_flags} --for 4h{scope_flag} --reason '...'{flags}"
@@ -266,7 +270,7 @@ async def raise_(
         response = await calls.send(target, request, channel)
         if budget.raised_until_wall_ms:  # the earlier raise may have been larger
             await warn_of_unconfirmed_runs(target, channel)
-    if by.ListFields():
+    if by.usd_micros or by.tokens:
         message = f"budget {name} is raised by {format_cost(by)} for {rounded_duration(request.for_ms)}"
     else:
         message = f"budget {name} is no longer raised"
@@ -344,9 +348,10 @@ async def settle(
         until_ms = job_helpers.parse_since(until, zone="", option="--until") if until else 0
         found = await _find(target, channel, budget, fleet=fleet) if budget else None
         jobs = await patterns.select(target, channel, job or "*")
-        # A tenant's budget selects the jobs of that tenant. A budget of the fleet does not change the selection.
-        tenant = jobs.tenant if found is None else found.tenant or jobs.tenant
-        jobs = replace(jobs, tenant="" if everywhere else tenant)
+        if everywhere:
+            jobs = replace(jobs, tenant="")
+        elif found is not None and found.tenant:  # A tenant's budget selects the jobs of that tenant.
+            jobs = replace(jobs, tenant=found.tenant)
         name = "" if found is None else f"{found.tenant}/{found.name}"
         filters = unbilled_costs.Filters(jobs, name, causes, since_ms, until_ms)
         await unbilled_costs.settle_all(target, channel, filters, actor, reason, dry_run=dry_run, yes=yes)

@@ -94,7 +94,9 @@ def inherited_settings() -> dict[str, str]:
 def this_command(state_dir: Path) -> list[str]:
     """Return the ``tenure dev`` command line that works from a new terminal in this directory."""
     program = "tenure" if shutil.which("tenure") else os.path.relpath(sys.argv[0])
-    return [program, "dev", *(() if state_dir == DEFAULT_STATE_DIR else ("--state-dir", str(state_dir)))]
+    if state_dir == DEFAULT_STATE_DIR:
+        return [program, "dev"]
+    return [program, "dev", "--state-dir", str(state_dir)]
 
 
 def env(

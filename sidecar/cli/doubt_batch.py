@@ -48,18 +48,23 @@ class Filter:
 
     def without_exceptions(self, doubts: Sequence[Doubt], flags: str) -> list[Doubt]:
         """Return the doubts that no --except names. Raise UsageError if an --except names none of them."""
-        # A mistyped exception would settle the very effect that it was meant to spare.
+        # An --except gives an effect's key, or its call (``detail``).
         known = {each.entry.key for each in doubts} | {each.entry.detail for each in doubts}
-        if unknown := set(self.exceptions) - known:
-            todo = "give a key or a whole call as the preview shows it"
-            corrected = list(self.exceptions)
-            if doubts:
-                corrected = [_find_closest(each, doubts) if each in unknown else each for each in corrected]
-            # Suggest a command only if a similar call was found for every unknown exception.
-            if unknown.isdisjoint(corrected):
-                todo += f". To preview without the most similar:\n{replace(self, exceptions=corrected).command(flags)}"
+        unknown = set(self.exceptions) - known
+        if unknown:  # Ignoring a typing mistake would settle the effect that the user meant to leave out.
+            todo = self._suggest_corrections(unknown, doubts, flags)
             raise UsageError(f"--except {display.pasteable(min(unknown))} matches no selected effect", todo=todo)
         return [each for each in doubts if {each.entry.key, each.entry.detail}.isdisjoint(self.exceptions)]
+
+    def _suggest_corrections(self, unknown: set[str], doubts: Sequence[Doubt], flags: str) -> str:
+        """Return advice for the ``unknown`` values of --except. Add a corrected command if each resembles a call."""
+        advice = "give a key or a whole call as the preview shows it"
+        if not doubts:
+            return advice
+        corrected = [_find_closest(each, doubts) if each in unknown else each for each in self.exceptions]
+        if any(each in unknown for each in corrected):
+            return advice
+        return f"{advice}. To preview without the most similar:\n{replace(self, exceptions=corrected).command(flags)}"
 
     def command(self, flags: str) -> str:
         """Return the 'tenure dedup resolve' command line that selects with this filter."""
@@ -85,6 +90,7 @@ async def preview(target: Target, channel: Channel, wanted: Filter) -> None:
     if answers:
         output.lines(["", "One answer settles all of them. To leave one out, add --except with its whole call or key."])
     else:
+        # No answer fits all effects, so offer a narrower selection for each function and cause.
         output.lines(held.group_lines(doubts, wanted.jobs, target.connection_flags))
     for each in answers:
         output.lines(review.action_lines(each, commands[each.name]))
@@ -124,7 +130,7 @@ async def settle(
 async def _skip_settled_meanwhile(
     target: Target, channel: Channel, wanted: Filter, items: Sequence[JobRequest]
 ) -> None:
-    # The cluster lets an operator overrule an answer, such as one that a colleague gave during the prompt.
+    """Skip the effects that a colleague settled during the prompt. Sending them would overrule that answer."""
     still_open = {each.entry.key for each in await wanted.fetch(target, channel)}
     for item in (each for each in items if each.request.key not in still_open):
         item.unchanged = "it was settled meanwhile"
@@ -134,8 +140,12 @@ async def _skip_settled_meanwhile(
 def _find_closest(given: str, doubts: Sequence[Doubt]) -> str:
     """Return the call that shares the most words with ``given``, or ``given`` itself if none shares any."""
     words = set(_WORD.findall(given))
-    closest = max((each.entry for each in doubts), key=lambda entry: len(words & set(_WORD.findall(entry.detail))))
-    return closest.detail if words & set(_WORD.findall(closest.detail)) else given
+
+    def count_shared_words(call: str) -> int:
+        return len(words & set(_WORD.findall(call)))
+
+    closest = max((each.entry.detail for each in doubts), key=count_shared_words)
+    return closest if count_shared_words(closest) else given
 
 
 def _build_item(template: dedup_pb2.ResolveRecordRequest, doubt: Doubt) -> JobRequest:

@@ -31,20 +31,26 @@ async def list_(
     """List the leases that are in use or stopped, with their holders. A leader holds the lease of its name."""
     request = lease_pb2.ListLeasesRequest(tenant="" if everywhere else target.tenant, prefix=prefix)
     leases = await calls.fetch_all(target, request, "leases", limit=limit)
-    rows: list[tuple[object, ...]] = []
-    for lease in leases:
-        name = display.qualified_name(lease, lease.name, everywhere=everywhere)
-        about = (f"{lease.holder_count}/{lease.capacity or 1}", lease.waiter_count)
-        switch = format_switch(lease)
-        for holder in lease.holders:
-            who = (holder.session_id, holder.agent or "-", holder.token, rounded_duration(holder.remaining_ms))
-            state = "stopping" if holder.killed_by else switch or "active"
-            rows.append((name, *who, *about, holder.host or "-", holder.pid or "-", state))
-        if not lease.holders:
-            rows.append((name, "-", "-", "-", "-", *about, "-", "-", switch or "vacant"))
+    rows = [row for lease in leases for row in _lease_rows(lease, everywhere=everywhere)]
     headings = ("lease", "holder", "agent", "token", "remaining", "held", "waiting", "host", "pid", "state")
     empty = "no lease has holders or waiters" + ("" if everywhere else f" in tenant {target.tenant}")
     calls.print_list(target, leases, headings, rows, empty=empty, extra=("held", "remaining", "token"))
+
+
+def _lease_rows(lease: lease_pb2.Lease, *, everywhere: bool) -> list[tuple[object, ...]]:
+    """Return a table row for each holder, or a single row if the lease has no holder."""
+    name = display.qualified_name(lease, lease.name, everywhere=everywhere)
+    held = f"{lease.holder_count}/{lease.capacity or 1}"
+    switch = format_switch(lease)
+    if not lease.holders:
+        return [(name, "-", "-", "-", "-", held, lease.waiter_count, "-", "-", switch or "vacant")]
+    rows: list[tuple[object, ...]] = []
+    lease_state = switch or "active"
+    for holder in lease.holders:
+        who = (holder.session_id, holder.agent or "-", holder.token, rounded_duration(holder.remaining_ms))
+        state = "stopping" if holder.killed_by else lease_state
+        rows.append((name, *who, held, lease.waiter_count, holder.host or "-", holder.pid or "-", state))
+    return rows
 
 
 @calling

@@ -42,7 +42,7 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
 
 
 def _format_holds(limit: limit_pb2.Limit) -> str:
-    """Describe an operator's hold, and then the longest hold if that is another one."""
+    """Describe the hold that an operator has set, if any, and any other hold that lasts longer."""
     operator_hold = limit.operator_hold
     holds = []
     if operator_hold.remaining_ms:
@@ -128,13 +128,13 @@ async def hold(
     response = await calls.send(target, request)
     if target.json:
         target.print(calls.as_dict(response))
-    elif time and response.held_for_ms > request.for_ms:
+    elif not time:
+        output.line(f"limit {name} is open again")
+    elif response.held_for_ms > request.for_ms:
         output.line(f"limit {name} is held for {rounded_duration(response.held_for_ms)}: a longer hold was in place")
-    elif time:
+    else:
         at_least = "" if response.held_for_ms else "at least "  # older sidecars do not report the remaining time
         output.line(f"limit {name} is held for {at_least}{rounded_duration(request.for_ms)}")
-    else:
-        output.line(f"limit {name} is open again")
 
 
 # ---- limits in job files
@@ -158,16 +158,20 @@ async def find_changes(
     found = await fetch_limits(target, channel, sorted({limit.tenant or target.tenant for limit in wanted}))
     for limit in wanted:
         before = found.get((limit.tenant, limit.name), limit_pb2.Limit())
-        if (_format_settings(before), before.source) != (_format_settings(limit), limit.source):
-            change = "changed" if _format_settings(before) else "created"
-            if dry_run:
-                change = f"would be {change}"
-            changed.append((limit, f"limit {limit.name}: {change}, {_format_settings(limit)}"))
+        old_settings = _format_settings(before)
+        new_settings = _format_settings(limit)
+        if old_settings == new_settings and before.source == limit.source:
+            continue
+        change = "changed" if old_settings else "created"
+        if dry_run:
+            change = f"would be {change}"
+        changed.append((limit, f"limit {limit.name}: {change}, {new_settings}"))
     return changed
 
 
 def _format_settings(limit: limit_pb2.Limit) -> str:
-    return ", ".join([*(f"{field.name} {most}" for field, most in limit.bounds.ListFields()), *_format_trust(limit)])
+    bounds = [f"{field.name} {most}" for field, most in limit.bounds.ListFields()]
+    return ", ".join(bounds + _format_trust(limit))
 
 
 def build_request(limit: limit_pb2.Limit, actor: str, reason: str) -> limit_pb2.SetLimitRequest:

@@ -132,8 +132,9 @@ async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Re
 
     occurrence = job_pb2.Occurrence(tenant=record.tenant)
     with suppress(grpc.RpcError):  # A record can outlive its job.
-        if found := await _find_occurrence(target, channel, record):
-            occurrence = found[0]
+        found = await _find_occurrence(target, channel, record)
+        if found:
+            occurrence, _job = found
     # A stand-in, in case the occurrence is gone or does not list this record.
     unlisted = job_pb2.ProgressEntry(
         key=record.key, name=record.name, detail=record.detail, record_attempt=record.attempt, error=record.error,
@@ -250,16 +251,19 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
             _require_json(result)
         await _warn_of_later_effects(target, channel, before, ask=not yes)
         response: dedup_pb2.ResolveRecordResponse = await calls.send(target, request, channel)
-        found = await fetch_occurrence(target, channel, before)  # (occurrence, job), or None
+        found = await fetch_occurrence(target, channel, before)
+    occurrence = found[0] if found else None
 
     if target.json:
-        if found:
-            del found[0].progress.entries[:]
-        target.print(calls.as_dict(response) | ({"occurrence": calls.as_dict(found[0])} if found else {}))
+        document = calls.as_dict(response)
+        if occurrence is not None:
+            del occurrence.progress.entries[:]  # Keep only the totals of steps and effects.
+            document["occurrence"] = calls.as_dict(occurrence)
+        target.print(document)
         return
 
     output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {display.enum(response.record, 'state')}")
-    is_still_restored = found is not None and found[0].restored
+    is_still_restored = occurrence is not None and occurrence.restored
     if meaning := _explain_answer(request, as_, before, response.record, is_still_restored=is_still_restored):
         output.line(meaning)
     if found:
@@ -296,15 +300,18 @@ def _explain_answer(
 async def _warn_of_later_effects(target: Target, channel: Channel, record: dedup_pb2.Record, *, ask: bool) -> None:
     import grpc
 
-    # A record can outlive its job, and must still be settled then.
+    # The lookup can fail because a record outlives its job. That must not prevent settling the record.
     with suppress(grpc.RpcError):
         found = await _find_occurrence(target, channel, record)
-        if found and found[0].held:
-            await later_effects.warn(target, channel, found[0], ask=ask)
+        if found is None:
+            return
+        occurrence, _job = found
+        if occurrence.held:
+            await later_effects.warn(target, channel, occurrence, ask=ask)
 
 
 def _require_json(result: str) -> None:
-    """Reject a result that a client could not read, because it could never be replaced."""
+    """Raise UsageError unless the result is JSON. Clients read nothing else, and a stored result never changes."""
     import msgspec
 
     try:
@@ -372,4 +379,5 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
         return [f"{subject} continues once switch {job.switch_id} allows it."]
     if is_unfinished:
         return [f"{subject} continues."]
-    return [f"{subject} has ended: {format_outcome(occurrence)}.", *(advice if occurrence.can_retry else ())]
+    ended = f"{subject} has ended: {format_outcome(occurrence)}."
+    return [ended, *advice] if occurrence.can_retry else [ended]

@@ -20,7 +20,8 @@ def run(arguments: Sequence[str]) -> int:
     except Exception as error:
         from sidecar.cli.terminal.failures import render
 
-        if (status := render(error, arguments)) is None:
+        status = render(error, arguments)
+        if status is None:  # an unexpected error
             raise
         return status
 

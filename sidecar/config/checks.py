@@ -61,7 +61,7 @@ class _Checks:
 
 
 def cross_check(settings: Settings, invalid: set[str], *, check_only: bool) -> tuple[list[Violation], set[Path]]:
-    """Return the violations, and the directories that ``check_only`` leaves to the sidecar's supervisor."""
+    """Return the violations, and with ``check_only`` the directories that systemd or Compose must still prepare."""
     checks = _Checks(settings, invalid, check_only)
     # An invalid ``join`` was replaced by its empty default, but it still shows that a relay was meant.
     is_relay = settings.join or "join" in invalid
@@ -94,10 +94,9 @@ def _check_identity(s: Settings, checks: _Checks) -> None:
 
 
 def _check_cluster_size(s: Settings, checks: _Checks) -> None:
-    # A node that joins an existing cluster lists itself and any subset of the members in ``peers``. The length of that
-    # list therefore need not be a valid cluster size.
-    # It may exceed the largest size by one, because a replacement joins before the old member leaves.
-    may_be_joining = not s.bootstrap and s.node_id in s.peers and len(s.peers) <= CLUSTER_SIZES[-1] + 1
+    # A joining node lists itself and any subset of the members in ``peers``, so an even number is allowed too.
+    joining_size_max = CLUSTER_SIZES[-1] + 1  # A replacement joins before the old member leaves.
+    may_be_joining = not s.bootstrap and s.node_id in s.peers and len(s.peers) <= joining_size_max
     if len(s.peers) > CLUSTER_SIZES[-1]:
         hint = "to serve more agents, add relays: 'tenure serve --join'"
     else:
@@ -182,9 +181,11 @@ def _check_grpc_listener(s: Settings, checks: _Checks) -> None:
     if checks.are_valid("grpc_tls_cert", "grpc_tls_key"):
         both_or_neither = (s.grpc_tls_cert is None) == (s.grpc_tls_key is None)
         checks.require(both_or_neither, "grpc_tls_cert", "grpc_tls_cert and grpc_tls_key must be set together")
-    if s.grpc_listen and checks.are_valid("grpc_listen", "insecure", "grpc_tls_cert") and s.grpc_tls_cert is None:
+    if not s.grpc_listen:
+        return
+    if checks.are_valid("grpc_listen", "insecure", "grpc_tls_cert") and s.grpc_tls_cert is None:
         _check_plaintext(s, checks)
-    if s.grpc_listen and checks.are_valid("grpc_listen", "grpc_tls_client_ca", "grpc_default_role"):
+    if checks.are_valid("grpc_listen", "grpc_tls_client_ca", "grpc_default_role"):
         allowed = "must be given, or grpc_default_role: clients without a certificate need a role"
         clients_get_role = s.grpc_tls_client_ca is not None or s.grpc_default_role != "none"
         checks.require(clients_get_role, "grpc_tls_client_ca", allowed)
@@ -301,12 +302,14 @@ def _check_directories(s: Settings, checks: _Checks) -> None:
 
 
 def _awaits_supervisor(directory: Path) -> bool:
-    """Return True if the unit or the Compose file would create the directory, or hand it to the sidecar's user."""
+    """Return whether the directory is unusable now, but the systemd unit or the Compose file would repair that."""
     if directory not in SUPERVISED_DIRECTORIES:
         return False
     if not os.path.isdir(directory):
-        return not os.path.lexists(directory)
-    return not _is_read_only(directory) and not os.access(directory, os.W_OK | os.X_OK)
+        return not os.path.lexists(directory)  # They create a missing directory, but do not replace a file.
+    if _is_read_only(directory):
+        return False
+    return not os.access(directory, os.W_OK | os.X_OK)  # They make the sidecar's user its owner.
 
 
 def _is_read_only(directory: Path) -> bool:
@@ -318,7 +321,7 @@ def _check_directory(checks: _Checks, name: str, directory: Path, *, must_exist:
     if checks.check_only and _awaits_supervisor(directory):
         checks.unprepared.add(directory)
         return
-    # Unlike os.path, Path raises an error below a directory that this user cannot enter.
+    # Use os.path, because the methods of Path raise an error if this user cannot enter a parent directory.
     if must_exist:
         checks.require(os.path.isdir(directory), name, "must be an existing directory")
     existing = directory

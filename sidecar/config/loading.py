@@ -154,9 +154,8 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
 
     # Check each value alone, and then the values together.
     bad_values = list(_find_shell_syntax(values, sources))
-    settings, unparsable = _validate(
-        {name: value for name, value in values.items() if name not in invalid_names(bad_values)}, sources
-    )
+    rejected = invalid_names(bad_values)
+    settings, unparsable = _validate({name: value for name, value in values.items() if name not in rejected}, sources)
     bad_values += unparsable
     file_is_unreadable = any(problem.setting == "config" for problem in problems)
     problems += bad_values
@@ -165,8 +164,9 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
         source = sources.get(name, DEFAULT)
         # If the settings file was unreadable, skip problems with default values. The file may set other values for
         # those settings, so the errors would mislead.
-        if source != DEFAULT or not file_is_unreadable:
-            problems.append(Problem(setting=name, value=value, source=source, allowed=allowed))
+        if file_is_unreadable and source == DEFAULT:
+            continue
+        problems.append(Problem(setting=name, value=value, source=source, allowed=allowed))
     if problems:
         raise ConfigError(problems)
 
@@ -197,8 +197,8 @@ def _merge_sources(
 def _may_need_dashboard_port(settings: Settings) -> bool:
     """Return True if a node on this machine may need the dashboard's default port for another listener.
 
-    Release 0.1.0 had no dashboard, so its installations were free to use that port. A node cannot read the settings of
-    its neighbours, and a free port proves nothing, because they may start later.
+    That is possible if release 0.1.0, which had no dashboard, set up this node, if a peer shares the machine, or if one
+    of this node's own listeners has the port. Testing whether the port is free would miss a peer that starts later.
     """
     if settings.socket and _is_from_first_release(settings.data_dir):
         return True
@@ -267,14 +267,16 @@ def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
 
 
 def _find_keys_beside(file: Path, values: Mapping[str, object]) -> dict[str, object]:
-    """Look beside the settings file for the keys and certificates that are not in the working directory."""
+    """Return ``values``, with the paths of keys and certificates resolved against the settings file's directory."""
     found = dict(values)
     for name, value in values.items():
-        is_key = isinstance(value, str) and name.endswith(("_cert", "_key", "_ca"))
+        if not isinstance(value, str) or not name.endswith(("_cert", "_key", "_ca")):
+            continue
         # The working directory comes first, because running nodes may have their renewed certificates only there.
-        is_missing = is_key and not os.path.exists(str(value))
-        beside = file.parent / str(value)
-        if is_missing and os.path.isfile(beside):
+        if os.path.exists(value):
+            continue
+        beside = file.parent / value
+        if os.path.isfile(beside):
             found[name] = str(beside)
     return found
 

@@ -275,8 +275,8 @@ class Settings:
         """
         if given.get("join"):  # A relay has no data directory to hold an operator socket.
             return given
-        shares_one_socket = "socket" in given and not given.keys() & {"agent_socket", "operator_socket"}
-        if shares_one_socket:
+        has_separate_sockets = "agent_socket" in given or "operator_socket" in given
+        if "socket" in given and not has_separate_sockets:
             return {"agent_socket": "", "operator_socket": "", "grpc_default_role": "admin", **given}
         directory = Path(str(given.get("data_dir") or SETTINGS["data_dir"].default))
         return {"operator_socket": str(directory.absolute() / "operator.sock"), **given}

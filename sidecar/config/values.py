@@ -31,8 +31,7 @@ def split_address(address: str) -> tuple[str, int]:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        # An IPv6 host without brackets is rejected below.
-        host = ""
+        raise ValueError(f"must be {ADDRESS_ALLOWED}")  # an IPv6 host without brackets
     is_odd_host = any(character.isspace() or character in "[]" for character in host)
     is_numeric_port = port.isascii() and port.isdigit()
     if not host or is_odd_host or not is_numeric_port or int(port) > 65_535:
@@ -146,7 +145,8 @@ def parse_peers(value: object) -> dict[str, str]:
     peers = dict(value) if isinstance(value, Mapping) else _split_peers(parse_text(value))
     for node, address in peers.items():
         parse_id(node)
-        if split_address(parse_text(address))[1] == 0:
+        _, port = split_address(parse_text(address))
+        if port == 0:
             raise ValueError(f"the address of {node} needs a port from 1 to 65535")
     return peers
 
@@ -174,10 +174,11 @@ def parse_base_url(value: object) -> str:
 def parse_urls(value: object) -> tuple[str, ...]:
     addresses = parse_list(value)
     for each in addresses:
-        if "@" in each and not HTTP_URL.fullmatch(each):
+        if HTTP_URL.fullmatch(each):
+            continue
+        if "@" in each:
             raise ValueError("must be URLs without a user name; credentials belong in the file hooks_key")
-        if not HTTP_URL.fullmatch(each):
-            raise ValueError(f"must be URLs such as https://hooks.example.org/tenure; {each!r} is not")
+        raise ValueError(f"must be URLs such as https://hooks.example.org/tenure; {each!r} is not")
     return addresses
 
 

@@ -98,8 +98,9 @@ def objects_of(value: Any, report: Report, place: str) -> Iterator[Mapping[str, 
     elif kind in ("List", "CronJobList"):
         for item in as_sequence(value.get("items")):
             # The items of a CronJobList may omit their kind.
-            known = item | {"kind": "CronJob"} if kind == "CronJobList" and isinstance(item, dict) else item
-            yield from objects_of(known, report, place)
+            if kind == "CronJobList" and isinstance(item, dict):
+                item = item | {"kind": "CronJob"}
+            yield from objects_of(item, report, place)
     else:
         report.lose(place, f"a {kind or 'document without a kind'}: only CronJob and lists of them are read")
 
@@ -276,11 +277,14 @@ def find_suspension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> str
         # An unclear value, such as a variable that was not substituted, must not turn a job on.
         if value is not None and str(value).lower() not in FALSE:
             return f"{where}suspend: {text_of(value)}"
-    return next((f"jobTemplate.spec.{key}: 0" for key in ("parallelism", "completions") if template.get(key) == 0), "")
+    for key in ("parallelism", "completions"):
+        if template.get(key) == 0:
+            return f"jobTemplate.spec.{key}: 0"
+    return ""
 
 
 def turn_off(job: Imported, cause: str, report: Report) -> None:
-    """Make the job manual. The description keeps its schedule, because a comment would not survive an export."""
+    """Make the job manual. Save its old schedule in its description, which survives an export, unlike a comment."""
     spec = job.definition.spec
     schedule = json.dumps(job_yaml.schedule_fields(spec.schedule))
     spec.schedule.Clear()
@@ -319,7 +323,9 @@ def import_attempts(
 
 def read_integer(value: Mapping[str, Any], key: str, place: str, report: Report) -> int | None:
     found = value.get(key)
-    if found is None or (isinstance(found, int) and not isinstance(found, bool)):
+    if found is None:
+        return None
+    if isinstance(found, int) and not isinstance(found, bool):
         return found
     report.lose(place, f"{key}: {found!r} is not a whole number")
     return None
@@ -371,8 +377,11 @@ def _read_environment(
         name = str(as_mapping(each).get("name") or "")
         if "valueFrom" in as_mapping(each):
             report.lose(place, f"env {name}, which comes from a secret, a config map or the pod: give it to the worker")
-            # Read it from the worker's environment. If the shell cannot name it, leave references to it unexpanded.
-            shell_words[name] = f'"${name}"' if name.isidentifier() else expand_references(f"$({name})", {})
+            if name.isidentifier():
+                shell_words[name] = f'"${name}"'  # The shell reads it from the worker's environment.
+            else:
+                # A shell variable cannot have a name such as "db.host", so keep the literal text $(db.host).
+                shell_words[name] = expand_references(f"$({name})", {})
         elif name:
             literals[name] = text_of(as_mapping(each).get("value", ""))
             shell_words[name] = expand_references(literals[name], shell_words)

@@ -92,7 +92,8 @@ def read(
             continue
         setting = _SETTING.fullmatch(stripped)
         if setting is not None and not stripped.startswith("@"):
-            apply_setting(settings, setting[1].strip("\"'"), unquote(setting[2].strip()), place, report)
+            name, value = setting.groups()
+            apply_setting(settings, name.strip("\"'"), unquote(value.strip()), place, report)
             continue
 
         definition = job_pb2.JobDefinition(tenant=tenant)
@@ -102,7 +103,7 @@ def read(
         if import_entry(job, stripped, settings, report, user_field=user_field):
             found.append(job)
 
-    if found and not all(each.definition.spec.schedule.zone for each in found):
+    if any(not each.definition.spec.schedule.zone for each in found):
         report.note(file, "cron used its machine's time zone; without --zone the jobs use UTC")
     if found:
         report.differ(*UNLIKE_CRON)
@@ -163,13 +164,17 @@ def import_entry(
         report.note(place, "the '-' before the time kept it out of the system's log; it is ignored")
         line = line[1:]
     parts = _ENTRY.fullmatch(line)
-    refusal = check_foreign_format(line, parts[2] if parts else "")
-    if refusal or parts is None:
-        report.lose(place, refusal or f"not understood: {line!r}")
+    after_time = parts[2] if parts else ""
+    refusal = check_foreign_format(line, after_time)
+    if refusal:
+        report.lose(place, refusal)
+        return False
+    if parts is None:
+        report.lose(place, f"not understood: {line!r}")
         return False
     when = parts[1]
 
-    command = _import_command_prefix(job, parts[2], report, user_field=user_field)
+    command = _import_command_prefix(job, after_time, report, user_field=user_field)
     if command is None:
         return False
 
@@ -244,9 +249,11 @@ def check_foreign_format(line: str, command: str) -> str:
 
     # Count the words at the start of the command that look like further time fields.
     extra = 0
-    while command and _TIME.fullmatch(split_word(command)[0]):
-        extra = extra + 1
-        command = split_word(command)[1]
+    while command:
+        word, command = split_word(command)
+        if not _TIME.fullmatch(word):
+            break
+        extra += 1
     if extra and line.startswith("@"):
         return f"{line!r}: a time field appears where the command should start"
     if extra:
@@ -255,9 +262,10 @@ def check_foreign_format(line: str, command: str) -> str:
             "for seconds comes first, one for the year last: remove them. For less than a minute, write a job with "
             "'schedule: every 10s'"
         )
-    # Check only the time fields, because a command may contain any character.
-    typed = decoding.lookalike(_ENTRY.sub(r"\1", line))
-    return f"not understood: {line!r}: {typed}" if typed else ""
+    # Look for typographic characters only in the time fields, because a command may contain any character.
+    time_fields = _ENTRY.sub(r"\1", line)
+    problem = decoding.lookalike(time_fields)
+    return f"not understood: {line!r}: {problem}" if problem else ""
 
 
 def set_cron_policies(spec: job_pb2.JobSpec) -> None:

@@ -95,8 +95,9 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[int, str, Sequence[str]]]:
 
     header = _find_header(lines, lines_to_skip, separators)
     if header is not None:
-        name_is_first = header.name == 0
-        if not name_is_first or len(_split(lines[header.line - 1], header.separator)) > 2:
+        column_count = len(_split(lines[header.line - 1], header.separator))
+        is_name_then_time = header.name == 0 and column_count <= 2
+        if not is_name_then_time:
             yield from _table_rows(lines, header)
             return
         # The header has only a name column and a time column. Parse the rows like those of a file without a header,
@@ -150,6 +151,7 @@ def _find_header(lines: Sequence[str], first: int, separators: str) -> _Header |
 
 
 def _find_column(headings: list[str], known: Sequence[str]) -> int | None:
+    """Return the position of the first of the ``known`` headings that is present, or None."""
     return next((headings.index(heading) for heading in known if heading in headings), None)
 
 
@@ -167,8 +169,8 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
         except csv.Error:
             cells = {-1: "malformed"}  # Not blank, but without a name or a time, so the row is reported.
         line = lines[number - 1].strip()
-        # Skip blank rows and repeats of the header.
-        if not any(cells.values()) or _is_blank(line) or line == lines[header.line - 1].strip():
+        repeats_header = line == lines[header.line - 1].strip()
+        if not any(cells.values()) or _is_blank(line) or repeats_header:
             continue
 
         yield number, _read_name(cells, header), _read_time_cells(cells, header)
@@ -182,6 +184,7 @@ def _read_name(cells: dict[int, str], header: _Header) -> str:
 
 
 def _read_time_cells(cells: dict[int, str], header: _Header) -> Sequence[str]:
+    """Return the parts of a row's start time, such as ["2026-03-29", "09:00"], or [] if the row has no time."""
     time = cells.get(header.time, "")
     if header.day is not None and _CLOCK.fullmatch(time):
         return [cells.get(header.day, ""), time]
@@ -205,7 +208,10 @@ def _split_line(line: str, separators: str) -> tuple[str, Sequence[str]]:
         if _IS_TIME.fullmatch(time):
             return name, _join_time(time, following)
     found = _LINE.fullmatch(line) if len(line) <= LINE_MAX else None
-    return (found[1], [found[2].rstrip(",;| \t")]) if found else ("", [])
+    if found is None:
+        return "", []
+    name, time = found.groups()
+    return name, [time.rstrip(",;| \t")]
 
 
 def _join_time(time: str, following: str) -> list[str]:
@@ -215,7 +221,9 @@ def _join_time(time: str, following: str) -> list[str]:
     """
     if _DAY.fullmatch(time) and _CLOCK.fullmatch(following):
         return [time, following]
-    return [f"{time},{following}" if _FRACTION_AND_OFFSET.fullmatch(following) else time]
+    if _FRACTION_AND_OFFSET.fullmatch(following):  # The decimal comma in 09:00:02,123Z was taken for a separator.
+        return [f"{time},{following}"]
+    return [time]
 
 
 def _parse_time(cells: Sequence[str], zone: str | None) -> int:

@@ -62,7 +62,7 @@ class Row:
 
 
 def _find_live_since(revisions: Sequence[job_pb2.JobRevision]) -> int | None:
-    """Return the time of the oldest retained revision after which the job was never in shadow mode."""
+    """Return when the job last went live, as far back as its retained revisions show, or None in shadow mode."""
     last_shadow = max((each.revision for each in revisions if each.spec.mode == job_pb2.JOB_MODE_SHADOW), default=0)
     return min((each.wall_ms for each in revisions if each.revision > last_shadow), default=None)
 
@@ -103,7 +103,7 @@ class Comparison:
                 f"{display.pluralize(different, 'difference')}: correct the job, or skip old ones with --since"
             )
         elif self._never_due:
-            return []  # It is off in both schedulers, so no evidence can ever arrive.
+            return []  # Neither scheduler runs the job, so there will never be anything to compare.
         elif recurs and len(self.rows) < DUE_TIMES_MIN:
             found.append(f"only {len(self.rows)} of the {DUE_TIMES_MIN} due times that are needed were compared")
         if covered_ms < needed_ms:
@@ -129,8 +129,10 @@ class Comparison:
             if record:
                 if record.attempt:  # Tenure started a run too.
                     rows.append(Row(due, at, display.enum(record, "state"), "both schedulers ran it"))
-            elif self._live_since_ms and (due or at) > self._live_since_ms and not self._never_due:
-                # The history was trimmed, or the schedule has changed since.
+                continue
+            was_live = self._live_since_ms and (due or at) > self._live_since_ms
+            if was_live and not self._never_due:
+                # Tenure may have run it too: the history may have been trimmed, or the schedule changed since.
                 rows.append(Row(due, at, NO_RECORD, "the old scheduler started it while the job was live"))
         return rows
 
@@ -145,7 +147,9 @@ class Comparison:
                 unpaired_starts.append(at)
                 continue
             outcome, problem = self._describe_outcome(due)
-            rows.append(Row(due, at, outcome, "the old scheduler started it again" if due in paired else problem))
+            if due in paired:
+                problem = "the old scheduler started it again"
+            rows.append(Row(due, at, outcome, problem))
             paired.add(due)
 
         due_times = self._list_due_times()
@@ -156,13 +160,16 @@ class Comparison:
             due = min(self._adjacent_due_times(at), key=lambda each: abs(each - at), default=None)
             if due and due not in paired and abs(at - due) <= ZONE_APART_MAX_MS and not self._why_excluded(at):
                 paired.add(due)
-                rows.append(Row(due, at, self._describe_outcome(due)[0], self._why_apart(due, at)))
+                outcome, _ = self._describe_outcome(due)
+                rows.append(Row(due, at, outcome, self._why_apart(due, at)))
             else:
                 why_not = self._why_excluded(at) or f"the schedule is: {self._schedule.brief()}"
                 rows.append(Row(None, at, "not due", f"only the old scheduler, on a {self._weekday(at)}; {why_not}"))
-        return rows + [
-            Row(due, None, self._describe_outcome(due)[0], self._why_not_started(due)) for due in due_times - paired
-        ]
+
+        for due in due_times - paired:
+            outcome, _ = self._describe_outcome(due)
+            rows.append(Row(due, None, outcome, self._why_not_started(due)))
+        return rows
 
     def _list_due_times(self) -> set[int]:
         """Return the due times for which the old scheduler's log should have a start."""
@@ -234,8 +241,9 @@ class Comparison:
             return f"{message}, at a clock change ({mark}): see 'dst_policy'"
         if spec.interval_ms:
             return f"{message}; it counts the interval from another time: set 'anchor', or raise --tolerance"
-        # The distance is about a multiple of 15 minutes, as between time zones.
-        if (at - due + EARLY_MS) % ZONE_STEP_MS <= self._span.tolerance_ms + EARLY_MS:
+        # Time zones differ by multiples of 15 minutes. Allow for a start that is slightly early or late on top of that.
+        delay_in_other_zone_ms = (at - due + EARLY_MS) % ZONE_STEP_MS - EARLY_MS
+        if delay_in_other_zone_ms <= self._span.tolerance_ms:
             return f"{message}; it may have another zone than {spec.zone}"
         return f"{message}, which is more than --tolerance"
 

@@ -19,17 +19,18 @@ def build_cron_command(command: str, text: str | None, environment: Mapping[str,
     redirection, the command would read the worker's payload, and a command such as 'mail' would send it on.
     """
     shell = environment.get("SHELL") or "/bin/sh"
-    start = f"cd {shlex.quote(environment['HOME'])}; " if environment.get("HOME") else "cd; "
-    inner = f"{shlex.quote(shell)} -c {shlex.quote(command)}"
+    go_home = f"cd {shlex.quote(environment['HOME'])}" if environment.get("HOME") else "cd"
     if text is not None:
         lines = " ".join(map(shlex.quote, text.removesuffix("\n").split("\n")))
-        start += f"printf '%s\\n' {lines} | {inner}"
-    elif PurePosixPath(shell).name in POSIX_SHELLS:
-        # This shell understands the setup itself. Any other needs /bin/sh around it.
-        return f"{shlex.quote(shell)} -c {shlex.quote(f'{start}exec </dev/null; {command}')}"
-    else:
-        start += f"exec {inner} </dev/null"
-    return f"/bin/sh -c {shlex.quote(start)}"
+        return _in_shell("/bin/sh", f"{go_home}; printf '%s\\n' {lines} | {_in_shell(shell, command)}")
+    if PurePosixPath(shell).name in POSIX_SHELLS:
+        return _in_shell(shell, f"{go_home}; exec </dev/null; {command}")
+    # Other shells may not understand the redirection, so /bin/sh does it.
+    return _in_shell("/bin/sh", f"{go_home}; exec {_in_shell(shell, command)} </dev/null")
+
+
+def _in_shell(shell: str, script: str) -> str:
+    return f"{shlex.quote(shell)} -c {shlex.quote(script)}"
 
 
 def build_container_command(
@@ -43,7 +44,7 @@ def build_container_command(
     env = ["env", *(f"{shlex.quote(name)}={values[name]}" for name in own)] if own else []
     program = " ".join([*env, *(expand_references(word, values) for word in command)])
     start = f"cd {shlex.quote(directory)} && " if directory else ""
-    return f"/bin/sh -c {shlex.quote(f'{start}exec {program} </dev/null')}"
+    return _in_shell("/bin/sh", f"{start}exec {program} </dev/null")
 
 
 def expand_references(text: str, values: Mapping[str, str]) -> str:
@@ -57,14 +58,17 @@ def expand_references(text: str, values: Mapping[str, str]) -> str:
     for found in _REFERENCE.finditer(text):
         literal += text[at : found.start()]
         at = found.end()
-        if found[1] in values:
+        reference = found[0]
+        name = found[1]
+        if reference == "$$":
+            literal += "$"
+        elif name not in values:
+            literal += reference
+        else:
             if literal:
                 parts.append(shlex.quote(literal))
-            parts.append(values[found[1]])
+            parts.append(values[name])
             literal = ""
-        else:
-            # An unknown $(NAME), or $$.
-            literal += found[0] if found[1] else "$"
     literal += text[at:]
     # Empty text must still become a word: ''.
     if literal or not parts:

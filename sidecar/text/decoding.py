@@ -123,7 +123,8 @@ def guess_cause(text: str, line: int, syntax: str) -> str:
     if syntax == "JSON" and lines[-1].lstrip().startswith(("]", "}")):
         # The parser notices a trailing comma only at the closing bracket. Move that bracket up behind the comma.
         before = "\n".join(lines[:-1]).rstrip()
-        lines = f"{before}]".split("\n") if before.endswith(",") else lines
+        if before.endswith(","):
+            lines = f"{before}]".split("\n")
     # Check the line of the error, and for YAML also the lines just above it.
     lines_to_check = YAML_CAUSE_LINES if syntax == "YAML" else 1
     numbers_from_last = range(len(lines), 0, -1)
@@ -153,4 +154,5 @@ def guess_toml_cause(text: str, error: ValueError) -> str:
     if str(error).startswith("Cannot overwrite"):
         return "; the key in that line is already defined; delete one of the two"
     at = re.search(r"\(at line (\d+), column \d+\)$", str(error))
-    return guess_cause(text, int(at[1]) if at else text.rstrip().count("\n") + 1, "TOML")
+    last_line = text.rstrip().count("\n") + 1  # for an error "at end of document"
+    return guess_cause(text, int(at[1]) if at else last_line, "TOML")

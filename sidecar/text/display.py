@@ -17,19 +17,22 @@ def as_json(value: Any, *, ascii_only: bool = False) -> str:
     text = json.dumps(value, ensure_ascii=ascii_only)
     if text.isprintable():
         return text
+    # A character is safe if ``one_line`` leaves it unescaped.
     return "".join(c if one_line(c) == c else _escape_for_json(c) for c in text)
 
 
 def author(identity: str, actor: str) -> str:
     """Name who did something. The unverified ``actor`` is quoted, so that it cannot pass for an identity."""
-    if identity == "anybody":  # all callers on a listener without authentication
-        return "an unknown user" if actor in ("", identity) else as_json(actor)
-    if actor in ("", identity):
-        return one_line(identity)
-    return f"{one_line(identity)} as {as_json(actor)}" if identity else as_json(actor)
+    is_anonymous = identity == "anybody"  # all callers on a listener without authentication
+    if not actor or actor == identity:
+        return "an unknown user" if is_anonymous else one_line(identity)
+    if is_anonymous or not identity:
+        return as_json(actor)
+    return f"{one_line(identity)} as {as_json(actor)}"
 
 
 def _escape_for_json(character: str) -> str:
+    """Return the character as JSON escapes, one for each of its two-byte UTF-16 units."""
     units = character.encode("utf-16-be", "surrogatepass")
     return "".join(f"\\u{units[at : at + 2].hex()}" for at in range(0, len(units), 2))
 
@@ -53,7 +56,8 @@ def enum(message: Any, field: str) -> str:
 
 def enum_word(kind: Any, name: str) -> str:
     """Format the name of an enum value as lower-case words, without the enum's prefix."""
-    return name.removeprefix(kind.values[0].name.removesuffix("UNSPECIFIED")).lower().replace("_", " ")
+    prefix = kind.values[0].name.removesuffix("UNSPECIFIED")  # The first value is like RECORD_STATE_UNSPECIFIED.
+    return name.removeprefix(prefix).lower().replace("_", " ")
 
 
 def quote(text: str) -> str:

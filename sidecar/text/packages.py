@@ -7,5 +7,6 @@ import sys
 
 
 def install_command(*packages: str) -> str:
-    """Return a command that installs into this process's environment, which has no pip if pipx or uv created it."""
+    """Return a command that installs the packages into this process's Python environment."""
+    # "python -m pip" would fail in an environment from pipx or uv, which has no pip of its own.
     return shlex.join(["pip", "--python", sys.executable, "install", *packages])

@@ -91,7 +91,9 @@ def describe_event(kind: str, cause: str, reason: str) -> tuple[str, str]:
     """Return an event's cause and reason in words. Only the end of a run or an occurrence has a code as its reason."""
     if not kind.startswith(("run", "occurrence")):
         return cause, reason
-    return in_words(cause), in_words(reason) if kind.endswith(("ended", "missed")) else reason
+    if kind.endswith(("ended", "missed")):
+        return in_words(cause), in_words(reason)
+    return in_words(cause), reason
 
 
 def _describe_detail(why: Why | None, detail: str) -> str:

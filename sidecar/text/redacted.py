@@ -15,11 +15,14 @@ def hide_url(target: str, placeholder: str = HIDDEN) -> str:
     if "://" not in target:
         return target
     origin = _ORIGIN.match(target)
-    return f"{origin[1]}{origin[2]}/{placeholder}" if origin else placeholder
+    if origin is None:
+        return placeholder
+    scheme, host_and_port = origin.groups()
+    return f"{scheme}{host_and_port}/{placeholder}"
 
 
 def is_placeholder(value: str | bytes) -> bool:
-    """Return whether a payload or a webhook URL is what a viewer or a diff got instead of the real one."""
+    """Return whether a payload (bytes) or a webhook URL (text) has been replaced by a placeholder."""
     if isinstance(value, bytes):
         return value in (HIDDEN.encode(), HIDDEN_CHANGED.encode())
     return "://" in value and value.endswith((f"/{HIDDEN}", f"/{HIDDEN_CHANGED}"))

@@ -24,7 +24,7 @@ def without_command(error: str) -> str:
 
 
 def without_code(text: str) -> str:
-    """Remove the reason code that ends a client's error about an effect, also where the error is quoted."""
+    """Remove a reason code such as " (RECORD_UNKNOWN)" from the end of each line, even before a closing quote."""
     return re.sub(r" \((RECORD|APPROVAL)_[A-Z]+\)(?=['\"]?$)", "", text, flags=re.MULTILINE)
 
 

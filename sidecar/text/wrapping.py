@@ -40,18 +40,24 @@ def wrap(line: str, columns: int) -> list[str]:
     """Split a line of output. Further lines are indented past its label, and a command still works when pasted."""
     if width(line) <= columns:
         return [line]
-    if command := _COMMAND.match(line):
-        # Break a command only between arguments, and continue each line with a backslash.
-        first, *others = _ARGUMENT.findall(line[command.end() :].rstrip())
-        *lines, last = _fill([command[0] + first, *others], columns - len(_CONTINUED), command.end() + 2)
-        return [*(each + _CONTINUED for each in lines), last]
+    if label := _COMMAND.match(line):
+        return _wrap_command(label[0], line[label.end() :], columns)
 
     # The label ends at the last run of several spaces in the left half of the terminal.
     indent = max((gap.end() for gap in _GAP.finditer(line) if gap.end() < columns // 2), default=2)
     if introduction := _INTRODUCTION.match(line):
-        # The command stays under its label. Otherwise one that an agent's error quotes could pass for Tenure's advice.
-        return [*wrap(introduction[1], columns), *wrap(" " * indent + line[introduction.end() :], columns)]
+        # The line is like "to end it: tenure resume ...". Move the command to its own line, but keep it indented.
+        # Otherwise a command inside an agent's error message could look like Tenure's own advice.
+        command = " " * indent + line[introduction.end() :]
+        return [*wrap(introduction[1], columns), *wrap(command, columns)]
     return _fill(_WORD.findall(line.rstrip()), columns, indent)
+
+
+def _wrap_command(label: str, command: str, columns: int) -> list[str]:
+    """Break a command only between arguments, and continue each line with a backslash."""
+    program, *arguments = _ARGUMENT.findall(command.rstrip())
+    *lines, last = _fill([label + program, *arguments], columns - len(_CONTINUED), indent=len(label) + 2)
+    return [*(each + _CONTINUED for each in lines), last]
 
 
 def shorten(text: str, columns: int) -> str:
@@ -69,7 +75,7 @@ def _fill(words: Iterable[str], columns: int, indent: int) -> list[str]:
     for word in words:
         if used and used + width(word) > columns:
             word = word.lstrip()
-            # Give up part of the indentation if the word fits only then. One space still marks the continuation.
+            # Indent less if the word would not fit otherwise, but keep one space to mark the continuation.
             fitting_indent = min(indent, columns - width(word))
             least_indent = min(indent, 1)
             word = " " * max(least_indent, fitting_indent) + word

@@ -29,7 +29,8 @@ def print_attention(now: overview_pb2.GetOverviewResponse, flags: str) -> None:
         job = group.example
         label = "blocked" if job.cause in blocked else display.enum(job, "condition")
         output.lines(["", f"{label.upper():<{INDENT}}{display.one_line(_headline(group))}"])
-        for line in (*_describe(group), *(f"{name:<8}{command}{flags}" for name, command in _commands(group))):
+        commands = (f"{name:<8}{command}{flags}" for name, command in _commands(group))
+        for line in (*_describe(group), *commands):
             output.line(" " * INDENT + line)
     if now.groups_total > len(groups):
         print(f"\nand {display.pluralize(now.groups_total - len(groups), 'other cause')}")
@@ -45,7 +46,7 @@ def _headline(group: overview_pb2.JobGroup) -> str:
     elif job.owner:
         owners = f"owner {job.owner}"
     else:
-        # Every job has an owner, so only the held occurrences of this one are left.
+        # An existing job always has an owner. This job was deleted, and has left held occurrences behind.
         owners = "deleted"
     count = f"; {group.occurrences} occurrences" if group.occurrences > group.count else ""
     return f"{jobs}, {owners}{count}{_since(group.since_wall_ms or job.since_wall_ms)}"
@@ -59,10 +60,13 @@ def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
     if group.count > 1:
         more = group.count - len(group.names)
         yield f"jobs    {', '.join(map(display.quote, group.names))}" + (f" and {more} more" if more else "")
-    if not group.HasField("doubt"):
-        yield job.explanation if group.count == 1 else f"example {display.quote(job.name)}: {job.explanation}"
-    elif group.example_error not in ("", HIDDEN):
-        yield f"example {display.one_line(group.example_error)}"
+    if group.HasField("doubt"):
+        if group.example_error not in ("", HIDDEN):
+            yield f"example {display.one_line(group.example_error)}"
+    elif group.count == 1:
+        yield job.explanation
+    else:
+        yield f"example {display.quote(job.name)}: {job.explanation}"
     yield f"if not handled: {job.otherwise}"
     if job.runbook_url:
         yield f"runbook {job.runbook_url}"
@@ -97,26 +101,28 @@ def _investigation_command(group: overview_pb2.JobGroup) -> str:
 def _repair_commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
     """Yield the (label, command) that repairs the group's problem, if there is one."""
     job = group.example
-    cause = job.cause
-    is_held = job.condition == overview_pb2.JOB_CONDITION_HELD
-    # A single at_most_once job gets no retry command, because a retry could run its work twice.
-    if cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE and group.count == 1:
-        yield "repair", f"tenure resume {_name(job)} {REASON}"
-    elif cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE:
-        # Suggest only a dry run. The pattern can also match jobs that an operator stopped on purpose, and a real resume
-        # would restart them.
-        yield "preview", f"tenure resume {_pattern(group)} --dry-run"
-    elif job.switch_id and not group.retry_state:
-        return  # A kill switch rejects every retry.
-    elif (job.can_retry or job.failed_triggers) and group.count > 1:
-        yield _retry_group(group)
-    elif job.failed_triggers and not job.at_most_once:
+    if job.cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE:
+        if group.count == 1:
+            yield "repair", f"tenure resume {_name(job)} {REASON}"
+        else:
+            # The pattern can also match jobs that an operator stopped on purpose, so suggest only a dry run.
+            yield "preview", f"tenure resume {_pattern(group)} --dry-run"
+        return
+
+    if job.switch_id and not group.retry_state:
+        return  # The sidecar names no state to retry, as under a kill switch, which rejects every retry.
+    if group.count > 1:
+        if job.can_retry or job.failed_triggers:
+            yield _retry_group(group)
+        return
+
+    if job.at_most_once:
+        return  # A retry could run the work twice.
+    if job.failed_triggers:
         yield "repair", f"tenure job retry {_name(job)} --all {_retry_filter(group)} {REASON}"
-    elif job.can_retry and not job.at_most_once and not is_held:
-        yield (
-            "repair",
-            f"tenure job retry {_name(job)} {times.rfc3339(job.due_wall_ms)} --sequence {job.sequence} {REASON}",
-        )
+    elif job.can_retry and job.condition != overview_pb2.JOB_CONDITION_HELD:
+        due = times.rfc3339(job.due_wall_ms)
+        yield "repair", f"tenure job retry {_name(job)} {due} --sequence {job.sequence} {REASON}"
 
 
 def _retry_group(group: overview_pb2.JobGroup) -> tuple[str, str]:

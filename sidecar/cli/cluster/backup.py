@@ -226,14 +226,13 @@ def describe_restored(machine: Machine) -> list[str]:
 
     tenants = sorted(machine.usage["occurrences"].used)
     held = {tenant: len(machine.held(tenant, counts["occurrences"])) for tenant in tenants}
+    resume = ["To let the jobs run again:", "  tenure resume --fleet --reason '...'"]
     is_killed = switch.mode is SwitchMode.KILL
     if is_killed:
         lines = ["The fleet was killed at the time of the backup. It stays killed until you resume the fleet."]
+        resume.append("That command also prints how to continue the work that the kill cancelled.")
     else:
         lines = ["All jobs are paused until you resume the fleet."]
-    resume = ["To let the jobs run again:", "  tenure resume --fleet --reason '...'"]
-    if is_killed:
-        resume.append("That command also prints how to continue the work that the kill cancelled.")
     if not any(held.values()):
         return [*lines, "No occurrences need review.", *resume]
 

@@ -44,11 +44,10 @@ def init(
     addresses = _parse_nodes(nodes)
     if wrong := [name for name in (cluster, *addresses) if not is_id(name)]:
         raise UsageError(f"the id {wrong[0]!r} must be {ID_ALLOWED}")
-    # Where a CA exists, its cluster may be running. A node that bootstrapped could then start a second one.
-    # The new nodes therefore join the existing cluster.
+    # An existing CA means that its cluster may be running. New nodes must join that cluster, not bootstrap a second.
     joins = os.path.lexists(out / "ca.pem")
-    # Each new node, with the host that its certificate names.
-    new = {node: [addresses[node][0].strip("[]")] for node in _select_new(list(addresses), out, joins=joins)}
+    new = _select_new(list(addresses), out, joins=joins)
+    hosts = {node: host for node, (host, _) in addresses.items() if node in new}
     # An existing cluster grows one node at a time, and has one node too many during a replacement.
     allowed_sizes = range(CLUSTER_SIZES[-1] + 2) if joins else CLUSTER_SIZES
     if len(addresses) not in allowed_sizes:
@@ -57,7 +56,7 @@ def init(
     peers = ",".join(f"{node}={host}:{port}" for node, (host, port) in addresses.items())
     shared = {"cluster": cluster, "peers": peers, "bootstrap": str(not joins).lower(), "version": __version__}
     try:
-        issue.write_certificates(out, cluster, new)
+        issue.write_certificates(out, cluster, {node: [host.strip("[]")] for node, host in hosts.items()})
         with issue.explaining_file_errors(out):
             for node in new:
                 _write_node_directory(out, node, shared | _listeners(*addresses[node]))
@@ -67,7 +66,7 @@ def init(
     if json:
         output.print_json([{"name": node, "directory": str(out / node), "bootstrap": not joins} for node in new])
         return
-    _print_install_steps(out, hosts={node: addresses[node][0] for node in new})
+    _print_install_steps(out, hosts)
     if joins:
         print("The CA already existed, so bootstrap is off. To add a voter, see docs/operate/scale.md#add-a-voter")
 
@@ -94,7 +93,10 @@ def _print_install_steps(out: Path, hosts: Mapping[str, str]) -> None:
 
 
 def _select_new(nodes: list[str], out: Path, *, joins: bool) -> list[str]:
-    """Return the nodes without a certificate. They must be all of a new cluster, or some of an existing one."""
+    """Return the nodes that need files: all nodes, or with ``joins`` only those that have no certificate yet.
+
+    Raise CliError if a directory would be overwritten, if no node is new, or if ``joins`` has no existing node to join.
+    """
     new = list(nodes)
     if joins:
         new = [node for node in nodes if not os.path.lexists(out / f"{node}.pem")]
@@ -146,5 +148,6 @@ def _is_ip_address(host: str) -> bool:
 def _listeners(host: str, port: int) -> dict[str, str]:
     """Return the settings for the addresses on which a node listens. A host name becomes all interfaces."""
     # Many hosts resolve their own name to a loopback address, which no peer can reach.
-    host = host if host == "localhost" or _is_ip_address(host) else "0.0.0.0"
+    if host != "localhost" and not _is_ip_address(host):
+        host = "0.0.0.0"
     return {"peer_listen": f"{host}:{port}", "grpc_listen": f"{host}:{port + 1}"}

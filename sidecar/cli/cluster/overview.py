@@ -10,7 +10,7 @@ from sidecar.cli.cluster.attention import print_attention
 from sidecar.cli.cluster.totals import print_leases, print_totals
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.failures import REFUSED
-from sidecar.cli.terminal.stubs import overview_pb2
+from sidecar.cli.terminal.stubs import audit_pb2, overview_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
@@ -38,7 +38,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     flags = target.connection_flags
     if not status.ready:
         output.line(f"{status.node_id} is NOT READY: {status.not_ready_reason}")
-    needs = "needs" if 1 in (now.troubled_total, now.jobs_total) else "need"
+    needs = "needs" if now.troubled_total == 1 or now.jobs_total == 1 else "need"
     headline = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
     print(headline)
     print_totals(now)
@@ -109,7 +109,10 @@ def _print_switches(target: Target, now: overview_pb2.GetOverviewResponse, flags
 
 
 def _print_tenants(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
-    peak = f"peak since {display.wall(now.teams[0].since_wall_ms)[11:16]}" if now.teams else "peak"
+    peak = "peak"
+    if now.teams:  # the API's name for the tenants' summaries
+        hour_and_minute = display.wall(now.teams[0].since_wall_ms)[11:16]
+        peak = f"peak since {hour_and_minute}"
     headings = ("tenant", "jobs", "need attention", "agents", peak, "lost", "free slots", "runs")
     teams = (
         (t.tenant, t.jobs, t.troubled, t.agents, t.agents_most, t.agents_lost, t.free_slots, t.runs) for t in now.teams
@@ -164,18 +167,21 @@ def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]
     """Return table rows for recent audited changes and cluster events, newest first."""
     rows = []
     for change in now.changes:
-        if change.call == "ResolveRecord":  # The keys of records are long, and mean nothing to a reader.
-            objects = f"{display.pluralize(len(change.objects), 'call')} of {change.tenant}"
-        else:
-            names = ", ".join(change.objects[:OBJECTS_MAX])
-            objects = "/".join(filter(None, (change.tenant, names)))
-            if omitted := change.objects[OBJECTS_MAX:]:
-                objects += f" and {len(omitted)} more"
+        objects = _describe_objects(change)
         author = display.author(change.identity, change.actor)
         rows.append((change.wall_ms, author, f"{change.call} {objects}", change.reason or "-"))
     rows += [(note.wall_ms, "-", note.text, "-") for note in now.notes]
     newest = sorted(rows, reverse=True)[:RECENT_MAX]
     return [(_format_to_seconds(wall_ms), *cells) for wall_ms, *cells in newest]
+
+
+def _describe_objects(change: audit_pb2.Change) -> str:
+    if change.call == "ResolveRecord":  # The keys of records are long, and mean nothing to a reader.
+        return f"{display.pluralize(len(change.objects), 'call')} of {change.tenant}"
+    names = ", ".join(change.objects[:OBJECTS_MAX])
+    shown = "/".join(filter(None, (change.tenant, names)))
+    omitted = len(change.objects) - OBJECTS_MAX
+    return f"{shown} and {omitted} more" if omitted > 0 else shown
 
 
 def _format_to_seconds(wall_ms: int) -> str:

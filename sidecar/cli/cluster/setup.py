@@ -60,11 +60,12 @@ def certs(
     clients = _parse_clients({"agent": agent, "viewer": viewer, "operator": operator, "admin": admin})
 
     has_names = bool(nodes or clients)
-    if renew and (has_names or cluster):
-        raise UsageError("--renew takes the names from the files: give none")
-    if new_authority and not renew:
+    if renew:
+        if has_names or cluster:
+            raise UsageError("--renew takes the names from the files: give none")
+    elif new_authority:
         raise UsageError("--new-authority needs --renew")
-    if not renew and not (has_names and cluster):
+    elif not has_names or not cluster:
         message = "give --cluster and at least one node or client (such as --agent), or renew existing certificates"
         raise UsageError(f"{message} with --renew")
 
@@ -75,6 +76,7 @@ def certs(
             issued = renew_certificates(out, new_authority=new_authority, days=days)
         else:
             with explaining_file_errors(out):
+                # A node without given hosts keeps those of its certificate. A new node gets the local hosts.
                 hosts_of = {
                     node: given or hosts_in(out / f"{node}.pem") or LOCAL_HOSTS for node, given in given_hosts.items()
                 }

@@ -81,7 +81,7 @@ def _print_node_status(now: cluster_pb2.GetStatusResponse) -> None:
 
 
 def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...]:
-    """Return a peer's table row. Its progress is known only if the node that answered ``leads``."""
+    """Return a peer's table row. Only a leader knows its peers' progress, so it is shown only if this node leads."""
     connected = "yes" if peer.connected else "NO"
     stored = peer.match_index if leads else "-"
     last_response = rounded_duration(peer.last_contact_ms) if leads else "-"

@@ -39,8 +39,10 @@ def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         output.line(f"lease     {lease_helpers.summarize(lease)}")
     if now.more_leases:
         output.line(f"          and more: tenure lease ls --all-tenants{target.connection_flags}")
-    elif queued := next((each for each in now.leases if each.waiter_count), None):
-        command = lease_helpers.format_get_command(target, queued.tenant, queued.name)
+        return
+    with_waiters = [each for each in now.leases if each.waiter_count]
+    if with_waiters:
+        command = lease_helpers.format_get_command(target, with_waiters[0].tenant, with_waiters[0].name)
         output.line(f"          to see who waits: {command}")
 
 

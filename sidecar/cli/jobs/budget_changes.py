@@ -29,7 +29,8 @@ class Change(NamedTuple):
     def without_secrets(self) -> Change:
         """Return a copy with placeholders for webhook URLs, because diffs get shared."""
         hidden = Change(copy.deepcopy(self.before), copy.deepcopy(self.after))
-        changed = self.before is not None and self.before.spec.notify not in ("", self.after.spec.notify)
+        old_url = "" if self.before is None else self.before.spec.notify
+        changed = old_url != "" and old_url != self.after.spec.notify
         # A changed URL gets another placeholder, so that the diff still shows the change.
         after_placeholder = HIDDEN_CHANGED if changed else HIDDEN
         for budget, placeholder in ((hidden.before, HIDDEN), (hidden.after, after_placeholder)):
@@ -71,7 +72,7 @@ async def fetch_budgets(target: Target, channel: Channel, tenant: str = "") -> B
 
 
 async def warn_of_unconfirmed_runs(target: Target, channel: Channel) -> None:
-    """After a change, name the active runs whose holders do not confirm that their allowance was withdrawn."""
+    """Wait briefly for agents to confirm a change of budgets. Warn about the active runs whose agents have not."""
     import grpc.aio
 
     deadline = time.monotonic() + CONFIRM_WAIT_S
@@ -88,7 +89,8 @@ async def warn_of_unconfirmed_runs(target: Target, channel: Channel) -> None:
         await asyncio.sleep(CONFIRM_POLL_S)
     listed = ", ".join(f"{run} of {job}" for run, job in runs.items())
     # Several budgets can count the same run, so the number of omitted runs is unknown.
-    listed += " and more" if any(each.unconfirmed_total > len(each.unconfirmed) for each in found.values()) else ""
+    if any(each.unconfirmed_total > len(each.unconfirmed) for each in found.values()):
+        listed += " and more"
     target.print_notice(
         f"tenure: warning: these active runs may exceed their budgets: {listed}. Their agents have not confirmed the "
         "change, because they are disconnected or use a client older than 0.3.0. Their cost is charged when they "
@@ -125,7 +127,7 @@ def find_changes(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> li
 
 
 def warnings_of_unchanged(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> list[str]:
-    """Return the warnings about a file's budgets that are not sent to the sidecar, because it has them already."""
+    """Return the stored warnings of the ``wanted`` budgets that are unchanged, which an apply does not send."""
     warnings: list[str] = []
     for new in wanted:
         old = found.get((new.tenant, new.name))

@@ -45,7 +45,8 @@ async def backfill(
     await batch.send()
     for item in batch.active:
         if not _count_created([item.response]):
-            item.unchanged = f"no due time in the range {'may' if warnings([item.response]) else 'needs to'} run"
+            has_left_out_work = bool(warnings([item.response]))
+            item.unchanged = f"no due time in the range {'may' if has_left_out_work else 'needs to'} run"
     count = _count_created(batch.responses)
     await _check_capacity(batch, count, sum(job.pending + job.running for job in jobs))
 
@@ -107,7 +108,9 @@ async def _check_capacity(batch: Batch, needed: int, unfinished: int) -> None:
 
     Finished occurrences do not count toward the limit, because the cluster can evict them.
     """
-    usage = await batch.fetch_usage("occurrences") if needed else None
+    if not needed:
+        return
+    usage = await batch.fetch_usage("occurrences")
     if usage is None:
         return
     tenant_use, _ = usage

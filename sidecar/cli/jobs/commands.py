@@ -133,8 +133,9 @@ def drop_missing_budgets(jobs: Sequence[job_pb2.AppliedJob], changes: Sequence[b
 
     for job in jobs:
         warning = missing(job.after.budget)
-        matching = (each.after for each in changes if each.after.name == job.after.budget)
-        if warning in job.warnings and any(budget.tenant in ("", job.tenant) for budget in matching):
+        tenants = {each.after.tenant for each in changes if each.after.name == job.after.budget}
+        is_in_file = job.tenant in tenants or "" in tenants  # "" is the fleet.
+        if is_in_file and warning in job.warnings:
             job.warnings.remove(warning)
 
 
@@ -146,9 +147,13 @@ def drop_unset_limits(jobs: Sequence[job_pb2.AppliedJob], wanted: Sequence[limit
     from sidecar.services.translate.limit_warnings import unset
 
     for limit in wanted:
+        has_bounds = bool(limit.bounds.ListFields())
+        if not has_bounds:
+            continue
         warning = unset(limit.name)
         for job in jobs:
-            if warning in job.warnings and limit.tenant in ("", job.tenant) and limit.bounds.ListFields():
+            covers_job = limit.tenant in ("", job.tenant)  # "" is the fleet.
+            if covers_job and warning in job.warnings:
                 job.warnings.remove(warning)
 
 
@@ -178,11 +183,10 @@ def _print_applied_job(job: job_pb2.AppliedJob, *, dry_run: bool) -> None:
 
     name = f"{job.tenant}/{job.name}"
     change = display.enum(job, "change")
-    if job.change == job_pb2.JOB_CHANGE_CHANGED:
+    if job.change == job_pb2.JOB_CHANGE_CHANGED and job.HasField("before"):
         old = f"revision {job.revision - 1}"
         new = f"revision {job.revision}"
-        if job.HasField("before"):
-            print("\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
+        print("\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
     if job.change != job_pb2.JOB_CHANGE_UNCHANGED:
         output.line(f"{name}: {'would be ' if dry_run else ''}{change}, revision {job.revision}")
         output.line(f"  {sentences.clauses(job.schedule_text)[0]}")
@@ -239,7 +243,7 @@ async def fetch_listed(
 
     # The sidecar filters only by prefix, so fetch all candidates and match them here.
     selection = await patterns.select(target, channel, text)
-    # Unless the text names a tenant, use the caller's choice, which may be all tenants.
+    # Only TENANT/NAME overrides ``tenant``.
     if "/" not in text:
         selection = replace(selection, tenant=tenant)
     request = job_pb2.ListJobsRequest(tenant=selection.tenant, prefix=selection.prefix)
@@ -434,14 +438,7 @@ async def preview(
 
         if from_:
             await sidecar_clock.adopt(target, channel)
-        previews = []
-        for start in range(0, len(requests), CONCURRENT_PREVIEWS_MAX):
-            batch = requests[start : start + CONCURRENT_PREVIEWS_MAX]
-            for _, job_zone, request in batch:
-                request.count = count
-                request.from_wall_ms = job_helpers.parse_time(from_, job_zone, "--from") if from_ else 0
-            found = await asyncio.gather(*(calls.send(target, request, channel) for _, _, request in batch))
-            previews += [(title, preview) for (title, _, _), preview in zip(batch, found, strict=True)]
+        previews = await _fetch_previews(target, channel, requests, count, from_)
 
     if target.json:
         documents = [{"name": title} | calls.as_dict(preview) for title, preview in previews]
@@ -449,6 +446,25 @@ async def preview(
         return
     for number, (title, preview) in enumerate(previews):
         print_preview(target, title, preview, first=number == 0)
+
+
+async def _fetch_previews(
+    target: Target,
+    channel: Channel,
+    requests: Sequence[tuple[str, str, job_pb2.PreviewJobRequest]],
+    count: int,
+    from_: str,
+) -> list[tuple[str, job_pb2.PreviewJobResponse]]:
+    """Send each (title, time zone, request), a batch at a time. Return each title with its response."""
+    responses: list[job_pb2.PreviewJobResponse] = []
+    for start in range(0, len(requests), CONCURRENT_PREVIEWS_MAX):
+        batch = requests[start : start + CONCURRENT_PREVIEWS_MAX]
+        for _, zone, request in batch:
+            request.count = count
+            request.from_wall_ms = job_helpers.parse_time(from_, zone, "--from") if from_ else 0
+        responses.extend(await asyncio.gather(*(calls.send(target, request, channel) for _, _, request in batch)))
+    titles = [title for title, _, _ in requests]
+    return list(zip(titles, responses, strict=True))
 
 
 def collect_schedules(
@@ -545,15 +561,7 @@ async def rollback(
     async with target.channel() as channel:
         revisions = {each.revision: each for each in await fetch_revisions(target, channel, tenant, name)}
         current = max(revisions)
-        wanted = to or current - 1
-        if current == 1 and not to:
-            raise CliError(
-                f"{job} has never been changed: there is no older revision than 1", reason="JOB_REVISION_GONE"
-            )
-        if wanted not in revisions:
-            retained = ", ".join(map(str, sorted(revisions)))
-            message = f"revision {wanted} of {job} is not retained; retained revisions: {retained}"
-            raise CliError(message, reason="JOB_REVISION_GONE", todo="to list them:\ntenure job history JOB")
+        wanted = _choose_revision(job, sorted(revisions), to)
 
         lines = diff_revisions(f"{tenant}/{name}", revisions[current], revisions[wanted])
         found = await job_helpers.get_job(target, channel, tenant, name)
@@ -598,6 +606,18 @@ async def rollback(
     from sidecar.files.job_files import to_file_notation
 
     calls.print_warnings(target, map(to_file_notation, done.warnings))
+
+
+def _choose_revision(job: str, retained: Sequence[int], to: int) -> int:
+    """Return the revision ``to``, or the previous revision if ``to`` is 0. Raise CliError if it is not retained."""
+    current = max(retained)
+    if current == 1 and not to:
+        raise CliError(f"{job} has never been changed: there is no older revision than 1", reason="JOB_REVISION_GONE")
+    wanted = to or current - 1
+    if wanted not in retained:
+        message = f"revision {wanted} of {job} is not retained; retained revisions: {', '.join(map(str, retained))}"
+        raise CliError(message, reason="JOB_REVISION_GONE", todo="to list them:\ntenure job history JOB")
+    return wanted
 
 
 def diff_revisions(name: str, before: job_pb2.JobRevision, after: job_pb2.JobRevision) -> list[str]:

@@ -78,7 +78,8 @@ async def explain(
             return
 
         listed = job_pb2.ListOccurrencesResponse()
-        # Held occurrences are listed after the latest one. They also rule out the advice to delete the job.
+        # Without TIME, the output ends with the job's held occurrences. For a job that no code defines any more,
+        # they decide whether to advise deleting it.
         if not time or lacks_definer(response.job):
             held = job_pb2.ListOccurrencesRequest(tenant=tenant, job=name, held_only=True, page_size=OTHER_HELD_MAX)
             listed = await calls.send(target, held, channel)
@@ -102,7 +103,7 @@ async def explain(
 async def fetch_story(
     target: Target, channel: Channel, response: job_pb2.ExplainOccurrenceResponse, occurrence: job_pb2.Occurrence
 ) -> story_pb2.Story:
-    """Return the story that the occurrence's page shows. If the sidecar has none, build it without reported calls."""
+    """Fetch the occurrence's story. If the sidecar has none that fits, build one here, without the handler's calls."""
     import grpc
 
     from sidecar.story.advice import advise
@@ -117,8 +118,9 @@ async def fetch_story(
         if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND):
             raise
     else:
-        # The advice must fit the occurrence that is printed, which may have moved on since it was read.
-        if (fetched.occurrence.state, fetched.occurrence.attempt) == (occurrence.state, occurrence.attempt):
+        # The caller prints ``occurrence`` as it was read earlier. A story of a later state would contradict it.
+        is_unchanged = fetched.occurrence.state == occurrence.state and fetched.occurrence.attempt == occurrence.attempt
+        if is_unchanged:
             if fetched.story.cause:
                 return fetched.story
             # A sidecar before 0.5.0 sends no cause and no actions.
@@ -147,11 +149,14 @@ def as_json(
         occurrence["story"] = calls.as_dict(story)
         questions = {each.entry.key: each for each in story.questions}
         for entry in occurrence.get("progress", {}).get("entries", ()):
-            if question := questions.get(entry["key"]):
-                entry["commands"] = {each.name: review.command(each, message, flags) for each in question.actions}
-                if is_held_turn(entry["key"]) and "not_happened" in entry["commands"]:
-                    # Scripts expect this field. For a held turn, both answers ask the model.
-                    entry["commands"].setdefault("happened", entry["commands"]["not_happened"])
+            question = questions.get(entry["key"])
+            if question is None:
+                continue
+            commands = {each.name: review.command(each, message, flags) for each in question.actions}
+            if is_held_turn(entry["key"]) and "not_happened" in commands:
+                # Scripts expect both answers. A held turn of an agent loop calls the model after either answer.
+                commands.setdefault("happened", commands["not_happened"])
+            entry["commands"] = commands
     return value
 
 
@@ -258,6 +263,7 @@ def _approval_lines(
 
 
 def all_ended(response: job_pb2.ExplainOccurrenceResponse) -> bool:
+    # SUCCEEDED is the first of the final states.
     return all(each.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED for each in response.occurrences)
 
 
@@ -294,7 +300,7 @@ def _total_lines(occurrence: job_pb2.Occurrence) -> list[str]:
     lines = []
     if progress.steps or progress.effects:
         doubts = f", {count_doubts(progress)} in doubt" if count_doubts(progress) else ""
-        # An entry that holds a whole changed path is stored as an effect, but is not a call of the handler.
+        # A ``whole_path`` entry only asks whether changed code may continue. It is stored as an effect, but is none.
         effects = progress.effects - sum(each.whole_path for each in progress.entries)
         counts = f"{display.pluralize(progress.steps, 'step')}, {display.pluralize(effects, 'effect')}"
         lines.append(f"{label('progress')}{counts}{doubts}")
@@ -366,12 +372,14 @@ def story_lines(
     """Return the warnings and the suggested actions of each occurrence, starting with those that are held."""
     lines = []
     asked = set()
-    # A backfill shares its effects with the occurrence that it repeats. Ask about them once, for the one that is held.
-    held_first = sorted(zip(response.occurrences, stories, strict=True), key=lambda each: not each[0].held)
+    # A backfill has the key and the effects of the occurrence that it repeats. Print the questions about those effects
+    # once for each key. Held occurrences come first, so the questions appear under a held occurrence.
+    pairs = zip(response.occurrences, stories, strict=True)
+    held_first = sorted(pairs, key=lambda pair: not pair[0].held)
     for occurrence, story in held_first:
         lines += later_effects.warning_lines(occurrence, story, flags)
         is_repeat = story.questions and occurrence.idempotency_key in asked
-        # The lines about the job cover a missing worker.
+        # The caller prints its own advice about a missing worker.
         if not is_repeat and story.cause != story_pb2.CAUSE_AWAITS_WORKER:
             lines += review.advice_lines(story, occurrence, response.job, flags)
         if story.questions:
@@ -386,8 +394,10 @@ def lacks_definer(job: job_pb2.Job) -> bool:
 
 def lacks_worker(response: job_pb2.ExplainOccurrenceResponse) -> bool:
     """Return whether an occurrence is waiting, or did not run, while the job has no workers."""
+    is_deleted = not response.job.name
+    if is_deleted or response.job.workers:
+        return False
     waiting = (job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RETRYING)
-    affected = (
+    return any(
         each.state in waiting or reasons.parse(each.reason).why in NO_WORKER_REASONS for each in response.occurrences
     )
-    return bool(response.job.name) and not response.job.workers and any(affected)

@@ -59,19 +59,28 @@ class FileParts:
             request = self._build_request(part)
             request.earlier_growth.extend(growth)
             try:
-                # The first part goes together with the limits and budgets, if there are any.
-                combined = self._with_beside(request) if part is self._parts[0] else None
-                checked = None if combined is None else await dry_runs.send(combined)
-                self._keep_warnings(checked)
-                # Without a result for the combined request, check the jobs alone.
-                request.dry_run = True
-                response = await calls.send(self._target, request, self._channel) if checked is None else checked.apply
+                response = await self._check_part(dry_runs, request, is_first=part is self._parts[0])
             except Exception as error:
                 raise locate_error(error, part) or error from error
             growth = response.growth
             done.revision = response.revision
             done.jobs.extend(response.jobs)
         return done
+
+    async def _check_part(
+        self, dry_runs: DryRuns, request: job_pb2.ApplyJobsRequest, *, is_first: bool
+    ) -> job_pb2.ApplyJobsResponse:
+        """Send one part as a dry run. The first part goes together with the limits and budgets, if there are any."""
+        combined = self._with_beside(request) if is_first else None
+        if combined is not None:
+            checked: budget_pb2.ApplyFileResponse | None = await dry_runs.send(combined)
+            if checked is not None:
+                self._keep_warnings(checked)
+                return checked.apply
+            # The sidecar is too old for a combined dry run, so check only the jobs.
+        request.dry_run = True
+        response: job_pb2.ApplyJobsResponse = await calls.send(self._target, request, self._channel)
+        return response
 
     async def apply(self) -> job_pb2.ApplyJobsResponse:
         """Apply every part. If there are several, check them all first, so that a rejection comes before any change."""
@@ -137,9 +146,11 @@ def locate_error(error: Exception, located: Sequence[Located]) -> CliError | Non
 
     # The sidecar names the field like "jobs[3].spec.timeout_ms": the job's index, then the path within it.
     found = _FIELD.match(failure.facts.get("field", ""))
-    if found is None or int(found[1]) >= len(located):
+    if found is None:
         return None
-    job = located[int(found[1])]
-    path = found[2]
-    message = to_file_notation(failure.message.replace(f"jobs[{found[1]}].", "").replace("spec.", ""))
+    index, path = found.groups()
+    if int(index) >= len(located):
+        return None
+    job = located[int(index)]
+    message = to_file_notation(failure.message.replace(f"jobs[{index}].", "").replace("spec.", ""))
     return CliError(f"{job.at(path)}: {job.name}: {message}", reason=failure.reason, status=failure.status)

@@ -59,7 +59,7 @@ async def fetch_held(target: Target, channel: Channel, jobs: Selection, limit: i
 
     found = await fetch_occurrences(target, channel, jobs, job_pb2.ListOccurrencesRequest(held_only=True), limit)
     for each in found:
-        # A list has only the first doubts of an occurrence, and none before release 0.5.0.
+        # ListOccurrences returns only the first few doubts of each occurrence, and none before release 0.5.0.
         if len(each.progress.entries) < each.progress.effects_in_doubt:
             await _load_all_doubts(target, channel, each)
         # An older sidecar states no cause, so derive it.
@@ -70,7 +70,9 @@ async def fetch_held(target: Target, channel: Channel, jobs: Selection, limit: i
 
 async def _load_all_doubts(target: Target, channel: Channel, occurrence: job_pb2.Occurrence) -> None:
     response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
-    for current in (one for one in response.occurrences if one.sequence == occurrence.sequence):
+    for current in response.occurrences:
+        if current.sequence != occurrence.sequence:
+            continue
         # Take the full progress, but keep only its entries in doubt.
         occurrence.progress.CopyFrom(current.progress)
         del occurrence.progress.entries[:]
@@ -78,7 +80,7 @@ async def _load_all_doubts(target: Target, channel: Channel, occurrence: job_pb2
 
 
 def list_doubts(occurrences: Iterable[job_pb2.Occurrence]) -> list[Doubt]:
-    """Return the doubts, oldest first. A backfill shares those of its due time, which are listed once."""
+    """Return the doubts, oldest first. A doubt that a backfill shares with the original occurrence appears once."""
     found = {(each.tenant, entry.key): Doubt(each, entry) for each in occurrences for entry in facts.list_doubts(each)}
     return sorted(found.values(), key=lambda doubt: (doubt.entry.started_wall_ms, doubt.entry.key))
 
@@ -98,8 +100,8 @@ def group_lines(doubts: Iterable[Doubt], jobs: Selection, flags: str) -> list[st
     for (tenant, function, cause), members in largest_first:
         text = f"{function or 'unnamed'} in {_name_jobs(each.occurrence for each in members)}: {describe_cause(cause)}"
         if cause == job_pb2.DOUBT_CAUSE_ERROR:
-            ((error, _),) = Counter(each.entry.error for each in members).most_common(1)
-            text += f", such as {shorten(sentences.without_command(error))}"
+            commonest_error, _ = Counter(each.entry.error for each in members).most_common(1)[0]
+            text += f", such as {shorten(sentences.without_command(commonest_error))}"
         lines += [
             f"{len(members):>5}  {display.one_line(text)}",
             review.preview_command(tenant, function, cause, flags),
@@ -110,8 +112,9 @@ def group_lines(doubts: Iterable[Doubt], jobs: Selection, flags: str) -> list[st
 def _other_lines(occurrences: Iterable[job_pb2.Occurrence], flags: str) -> list[str]:
     """Return a line and a command for each reason that holds occurrences without an effect in doubt."""
     groups = defaultdict(list)
-    for each in (one for one in occurrences if not one.progress.effects_in_doubt):
-        groups[each.tenant, reasons.parse(each.reason).head].append(each)
+    for each in occurrences:
+        if not each.progress.effects_in_doubt:
+            groups[each.tenant, reasons.parse(each.reason).head].append(each)
     lines = ["", "Held for other reasons. Each command explains one of them:"] if groups else []
     for (_, reason), members in groups.items():
         lines.append(f"{len(members):>5}  in {_name_jobs(members)}: {in_words(reason)}")

@@ -109,11 +109,13 @@ def list_risks(before: dict[str, Any], after: dict[str, Any], *, created: bool) 
 
 def format_inline_code(text: str) -> str:
     """Format untrusted text as inline code. Backticks are replaced, so that the text cannot close the span."""
-    return f"`{display.one_line(text).replace('`', chr(39))}`"
+    safe = display.one_line(text).replace("`", "'")
+    return f"`{safe}`"
 
 
 def format_code_block(language: str, text: str) -> str:
     """Format a code block. Its fence is longer than any fence in ``text``, so that the text cannot close it."""
-    longest = max((len(run) for run in text.replace("\n", " ").split() if set(run) == {"`"}), default=0)
+    fences = [word for word in text.split() if set(word) == {"`"}]
+    longest = max(map(len, fences), default=0)
     marks = "`" * max(3, longest + 1)
     return f"{marks}{language}\n{text}\n{marks}"

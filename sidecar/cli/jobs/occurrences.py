@@ -104,7 +104,7 @@ async def trigger(
     elif payload_file is not None:
         request.payload = read_file(payload_file) or b""
     async with target.channel() as channel:
-        if key is None:  # a key states which work is new
+        if key is None:  # With --key, the user has already identified the work, so it is no accidental repeat.
             await repairs.warn_before_trigger(target, channel, Selection(tenant, name, is_pattern=False), ask=not yes)
         response = await calls.send(target, request, channel)
         occurrence = response.occurrence
@@ -121,14 +121,17 @@ async def fetch_explanation(
 ) -> tuple[job_pb2.Occurrence, str]:
     """Return the current state of the occurrence and the sidecar's explanation of it."""
     where = {name: getattr(occurrence, name) for name in ("tenant", "job", "due_wall_ms", "sequence")}
-    if found := await unless_unsupported(calls.send(target, job_pb2.GetOccurrenceRequest(**where), channel), None):
+    found = await unless_unsupported(calls.send(target, job_pb2.GetOccurrenceRequest(**where), channel), None)
+    if found is not None:
         return found.occurrence, found.explanation
-    # An older sidecar can only explain a whole due time. Its text is used only if that has a single occurrence.
+    # An older sidecar can only explain all occurrences of a due time together.
     response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
     fitting = [each for each in response.occurrences if each.sequence == occurrence.sequence]
     if not fitting:  # the job was deleted, and its history has expired
         return occurrence, ""
-    return fitting[0], response.explanation if len(response.occurrences) == 1 else ""
+    if len(response.occurrences) > 1:  # The explanation may be about another occurrence.
+        return fitting[0], ""
+    return fitting[0], response.explanation
 
 
 async def wait_for_outcome(
@@ -156,8 +159,9 @@ async def wait_for_outcome(
 
 
 def has_ended(occurrence: job_pb2.Occurrence) -> bool:
-    """Return whether the occurrence has ended. One without a state has ended and left the history."""
-    return not occurrence.state or occurrence.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    has_left_history = not occurrence.state
+    has_final_state = occurrence.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    return has_left_history or has_final_state
 
 
 def report_triggered(
@@ -186,7 +190,8 @@ def report_triggered(
 
 def exit_status(occurrence: job_pb2.Occurrence, *, waited: bool) -> int:
     """Return the exit status of 'job trigger'. Without --wait, an occurrence with no outcome yet is a success."""
-    if not occurrence.state or not has_ended(occurrence):
+    has_left_history = not occurrence.state
+    if has_left_history or not has_ended(occurrence):
         return UNKNOWN if waited else DONE
     if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return DONE
@@ -395,7 +400,7 @@ async def resolve(
     """Settle an occurrence whose outcome is unknown, after you have checked what happened."""
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
-        # A hold outlives its job, so the definition may be empty.
+        # Unlike GetJob, explain_at also works for a deleted job, which can still have held occurrences.
         definition = (await job_helpers.explain_at(target, channel, tenant, name, 0)).job
         zone = definition.spec.schedule.zone
         await sidecar_clock.adopt(target, channel)

@@ -29,12 +29,18 @@ def progress_lines(progress: job_pb2.Progress, *, complete: bool = False) -> lis
         lines.append(f"  the sidecar does not list {unlisted} earlier ones")
     if len(entries) > LISTED_MAX and not complete:
         lines += _summarize(entries)
-        # Below the summary, list the latest entries, the latest unfinished ones, and all that are in doubt.
-        unfinished = [at for at, entry in enumerate(entries) if _state(entry) != "done"]
-        kept = {*unfinished[-LATEST_MAX:], *range(len(entries) - LATEST_MAX, len(entries))}
-        entries = [entry for at, entry in enumerate(entries) if at in kept or _state(entry) == "in doubt"]
+        entries = _select_notable(entries)
         lines.append(f"  {len(entries)} of them follow; -o wide lists all")
     return lines + _align_rows([_format_row(entry) for entry in entries])
+
+
+def _select_notable(entries: list[job_pb2.ProgressEntry]) -> list[job_pb2.ProgressEntry]:
+    """Return the latest entries, the latest unfinished ones, and all that are in doubt, in their original order."""
+    positions = range(len(entries))
+    unfinished = [at for at in positions if _state(entries[at]) != "done"]
+    in_doubt = [at for at in positions if _state(entries[at]) == "in doubt"]
+    kept = {*positions[-LATEST_MAX:], *unfinished[-LATEST_MAX:], *in_doubt}
+    return [entries[at] for at in sorted(kept)]
 
 
 def describe(name: str, detail: str) -> str:
@@ -50,7 +56,7 @@ def _format_row(entry: job_pb2.ProgressEntry) -> tuple[str, ...]:
     error = f": {display.one_line(sentences.without_command(entry.error))}" if entry.error else ""
     what = describe(entry.name or entry.key, entry.detail)
     state = _state(entry)
-    if entry.HasField("stands_for"):  # a hold, whose function has never run
+    if entry.HasField("stands_for"):  # This call never ran. It was held because it may repeat an earlier effect.
         state = {"done": "skipped", "in doubt": "held"}.get(state, state)
     return display.enum(entry, "kind"), state, rounded_duration(entry.duration_ms), f"{what}{error}"
 

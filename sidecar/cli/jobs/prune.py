@@ -115,7 +115,7 @@ async def _fetch_jobs(target: Target, channel: Channel, tenants: Sequence[str]) 
 
 async def _find_removed_from_code(target: Target, channel: Channel) -> _Removed:
     jobs = await _fetch_jobs(target, channel, [target.tenant])
-    # Any agent can send a definition for a protected job. That must not get the job pruned.
+    # Skip protected jobs. Otherwise any agent could get one pruned, by defining it in code and then disconnecting.
     candidates = [job for job in jobs if job.defined_by_code and not job.spec.protected]
     abandoned = [job for job in candidates if not job.definers and not job.workers]
     return _Removed(reason="it has left the code of the agents", jobs=abandoned)
@@ -225,9 +225,12 @@ async def reject_if_still_used(
     removed = {("job", job.tenant, job.name) for job in jobs_gone}
     removed |= {("budget", each.tenant, each.name) for each in budgets_gone}
     for kind, tenant, name in users:
-        # The name can mean a budget of the user's tenant or of the fleet. Reject only if this is its sole match.
+        if (kind, tenant, name) in removed:
+            continue
+        # Both the tenant and the fleet may have a budget of this name. The reference then remains valid.
         owners = {owner for owner in (tenant, _FLEET) if (owner, budget.name) in budgets}
-        if (kind, tenant, name) not in removed and owners == {budget.tenant}:
+        is_only_match = owners == {budget.tenant}
+        if is_only_match:
             message = f"{kind} {name} names budget {budget.name}: change or remove the {kind} first"
             raise CliError(message, reason="BUDGET_IN_USE")
 

@@ -25,7 +25,7 @@ def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection,
         retryable = [each for each in retryable if has_outcome(each, DEFAULT_OUTCOMES)]
     if not retryable:
         return []
-    # A success can be retried only for its effects not done, and 'job retry --state' calls it that.
+    # A success is retryable only if it has effects not done, which 'job retry' selects with --state not-done.
     if state == "succeeded":
         state = Outcome.NOT_DONE
     options = "" if selection.is_pattern else " --all"
@@ -38,7 +38,9 @@ def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection,
 
 async def warn_before_trigger(target: Target, channel: Channel, job: Selection, *, ask: bool) -> None:
     """Warn if a trigger could repeat the effects of an unsuccessful occurrence. In a terminal, ask to confirm."""
-    occurrence = None if target.json else await _find_unrepaired(target, channel, job)
+    if target.json:
+        return
+    occurrence = await _find_unrepaired(target, channel, job)
     if occurrence is None:
         return
     due = format_utc(occurrence.due_wall_ms)
@@ -79,7 +81,8 @@ async def _find_latest(
     number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state}")
     request = job_pb2.ListOccurrencesRequest(tenant=job.tenant, job=job.name, state=number)
     pages = calls.fetch_pages(target, request, "occurrences", channel, wanted=wanted)
-    return await anext((each async for page in pages for each in page), None)
+    newest_first = (each async for page in pages for each in page)
+    return await anext(newest_first, None)
 
 
 def _is_unrepaired(occurrence: job_pb2.Occurrence, *, last_success_ms: int) -> bool:

@@ -114,7 +114,7 @@ async def retry(
                 raise SystemExit(status)
         else:
             occurrence = _require_one(found, selection, has_state_filter=bool(outcomes))
-            # With --from-step, retry_one asks, after its preview.
+            # With --from-step, the only prompt comes later, when retry_one has shown the steps that it drops.
             ask = not (yes or dry_run or from_step)
             if repeat_at_most_once and facts.repeats_at_most_once(occurrence, definition):
                 retry_advice.confirm_repeat(target, ask=ask)

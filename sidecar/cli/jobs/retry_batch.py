@@ -126,9 +126,10 @@ async def _send_all(
                 item.occurrence = (await _send_with_backoff(target, channel, request)).occurrence
             except grpc.RpcError as error:
                 item.failure = failures.explain_call(error)
-                # A dry run has changed nothing, so anything but a rejection can fail the whole command.
-                if item.failure is None or (dry_run and item.failure.status != REFUSED):
+                if item.failure is None:
                     raise
+                if dry_run and item.failure.status != REFUSED:
+                    raise  # Nothing has changed yet, so there is no partial result to report.
                 if item.failure.status in (UNKNOWN, UNREACHABLE):
                     for other in remaining:
                         other.failure = NOT_SENT
@@ -211,7 +212,10 @@ def _cause(occurrence: job_pb2.Occurrence) -> str:
         text = f"{state}: {in_words(occurrence.reason)}"
     else:
         text = state
-    return text if len(text) <= CAUSE_CHARS_MAX else f"{text[:CAUSE_CHARS_MAX].rpartition(' ')[0]} …"
+    if len(text) <= CAUSE_CHARS_MAX:
+        return text
+    whole_words = text[:CAUSE_CHARS_MAX].rpartition(" ")[0]
+    return f"{whole_words} …"
 
 
 def _example_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:

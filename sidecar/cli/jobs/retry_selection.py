@@ -44,8 +44,9 @@ def has_outcome(occurrence: job_pb2.Occurrence, outcomes: Collection[Outcome]) -
     """Return whether any of these values of --state selects the occurrence."""
     if count_not_done(occurrence):
         return Outcome.NOT_DONE in outcomes
-    selected = display.enum(occurrence, "state") in outcomes or (occurrence.held and Outcome.HELD in outcomes)
-    return selected and is_unsuccessful(occurrence)
+    is_selected_by_state = display.enum(occurrence, "state") in outcomes
+    is_selected_as_held = occurrence.held and Outcome.HELD in outcomes
+    return (is_selected_by_state or is_selected_as_held) and is_unsuccessful(occurrence)
 
 
 def restrict(request: job_pb2.ListOccurrencesRequest, jobs: Selection) -> None:
@@ -70,8 +71,9 @@ async def find_all(
         found += await calls.fetch_all(target, request, "occurrences", channel)
     found.sort(key=lambda each: (each.due_wall_ms, each.job, each.sequence))
     selected = (each for each in found if selection.matches(each.job) and has_outcome(each, outcomes))
-    # A backfill has the key of the occurrence that it repeats and sorts after it, so it replaces that one here.
-    return list({(each.job, each.idempotency_key, each.count): each for each in selected}.values())
+    # A backfill has the same idempotency key as the occurrence that it repeats. Keep only the later of the two.
+    latest_by_key = {(each.job, each.idempotency_key, each.count): each for each in selected}
+    return list(latest_by_key.values())
 
 
 async def find_latest(target: Target, channel: Channel, job: Selection) -> job_pb2.Occurrence | None:
@@ -85,14 +87,16 @@ async def find_latest(target: Target, channel: Channel, job: Selection) -> job_p
     async for page in calls.fetch_pages(target, request, "occurrences", channel):
         occurrence: job_pb2.Occurrence
         for occurrence in page:
-            # The command must be safe to repeat, and a retry of a success could repeat the work of a fallback.
-            if occurrence.retries and count_not_done(occurrence):
+            was_retried = bool(occurrence.retries)
+            if was_retried and count_not_done(occurrence):
+                # The retry succeeded, with effects not done. A second retry could do work that a fallback has done.
                 return None
-            if occurrence.retries or is_unsuccessful(occurrence):
-                if occurrence.state != job_pb2.OCCURRENCE_STATE_SKIPPED:
-                    return occurrence
-                if skipped is None:  # The list starts with the newest.
-                    skipped = occurrence
+            if not was_retried and not is_unsuccessful(occurrence):
+                continue
+            if occurrence.state != job_pb2.OCCURRENCE_STATE_SKIPPED:
+                return occurrence
+            if skipped is None:  # The list starts with the newest.
+                skipped = occurrence
     return skipped
 
 
@@ -105,9 +109,11 @@ async def find_at(
     if not found:
         why = f"none has the sequence number {sequence}" if response.occurrences else response.explanation
         raise CliError(f"{job} has no such occurrence: {why}", reason="OCCURRENCE_NOT_FOUND")
+    undone = [each for each in found if is_unsuccessful(each)]
+    if not undone:
+        undone = [each for each in found if count_not_done(each)]  # successes with effects not done
     # Keep one occurrence for each idempotency key. A backfill has the same key as the scheduled occurrence that it
     # repeats. Triggered occurrences have different keys, even if they share a due time.
-    undone = list(filter(is_unsuccessful, found)) or list(filter(count_not_done, found))
     candidates = list({each.idempotency_key: each for each in undone}.values())
     if len(candidates) > 1:
         choices = " or ".join(str(each.sequence) for each in candidates)

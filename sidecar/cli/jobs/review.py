@@ -27,8 +27,10 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
     if story.afterwards:
         lines += ["", f"{label('then')}{story.afterwards}"]
     for action in story.actions:
-        is_cost = action.kind == story_pb2.NEXT_ACTION_SETTLE_COST
-        lines += action_lines(action, story.settle_command + flags if is_cost else command(action, occurrence, flags))
+        if action.kind == story_pb2.NEXT_ACTION_SETTLE_COST:
+            lines += action_lines(action, story.settle_command + flags)
+        else:
+            lines += action_lines(action, command(action, occurrence, flags))
     for remark in dict.fromkeys(each.remark for each in story.questions if each.remark):
         lines += ["", display.one_line(remark)]
     return lines
@@ -38,8 +40,8 @@ def question_lines(question: story_pb2.Question, occurrence: job_pb2.Occurrence,
     """Return the lines about one effect in doubt: the call, what is known about it, and each answer's command."""
     entry = question.entry
     lines = [label(question.heading) + describe(entry.name or entry.key, entry.detail)]
-    # This call was held before it ran, so show the earlier call that it may repeat.
-    if entry.HasField("stands_for") and not entry.whole_path:
+    may_repeat_earlier_call = entry.HasField("stands_for") and not entry.whole_path
+    if may_repeat_earlier_call:  # The call was held before it ran, so show the earlier call.
         earlier = entry.stands_for
         lines.append(f"{label('earlier')}{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}")
     else:
@@ -103,7 +105,7 @@ def outcome_of(request: dedup_pb2.ResolveRecordRequest) -> str:
 
 def answer_options(action: story_pb2.Action) -> str:
     """Return the options of 'tenure dedup resolve' that give this answer."""
-    # An empty result is no result, so the command is also right if it is pasted unchanged.
+    # The user may fill in --result ''. Left empty, the option has no effect.
     result = " --result ''" if action.takes_result else ""
     return f" --as {outcome_of(action.resolve_record)}{result} --reason {display.quote(action.resolve_record.reason)}"
 

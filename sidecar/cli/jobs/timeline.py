@@ -96,7 +96,9 @@ def _group_total_lines(calls: Sequence[job_pb2.Call]) -> list[str]:
         groups[_kind(call), _state(call), call.name].append(call)
     lines = []
     others = len(calls)
-    for (_, _, name), group in sorted(groups.items(), key=lambda item: -len(item[1]))[:GROUPS_MAX]:
+    largest_first = sorted(groups.values(), key=len, reverse=True)
+    for group in largest_first[:GROUPS_MAX]:
+        name = group[0].name
         # A stand-in for the whole group, so that it is formatted like a call.
         total = job_pb2.Call(kind=group[0].kind, state=group[0].state, name=f"{len(group)} x {name or 'unnamed'}")
         total.duration_ms = sum(each.duration_ms for each in group)
@@ -110,7 +112,8 @@ def _group_total_lines(calls: Sequence[job_pb2.Call]) -> list[str]:
 
 
 def _format_call(call: job_pb2.Call) -> str:
-    what = "  " * min(call.depth, DEPTH_MAX) + ", ".join(filter(None, (_name(call), _cost(call.cost))))
+    indent = "  " * min(call.depth, DEPTH_MAX)
+    what = indent + ", ".join(filter(None, (_name(call), _cost(call.cost))))
     if call.notice:
         what += f" [{display.enum(call, 'notice')}]"
     error = f": {display.one_line(shorten(call.error))}" if call.error else ""

@@ -48,8 +48,8 @@ class Filters:
         """Return why a matching run must be left unchanged, or "" if it can be settled."""
         if not run.lost_wall_ms:
             return "still active. Repeat the command when they have ended"
-        # The amounts are not kept by cause, and a call that failed in another way may have been billed.
-        if self.causes and not _codes(run) <= self.causes:
+        # A run has one unconfirmed amount for all its causes. A call with a cause outside --cause may have been billed.
+        if self.causes and not _codes(run).issubset(self.causes):
             return "there are other causes too. Add those to --cause, or settle each run with its real total"
         return ""
 

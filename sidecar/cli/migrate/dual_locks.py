@@ -74,7 +74,7 @@ def report(url: str, needed: timedelta, age_max: timedelta) -> tuple[list[dict[s
 
 
 def _verdict(lock: ChangeOver, now: datetime, needed: timedelta) -> dict[str, Any]:
-    """Report whether a lock can leave Redis: a live watcher must have seen no old replica take it for ``needed``."""
+    """Return a lock's part of the report. The lock is ready if no old replica has taken it for the time ``needed``."""
     # A quiet period proves something only if 'tenure migrate watch' is still recording.
     watched = lock.quiet_since and lock.watched_until and now - lock.watched_until < WATCHER_GONE
     ready = bool(watched) and lock.quiet_for >= needed

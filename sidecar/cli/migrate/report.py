@@ -137,7 +137,8 @@ def _verdict(name: str, job: job_pb2.Job | None, comparison: Comparison | None, 
         }
         for row in compared
     ]
-    return {"job": name, "mode": job and _mode(job), "ready": not obstacles, "obstacles": obstacles, "rows": rows}
+    mode = None if job is None else _mode(job)
+    return {"job": name, "mode": mode, "ready": not obstacles, "obstacles": obstacles, "rows": rows}
 
 
 def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
@@ -145,10 +146,14 @@ def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
     output.line(f"{verdict['job']}: {_describe_readiness(verdict)}")
     output.lines(f"  * {each}" for each in verdict["obstacles"])
 
-    if rows := verdict["rows"]:
-        differences_last = sorted(range(len(rows)), key=lambda place: bool(rows[place]["difference"]))
-        places = sorted(differences_last[-limit:])  # A limit of 0 keeps all rows.
-        cells = ([cell or "-" for cell in rows[place].values()] for place in places)
+    rows = verdict["rows"]
+    if rows:
+        agreeing = [place for place, row in enumerate(rows) if not row["difference"]]
+        differing = [place for place, row in enumerate(rows) if row["difference"]]
+        places = agreeing + differing
+        if limit:
+            places = places[-limit:]
+        cells = ([cell or "-" for cell in rows[place].values()] for place in sorted(places))
         target.print_table(("DUE", "TENURE", "OLD SCHEDULER", "DIFFERENCE"), cells)
         if len(places) < len(rows):
             output.line(f"and {len(rows) - len(places)} more; --limit 0 shows all")

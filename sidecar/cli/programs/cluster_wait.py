@@ -22,7 +22,8 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
     from tenure._session.connection import addresses
     from tenure.errors import ConnectError
 
-    connecting = connect()  # This checks the options and does not connect yet.
+    # Calling ``connect`` only validates the options. The connection starts when the result is awaited.
+    connecting = connect()
     candidates = addresses.parse_addresses(target.address)
     sockets_only = all(each.path for each in candidates)
 
@@ -46,7 +47,7 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
             try:
                 return await connecting
             except ConnectError as error:
-                # A port that accepts connections and then drops them has other certificates, or is no sidecar.
+                # If a TCP port drops the connection, its certificates do not match ours, or it is not a sidecar.
                 dropped_by_port = error.reason == "DISCONNECTED" and not sockets_only
                 if error.reason == "PROTOCOL" or dropped_by_port:
                     raise
@@ -56,7 +57,7 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
 
 
 async def raise_if_not_ready(target: Target, outcome: str) -> None:
-    """Raise the cause if a sidecar responds but cannot open sessions. The message starts with ``outcome``."""
+    """Raise CliError with the reason if the sidecar responds but is not ready. The message starts with ``outcome``."""
     import grpc
     from tenure.errors import TenureError
 

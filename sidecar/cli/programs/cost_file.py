@@ -29,7 +29,7 @@ _SCALES = {"usd": MICROS, "tokens": 1}
 
 def _without_unfinished_term(data: bytes) -> bytes:
     """Cut off the last term unless white space follows it, so that the next read gets the whole term."""
-    unfinished = _UNFINISHED_TERM.match(data[::-1])
+    unfinished = _UNFINISHED_TERM.match(data[::-1])  # reversed, to match the bytes after the last white space
     assert unfinished is not None
     term_bytes = unfinished.end()
     if term_bytes >= READ_BYTES_MAX:
@@ -77,8 +77,8 @@ class CostFile:
         new: dict[str, int] = {}
         for unit, exact in self._sums.items():
             total = math.ceil(min(exact * _SCALES[unit], Decimal(AMOUNT_MAX)))
-            # The default of -1 lets a first total of 0 be reported too.
-            if total > self._taken.get(unit, -1):
+            is_first_report = unit not in self._taken  # Even a total of 0 is reported once.
+            if is_first_report or total > self._taken[unit]:
                 new[unit] = total - self._taken.get(unit, 0)
                 self._taken[unit] = total
         return new.get("usd"), new.get("tokens")
@@ -99,8 +99,10 @@ class CostFile:
         if term is None:
             self.warn(f"{word[:40].decode(errors='replace')!r} is not a cost; write usd=0.012 or tokens=4000")
             return
-        unit = term[1].decode().lower()
-        self._sums[unit] = self._sums.get(unit, Decimal(0)) + Decimal(term[2].decode()) * _FACTORS[term[3]]
+        name, number, suffix = term.groups()
+        unit = name.decode().lower()
+        amount = Decimal(number.decode()) * _FACTORS[suffix]
+        self._sums[unit] = self._sums.get(unit, Decimal(0)) + amount
 
     def warn(self, problem: str) -> None:
         """Record a problem, unless one is recorded already."""

@@ -48,10 +48,13 @@ class CostFollower:
         self._file.warn(f"over {FINAL_READS_MAX * READ_BYTES_MAX:,} bytes were unread when the command exited")
 
     def raise_if_stopped(self) -> None:
-        """Raise OverBudget if the program was stopped for that reason."""
-        if self._stopped_by is not None:
-            # Prefer a new error, because a checkpoint since the stop lowers the amount that the next attempt needs.
-            raise self._charge() or self._stopped_by
+        """Raise OverBudget if an exhausted budget has stopped the program."""
+        if self._stopped_by is None:
+            return
+        # The error states the amount that the next attempt needs. A checkpoint since the stop lowers that amount,
+        # so check the budget again for an up-to-date error.
+        current_error = self._charge()
+        raise current_error or self._stopped_by
 
     async def _follow(self) -> None:
         """Charge new costs until this task is cancelled. Stop the program once, when a budget is first exhausted."""

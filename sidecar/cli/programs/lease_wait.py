@@ -32,8 +32,9 @@ class LeaseWait:
         return max(self._deadline - time.monotonic(), 0.0)
 
     async def connect(self, connect: Callable[[], Awaitable[tenure.Client]]) -> tenure.Client:
+        timeout_s = None if math.isinf(self._wait_s) else max(self._left_s(), CONNECT_MIN_S)
         try:
-            async with asyncio.timeout(None if math.isinf(self._wait_s) else max(self._left_s(), CONNECT_MIN_S)):
+            async with asyncio.timeout(timeout_s):
                 return await wait_for_cluster(self._target, connect)
         except TimeoutError as error:
             outcome = f"not acquired within {self._wait_s:g} s"
@@ -44,7 +45,7 @@ class LeaseWait:
 
     @asynccontextmanager
     async def hold(self, client: tenure.Client, *, capacity: int, priority: int) -> AsyncIterator[tenure.Lease]:
-        """Hold the lease for a block, which starts only while no switch covers the lease."""
+        """Hold the lease during a ``with`` block. Until the deadline, wait for other holders and switches to end."""
         from tenure import errors
 
         while True:
@@ -53,7 +54,7 @@ class LeaseWait:
                 try:
                     context = client.lease(self._name, wait=self._left_s(), capacity=capacity, priority=priority)
                     lease = await held.enter_async_context(context)
-                    # A pause may have started during the wait in the queue.
+                    # If a pause has started during the wait in the queue, release the lease and wait again.
                     if self._find_switch(client) is not None:
                         await held.aclose()
                         continue
@@ -69,7 +70,7 @@ class LeaseWait:
         from tenure._base.names import normalize_name
         from tenure.client import state_of
 
-        # Client.guard would reject the names that only a lease can have, such as a/b.
+        # Read the switches directly. The public Client.guard accepts only job names, but a lease may be named a/b.
         return state_of(client).connection.switches.strongest(normalize_name(self._name))
 
     async def _wait_for_switches(self, client: tenure.Client) -> None:

@@ -284,7 +284,7 @@ class RunProcess:
         while not all_exited.done() and time_left() > REPORT_S and time.monotonic() < self._kill_at:
             await asyncio.wait({all_exited}, timeout=LEFTOVERS_POLL_S)
         if not all_exited.done():
-            self.child.stop(0)
+            self.child.stop(0)  # SIGKILL without a grace period
             # Keep at least half of the remaining time for the report.
             await asyncio.wait({all_exited}, timeout=min(ABANDON_S, time_left() / 2))
             self.child.abandon()
@@ -312,16 +312,18 @@ class RunProcess:
             result = result or problem.encode()
         else:
             found, problem = read_bounded(self._state, CHECKPOINT_BYTES_MAX)
-            checkpoint = found if found and found != self._details.checkpoint else None
+            if found and found != self._details.checkpoint:
+                checkpoint = found
         remark = "; ".join(filter(None, [*remarks, problem]))
 
         error = self._error(code) if status else ""
         deferral = None
+        nothing_done = False
         if status == NOT_NOW:
             content, _warning = read_bounded(self._later, NOT_NOW_BYTES_MAX)
             deferral, _, reason = content.decode(errors="replace").partition("\n")
             error = reason.strip() or error
-        nothing_done = status == NOT_NOW and os.path.lexists(self._nothing_done)
+            nothing_done = os.path.lexists(self._nothing_done)
         return Outcome(
             status=status,
             error=error,

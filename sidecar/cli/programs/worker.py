@@ -131,10 +131,11 @@ async def worker(
             # The loop below warns about unknown jobs before any run starts. Disable the client library's own warning,
             # so that it does not appear twice.
             logging.getLogger("tenure.unknown").disabled = True
-            with contextlib.suppress(TenureError):
-                for name in names if not target.json else []:
-                    if line := await unknown(state_of(client).connection, name):
-                        target.print_notice(f"tenure worker: warning: {line}")
+            if not target.json:
+                with contextlib.suppress(TenureError):
+                    for name in names:
+                        if warning := await unknown(state_of(client).connection, name):
+                            target.print_notice(f"tenure worker: warning: {warning}")
 
             await serving.until_stopped(client, slots, stop_wait, signals)
 
@@ -174,7 +175,8 @@ class CommandWorker:
                     # Do not report the run as stopped while its processes are still running.
                     await process.child.wait_until_gone()
         except NotStarted as error:
-            # The guard starts nothing this close to the deadline. Report the run like one whose handler was not called.
+            # The guard process does not start a command just before the run's deadline. The command is not at fault
+            # then, so report the run as never started.
             if not run.valid or run.remaining() <= MARGIN_S:
                 state_of(run).started = False
                 raise tenure.RunEnded(f"the command was not started: {error}") from error
@@ -190,14 +192,17 @@ class CommandWorker:
         # Check this before the shutdown cases below, so that the cluster always learns that the command had no effect.
         if ended.nothing_done:
             raise failure(ended)
-        if not cancelled:
-            # If an exhausted budget stopped the command, report that instead of its exit status.
-            costs.raise_if_stopped()
-        outside_cause = "" if cancelled else await self._disturbance(run, ended)
-        # The command is not at fault here, so raise RunEnded, which does not use up one of the job's attempts.
-        if outside_cause or (cancelled and ended.still_running):
-            raise tenure.RunEnded(f"cancelled: {outside_cause or run.interrupt_cause}; {ended.error}")
-        raise cancelled or failure(ended)
+        # If the command is not at fault, raise RunEnded, which does not use up one of the job's attempts.
+        if cancelled:
+            if ended.still_running:
+                raise tenure.RunEnded(f"cancelled: {run.interrupt_cause}; {ended.error}")
+            raise cancelled
+        # If an exhausted budget stopped the command, report that instead of its exit status.
+        costs.raise_if_stopped()
+        outside_cause = await self._disturbance(run, ended)
+        if outside_cause:
+            raise tenure.RunEnded(f"cancelled: {outside_cause}; {ended.error}")
+        raise failure(ended)
 
     async def _until_ended(
         self, run: tenure.Run, process: RunProcess, deadline: RunDeadline
@@ -228,10 +233,11 @@ class CommandWorker:
         """
         from tenure._session.connection import causes
 
-        if ended.overdue and run.remaining() <= MARGIN_S and not run.cancelled:
-            # The guard has enforced the run's timeout. Wait for the interrupt, so that it is reported as a timeout.
-            await asyncio.Event().wait()  # until the interrupt cancels this task
-        if ended.overdue:
+        if ended.overdue:  # The guard has killed the command.
+            is_timeout = run.remaining() <= MARGIN_S
+            if is_timeout and not run.cancelled:
+                # Wait until the timeout's interrupt cancels this task, so that the run is reported as timed out.
+                await asyncio.Event().wait()
             return causes.SESSION_IN_DANGER
         if ended.status == SIGTERM_STATUS:
             # The worker's own SIGTERM may arrive a moment after the command's.
@@ -285,7 +291,8 @@ def _parse_deferral(line: str, ended: Outcome) -> tenure.NotNow:
     import tenure
 
     after, limit_keyword, rest = line.partition("limit=")
-    # The name needs a clear end, because viewers can read names, but not the command's other text.
+    # Take one word, or a name in double quotes. The rest must stay out of the name, because the viewer role may read
+    # the names of limits, but not a command's text.
     name = re.match(r'(?:"([^"]+)"|([^\s"]\S*))(?!\S)', rest)
     limit = None
     if name:

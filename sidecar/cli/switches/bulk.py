@@ -72,21 +72,22 @@ async def stop(
 
     # A kill also reports how the interrupted runs ended.
     effect = await kills.observe(target, channel, [each.switch for each in batch.responses], wait_s)
-    details += effect.lines(target.connection_flags) if batch.responses else []
+    if batch.responses:
+        details += effect.lines(target.connection_flags)
     unacknowledged = [calls.as_dict(run) for run in effect.unacknowledged]
     batch.report(state, *details, uncertain=effect.is_uncertain, not_acknowledged=unacknowledged)
 
 
 async def _names_a_lease(target: Target, channel: Channel, selection: Selection, filters: Filters) -> bool:
-    """Return whether the selection is the name of a leader's lease. Raise if a single name is no lease and no job.
+    """Return whether the selection names a lease instead of jobs.
 
-    A single name comes here only in a dry run, which must reject a mistyped name as the real command does.
+    Raise an error if it is a plain name that no lease or job has, so that a dry run rejects a mistyped name too.
     """
     if selection.is_pattern or filters:
         return False
     if await lease_helpers.is_only_lease(target, channel, selection.tenant, selection.name):
         return True
-    await job_helpers.get_job(target, channel, selection.tenant, selection.name)
+    await job_helpers.get_job(target, channel, selection.tenant, selection.name)  # raises if there is no such job
     return False
 
 
@@ -110,7 +111,7 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
     if lasts_long_enough:
         return JobRequest(job, request, unchanged=f"already {state}")
     if existing.mode == template.mode:
-        return JobRequest(job, request)
+        return JobRequest(job, request)  # The new switch only lasts longer.
     noun = "lease" if existing.of_lease else "job"
     message = f"the {noun} is {state} by the stronger switch {existing.switch_id}, which expires earlier"
     return JobRequest(
@@ -128,7 +129,8 @@ async def _check_capacity(batch: Batch, needed: int) -> None:
     tenant, cluster = usage
     tenant_total = tenant.used + needed
     excess = cluster.used + needed - cluster.most
-    if tenant_total <= tenant.most and (excess <= 0 or _fits_reserve(tenant_total, excess, cluster.most)):
+    fits_cluster = excess <= 0 or _fits_reserve(tenant_total, excess, cluster.most)
+    if fits_cluster and tenant_total <= tenant.most:
         return
 
     free = max(0, min(tenant.most - tenant.used, cluster.most - cluster.used))
@@ -141,11 +143,13 @@ async def _check_capacity(batch: Batch, needed: int) -> None:
 def _fits_reserve(used: int, beyond: int, limit: int) -> bool:
     """Return whether a tenant may add switches although the cluster's limit is reached.
 
-    The cluster allows a few switches beyond its limit, for tenants that have only a few (see tenants.py).
+    The cluster has a reserve beyond its ``limit``, for small tenants (see tenants.py). ``used`` is the tenant's new
+    total, which may be only a fraction of the reserve that is left once the cluster exceeds its limit by ``beyond``.
     """
     from sidecar.core.coordination.tenants import RESERVE_PART
 
-    return used * RESERVE_PART <= limit // RESERVE_PART - beyond
+    reserve_left = limit // RESERVE_PART - beyond
+    return used * RESERVE_PART <= reserve_left
 
 
 async def resume(
@@ -171,7 +175,7 @@ async def resume(
         raise no_switch_error(f"any job that matches {scope.arguments}{filters.arguments}", selection.tenant, active)
 
     items = [JobRequest(each.job, build_clear_request(each, actor, reason)) for each in switches]
-    # The noun is also a JSON key, which must not depend on what a pattern matches.
+    # A pattern always reports "job", even if it matches a lease, because scripts read the noun as a JSON key.
     noun = "lease" if switches[0].of_lease and not selection.is_pattern else "job"
     batch = Batch(target, channel, selection, "resume", items, dry_run, noun)
 

@@ -60,7 +60,7 @@ async def observe(
         target.print_notice(f"  waiting for the end of {display.pluralize(left, 'run')} (Ctrl-C only stops waiting)")
         target.print_notice(effect.deadline_line)
 
-    await _refresh_until_runs_end(target, channel, switches, wait_s)
+    await _refresh_until_runs_end(target, channel, switches, wait_s)  # also updates ``effect.switches``
 
     if effect.is_uncertain:
         jobs = {each.job for each in switches if each.runs_left or each.runs_unacknowledged}
@@ -120,7 +120,8 @@ async def fetch_interrupted_runs(
     """Return the runs that the switches have interrupted. All must belong to one tenant, or to the fleet."""
     first = switches[0]
     jobs = {each.job for each in switches}
-    found = await fetch_runs(target, channel, first.tenant, first.job if len(jobs) == 1 else "")
+    job_filter = first.job if len(jobs) == 1 else ""  # "" lists the runs of all jobs.
+    found = await fetch_runs(target, channel, first.tenant, job_filter)
     return [run for run in found if run.interrupted and _is_covered(run, jobs)]
 
 

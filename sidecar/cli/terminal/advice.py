@@ -18,8 +18,12 @@ _COMMAND = re.compile(r"'tenure (?P<quoted>[a-z][^'\n]*)'|^tenure (?P<line>[a-z]
 def complete(todo: str, target: Target, job: object) -> str:
     """Return the advice with the missing options added to each command, and with the job in place of ``JOB``."""
     name = job if isinstance(job, str) else ""
-    tenant = name.partition("/")[0] if "/" in name else target.tenant
-    qualified = display.pasteable(name if "/" in name else f"{tenant}/{name}")
+    if "/" in name:
+        tenant = name.partition("/")[0]
+        qualified = display.pasteable(name)
+    else:
+        tenant = target.tenant
+        qualified = display.pasteable(f"{tenant}/{name}")
 
     def rewrite(match: re.Match[str]) -> str:
         command = match["quoted"] or match["line"]

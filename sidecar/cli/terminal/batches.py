@@ -70,6 +70,7 @@ class Batch:
     def preview(self, *details: str) -> None:
         """Print the jobs that the command will change, followed by ``details``, and the jobs that need no change."""
         count = display.pluralize(len(self.active), self.noun)
+        # A selection without a tenant covers all tenants, and prints as */NAME.
         scope = self.selection if self.selection.tenant else f"*{self.selection}"
         self.print(f"{scope}: {count} to {self.verb}", *self._name_lines(self.active), *details)
         for why, items in _group(self.items, lambda item: item.unchanged).items():
@@ -151,8 +152,9 @@ class Batch:
         if uncertain or UNKNOWN in statuses:
             raise SystemExit(UNKNOWN)
         if statuses:
-            # The other statuses mean that nothing was done, which is untrue once any request has succeeded.
-            raise SystemExit(REFUSED if self.active else max(statuses))
+            # A status such as UNREACHABLE tells scripts that nothing was done, so a partial success must not use it.
+            some_succeeded = bool(self.active)
+            raise SystemExit(REFUSED if some_succeeded else max(statuses))
 
     def _failure_lines(self, items: Sequence[JobRequest]) -> list[str]:
         """Describe items that failed for the same reason, with the message and the advice of the first."""
@@ -210,8 +212,11 @@ class Batch:
         uses = []
         for scope in (*own, response.cluster):
             uses += [use for use in scope.uses if use.kind == kind]
-        # If the tenant has no entry of its own, both are the cluster's.
-        return (uses[0], uses[-1]) if uses else None
+        if not uses:
+            return None
+        tenant_use = uses[0]  # the cluster's usage, if the tenant is not listed
+        cluster_use = uses[-1]
+        return tenant_use, cluster_use
 
 
 def _failure_reason(item: JobRequest) -> str:

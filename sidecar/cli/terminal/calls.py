@@ -127,7 +127,8 @@ async def fetch_pages(
 ) -> AsyncIterator[Sequence[Any]]:
     """Yield the ``wanted`` items of a list RPC page by page, and tell the user if any are left out.
 
-    The first page is small, so that output starts quickly. One item beyond ``limit`` reveals that there are more.
+    The first page is small, so that output starts quickly. With a ``limit``, fetch until there is one item too many,
+    which shows that the list was cut.
     """
     size = min(FIRST_PAGE_SIZE, limit + 1) if limit else FIRST_PAGE_SIZE
     found = 0
@@ -144,7 +145,7 @@ async def fetch_pages(
             break
         request.page_token = response.next_page_token
 
-    # A sidecar older than 0.4.0 cuts the list of approvals without a page token.
+    # A sidecar older than 0.4.0 returns only the first approvals and no page token. Its ``total`` counts them all.
     more = getattr(response, "total", 0) - len(getattr(response, field))
     if more > 0 and not request.page_token:
         _report_cut(target, f"and {more} more {field}, which this sidecar is too old to list; upgrade it")
@@ -212,20 +213,24 @@ def _make_readable(descriptor: Any, value: dict[str, Any]) -> dict[str, Any]:
     result: dict[str, Any] = {}
     for name, item in value.items():
         field = descriptor.fields_by_name[name]
-        kind = field.message_type
         repeated = isinstance(item, list)
-        if kind is not None and kind.GetOptions().map_entry:
-            item = {key: _parse_int64(kind.fields_by_name["value"], each) for key, each in item.items()}
-        elif kind is not None:
-            item = [_make_readable(kind, each) for each in item] if repeated else _make_readable(kind, item)
-        else:
-            item = [_parse_int64(field, each) for each in item] if repeated else _parse_int64(field, item)
+        item = [_convert_value(field, each) for each in item] if repeated else _convert_value(field, item)
         result[name] = item
         if field.enum_type is not None and isinstance(item, str):
             result[f"{name}_text"] = display.enum_word(field.enum_type, item)
         elif name.endswith("wall_ms") and not repeated:
             result[f"{name.removesuffix('wall_ms')}time"] = times.rfc3339(item) if item else None
     return result
+
+
+def _convert_value(field: Any, value: Any) -> Any:
+    """Convert one value of a field: a scalar, a map of scalars, or a nested message."""
+    message_type = field.message_type
+    if message_type is None:
+        return _parse_int64(field, value)
+    if message_type.GetOptions().map_entry:
+        return {key: _parse_int64(message_type.fields_by_name["value"], each) for key, each in value.items()}
+    return _make_readable(message_type, value)
 
 
 def _parse_int64(field: Any, value: Any) -> Any:

@@ -201,15 +201,25 @@ class Command(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.MissingParameter:
-            values, _, _ = self.make_parser(ctx).parse_args(original)
-            needed = (each for each in self.params if each.required)
-            missing = [each for each in needed if each.value_is_missing(each.consume_value(ctx, values)[0])]
-            # Click treats --reason as optional where a dry run may omit it. Only its help text marks it as required.
-            if "--dry-run" not in original and not isinstance(values.get("reason"), str):
-                options = (each for each in self.params if isinstance(each, click.Option))
-                missing += [each for each in options if REQUIRED_UNLESS_DRY_RUN in (each.help or "")]
+            missing = self._find_missing(ctx, original)
             text = ", ".join(f"{each.param_type_name} {each.get_error_hint(ctx)}" for each in missing)
             raise click.UsageError(f"missing {text}", ctx) from None
+
+    def _find_missing(self, ctx: click.Context, args: list[str]) -> list[click.Parameter]:
+        """Return the required parameters that have no value."""
+        values, _, _ = self.make_parser(ctx).parse_args(args)
+        missing = []
+        for parameter in self.params:
+            if parameter.required:
+                value, _source = parameter.consume_value(ctx, values)
+                if parameter.value_is_missing(value):
+                    missing.append(parameter)
+        # Click treats --reason as optional where a dry run may omit it. Only its help text marks it as required.
+        has_reason = isinstance(values.get("reason"), str)
+        if not has_reason and "--dry-run" not in args:
+            options = (each for each in self.params if isinstance(each, click.Option))
+            missing += [each for each in options if REQUIRED_UNLESS_DRY_RUN in (each.help or "")]
+        return missing
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command, after applying options from before its name and turning "-o json" into --json."""

@@ -90,11 +90,13 @@ def print_completions(app: click.Command, request: str) -> int:
     from click.shell_completion import ShellComplete
 
     shell = request.removeprefix("complete_")
-    words, opened = words_before_cursor()
-    found = ShellComplete(app, {}, "tenure", SHELL_ENV).get_completions(words[1:-1], words[-1])
+    words, is_quote_open = words_before_cursor()
+    arguments = words[1:-1]  # without "tenure"
+    incomplete = words[-1]
+    found = ShellComplete(app, {}, "tenure", SHELL_ENV).get_completions(arguments, incomplete)
     found = [each for each in found if each.type == "plain"]  # the shell completes file names itself
     if shell == Shell.BASH:
-        print("\n".join(format_for_bash(each.value, words[-1], opened) for each in found))
+        print("\n".join(format_for_bash(each.value, incomplete, is_quote_open) for each in found))
     elif shell == Shell.ZSH:
         print(format_for_zsh(found))
     elif shell == Shell.FISH and os.environ.get("_TYPER_COMPLETE_FISH_ACTION") == "is-args":
@@ -129,7 +131,9 @@ def words_before_cursor() -> tuple[list[str], bool]:
 def format_for_bash(value: str, incomplete: str, opened: bool) -> str:
     """Quote a completion for bash. Omit the part up to the last ':' or '=', because bash does not replace that part."""
     kept = max(incomplete.rfind(":"), incomplete.rfind("=")) + 1
-    return value[kept:] if opened else display.quote(value[kept:])
+    if opened:  # The user has already typed an opening quote.
+        return value[kept:]
+    return display.quote(value[kept:])
 
 
 def format_for_zsh(found: list[CompletionItem]) -> str:

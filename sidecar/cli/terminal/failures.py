@@ -148,11 +148,12 @@ def cli_name(field: str) -> str:
 
 
 def add_units(field: str, text: str) -> str:
-    """If the field is a duration, write the milliseconds in its value or allowed range as options take them: 90s."""
+    """If ``field`` is a duration, add units to the milliseconds in ``text``: "1000 to 5000" becomes "1s to 5s"."""
     if not field.endswith("_ms") or field.endswith("_wall_ms"):
         return text
     from sidecar.files.times import write_duration
 
+    # Match a number that ends the text or a clause, or that starts a range.
     return re.sub(r"(?<!\S)\d+(?=$|[;,]| to \d)", lambda number: write_duration(int(number[0])), text)
 
 
@@ -233,11 +234,9 @@ def suggest_next_step(error: TenureError) -> str:
     if isinstance(error, errors.ConnectError):  # its message already includes a next step
         if error.reason == "PLAINTEXT_REFUSED":
             return "pass --tls-ca, plus --tls-cert and --tls-key if the sidecar requires a client certificate"
-        return (
-            'to use the development cluster in this directory: eval "$(tenure dev env)"'
-            if Path(".tenure/dev").is_dir()
-            else ""
-        )
+        if Path(".tenure/dev").is_dir():
+            return 'to use the development cluster in this directory: eval "$(tenure dev env)"'
+        return ""
     if isinstance(error, errors.Unavailable):
         return "'tenure status' shows the node's state and its leader; --address selects another node"
     if isinstance(error, errors.Indefinite):

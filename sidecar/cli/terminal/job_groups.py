@@ -41,7 +41,7 @@ class Filters:
         for label in self.labels or ():
             if "=" not in label:
                 raise UsageError(f"--label: {label!r} is not KEY=VALUE")
-        self._since_ms()
+        self._since_ms()  # raises if --failed-since is invalid
 
     def __bool__(self) -> bool:
         return bool(self.failed_since or self.labels or self.owner)
@@ -82,12 +82,12 @@ class Filters:
         except Exception as error:
             if reason_of(error) != "UNKNOWN_FIELD":
                 raise
+            # Release 0.2.0 rejects these two filters.
             request.job_prefix = ""
             request.ended_since_wall_ms = 0
             found = await calls.fetch_all(target, request, "occurrences", channel)
 
-        # Apply the time filter here as well, because an older sidecar has not applied it. Release 0.1.0 ignores the
-        # request's filters. Release 0.2.0 rejects them, so the request was repeated without them.
+        # Filter by time here too, because sidecars of releases 0.1.0 and 0.2.0 have not done so.
         failed = {(each.tenant, each.job) for each in found if each.ended_wall_ms >= since_ms}
         return [job for job in kept if (job.tenant, job.name) in failed]
 

@@ -108,11 +108,14 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
 
     state = display.enum(occurrence, "state")
     not_done = facts.count_not_done(occurrence)
-    # Such a reason ends with the count of effects not done. Cut that off, because ``undone`` rewords it.
-    why = split_not_done(occurrence.reason)[0] if not_done else occurrence.reason
+    why = occurrence.reason
+    undone = ""
+    if not_done:
+        # The stored reason ends with the count of effects not done. Replace that ending with a phrase.
+        why, _ = split_not_done(occurrence.reason)
+        undone = f"{display.pluralize(not_done, 'effect')} not done"
     if occurrence.held and facts.is_only_path_held(occurrence.progress):
         why = LEFT_PATH
-    undone = f"{display.pluralize(not_done, 'effect')} not done" if not_done else ""
     why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone)))
 
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""
@@ -133,8 +136,11 @@ def format_unconfirmed(in_doubt: job_pb2.Cost, before: str = "") -> str:
     """Format an unconfirmed cost with its causes, after ``before``. Return "" if there is none."""
     from sidecar.core.extensions.budgets import unconfirmed
 
+    is_empty = in_doubt.ByteSize() == 0
+    if is_empty:
+        return ""
     causes = tuple((each.code, each.count) for each in in_doubt.causes)
-    return before + unconfirmed.describe(format_cost(in_doubt), causes) if in_doubt.ByteSize() else ""
+    return before + unconfirmed.describe(format_cost(in_doubt), causes)
 
 
 def format_cap(spec: job_pb2.JobSpec) -> str:

@@ -17,7 +17,8 @@ async def get_lease(target: Target, channel: Channel, tenant: str, name: str) ->
 
 
 async def is_listed(target: Target, channel: Channel, tenant: str, name: str) -> bool:
-    """Return whether the lease is in use, or stopped by a switch of its own. GetLease answers for any name."""
+    """Return whether the lease is in use, or stopped by a switch of its own."""
+    # GetLease succeeds even for an unused name, so use the list. An exact match is the first name with the prefix.
     request = lease_pb2.ListLeasesRequest(tenant=tenant, prefix=name, page_size=1)
     response = await stale.call(target, channel, request)
     return any(each.name == name for each in response.leases)

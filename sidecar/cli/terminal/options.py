@@ -68,8 +68,8 @@ def duration(
 
 def local_sidecar() -> str:
     """Return the address of the local operator socket if this user may open it, and otherwise of the agent socket."""
-    path = os.environ.get("TENURE_OPERATOR_SOCKET", "")
-    path = path or f"{os.environ.get('TENURE_DATA_DIR') or '/var/lib/tenure'}/operator.sock"
+    data_dir = os.environ.get("TENURE_DATA_DIR") or "/var/lib/tenure"
+    path = os.environ.get("TENURE_OPERATOR_SOCKET") or f"{data_dir}/operator.sock"
     return f"unix:{path}" if os.access(path, os.R_OK | os.W_OK) else DEFAULT_ADDRESS
 
 

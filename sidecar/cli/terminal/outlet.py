@@ -69,7 +69,7 @@ class NonBlockingOutput(io.RawIOBase):
                 )
             write_all(self._descriptor, data)
             with self._changed:
-                # Only now, so that ``drain`` also waits for the write in progress.
+                # Subtract the bytes only after writing them, so that ``drain`` also waits for a write in progress.
                 self._bytes -= len(data)
                 self._changed.notify_all()
 

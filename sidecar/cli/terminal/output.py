@@ -68,7 +68,8 @@ class Table:
     def print(self, rows: Iterable[Sequence[object]]) -> None:
         """Print a batch of rows, with the headings before the first batch. Later batches can widen the columns."""
         cells = [[display.one_line(str(cell)) for cell in row] for row in rows]
-        self._widths = [max(column) for column in zip(self._widths, *(map(width, row) for row in cells), strict=True)]
+        for row in cells:
+            self._widths = [max(widest, width(cell)) for widest, cell in zip(self._widths, row, strict=True)]
         if not self._shown:  # The first batch decides which columns are shown.
             self._shown = self._columns()
         widths = self._fit([self._headings, *cells])
@@ -92,7 +93,8 @@ class Table:
         return kept
 
     def _is_too_wide(self, widths: Iterable[int]) -> bool:
-        return 0 < self._limit < sum(each + GAP for each in widths) - GAP
+        has_limit = self._limit > 0
+        return has_limit and sum(each + GAP for each in widths) - GAP > self._limit
 
     def _fit(self, rows: Sequence[Sequence[str]]) -> dict[int, int] | None:
         """Return the width of each shown column, narrowing the widest first. Return None if the words do not fit."""
@@ -138,7 +140,7 @@ class Table:
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str = "", **how: Any) -> None:
     """Print a table, or the message ``empty`` if there are no rows. Other keyword arguments go to ``Table``."""
     every = list(rows)
-    if every or not empty:
-        Table(headings, **how).print(every)
-    else:
+    if empty and not every:
         print(empty)
+    else:
+        Table(headings, **how).print(every)

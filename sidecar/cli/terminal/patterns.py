@@ -58,8 +58,10 @@ async def select(target: Target, channel: Channel, argument: str) -> Selection:
     tenant, name = job_helpers.split_name(target, argument)
     if not has_wildcard(name):
         return Selection(tenant, name, is_pattern=False)
-    # A job name cannot end with "*", so such an argument is a pattern and needs no lookup.
-    return Selection(tenant, name, is_pattern=name.endswith("*") or not await _exists(target, channel, tenant, name))
+    if name.endswith("*"):  # No job's name can end with "*".
+        return Selection(tenant, name, is_pattern=True)
+    is_job_name = await _exists(target, channel, tenant, name)
+    return Selection(tenant, name, is_pattern=not is_job_name)
 
 
 async def list_jobs(target: Target, channel: Channel, selection: Selection) -> list[job_pb2.Job]:

@@ -51,7 +51,7 @@ _fallback: ContextVar[_Fallback | None] = ContextVar("fallback", default=None)
 def allow_fallback(target: Target, command: str) -> Iterator[None]:
     """Let reads in the ``with`` block fall back to stale state, if ``command`` and its options allow that.
 
-    Rule 4 of the module docstring determines the exit status.
+    If a read does fall back, and the user has not passed --stale, end the command with status 4 after its output.
     """
     if target.stale and command not in DISPLAYING:
         message = "--stale is only for commands that display state, such as status, explain, ls and show"
@@ -66,7 +66,8 @@ def allow_fallback(target: Target, command: str) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         if target.stale or not fallback.used:
             raise
-        # The failure rests on stale state, so it becomes a notice, and the command exits with status 4 below.
+        # Stale state may have caused this failure, such as "no such job". Print it as a notice, and raise the error
+        # about the missing majority below instead.
         if isinstance(error, Exception):
             failure = failures.explain(error)
             if failure is None or not fallback.announced:
@@ -124,7 +125,7 @@ async def _read_locally(target: Target, fallback: _Fallback, channel: grpc.aio.C
     if fallback.announced:
         return await find_rpc(channel, local)(local, timeout=target.timeout)
 
-    # This call announces the age itself if the status has it. ``_announce`` below then does nothing.
+    # If the status includes the age of the state, ``call`` announces it, and ``_announce`` below does nothing.
     status = await call(target, channel, cluster_pb2.GetStatusRequest())
     response = await find_rpc(channel, local)(local, timeout=target.timeout)
     # The status may lack the age of the state, because the sidecar is older or has only just lost its majority. In that
