@@ -257,8 +257,10 @@ class Machine(Reads):
         return result
 
     def _reject_if_expired(self, request: Request) -> Rejected | None:
+        if not request.not_after_ms:  # The caller has no deadline.
+            return None
         late_ms = self._context.now_ms - request.not_after_ms
-        if not request.not_after_ms or late_ms <= 0:
+        if late_ms <= 0:
             return None
         message = f"the caller's deadline had passed {late_ms} ms before the request was applied"
         return reject(Reason.EXPIRED_REQUEST, message)
@@ -288,8 +290,11 @@ class Machine(Reads):
             # position, because only its cached result is updated when the wait ends.
             waiter = self._leases.waiters[(command.tenant, command.name, command.session, command.waiter)]
             return waiter.request == _identity(key)
+        is_unary_call = not key.origin
+        if is_unary_call:
+            return True
         # A session's cached results are dropped when it ends, so do not cache the result of the request that closed it.
-        return not key.origin or key.origin in self._sessions.table
+        return key.origin in self._sessions.table
 
     def _answer_retry(self, command: Command, key: RequestKey, answered: Result) -> Result:
         """Return the answer to a retry, given the cached result of the original request."""
@@ -352,6 +357,7 @@ class Machine(Reads):
     def _skip_old_counters(self, mark: Restored, wall_ms: int) -> None:
         """Move the counters past every value that the old cluster may have issued after the backup."""
         self._context.jump(next_safe_value(self._context.revision, wall_ms))
+        # The restore can choose the new cluster's first fencing token. Otherwise it is derived from the clock.
         last_token = mark.first_token - 1 if mark.first_token else next_safe_value(self.last_token, wall_ms)
         self._leases.last_token = max(self.last_token, last_token)
         self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
@@ -359,7 +365,7 @@ class Machine(Reads):
     def _pause_restored_fleet(self, mark: Restored) -> None:
         if self._context.has(Feature.SAFE_RESTORE):
             needs_pause = self._switches.make_way_for_restore()
-            if not needs_pause:
+            if not needs_pause:  # The fleet is killed, and stays so.
                 return
         self._set_switch(SetSwitch(mode=SwitchMode.PAUSE, tenant="", job="", actor=mark.actor, reason=mark.reason))
 
@@ -479,16 +485,19 @@ class Machine(Reads):
         self._occurrences.failing = {}
         for (tenant, name), error in failing.items():
             job = self._jobs.table.get((tenant, name))
-            if job is None or self._switches.of_scope(tenant, name) is not None:
+            if job is None:
+                continue
+            has_own_switch = self._switches.of_scope(tenant, name) is not None
+            if has_own_switch:
                 continue
             reason = f"it failed {job.failed_in_row} times in a row, the last time with: {error[:PAUSE_ERROR_MAX]}"
             pause = SetSwitch(mode=SwitchMode.PAUSE, tenant=tenant, job=name, actor=CLUSTER_ACTOR, reason=reason)
-            # A rejected pause needs no handling here, because the job's next failure causes another attempt to pause
-            # it.
-            if not isinstance(self._set_switch(pause), Rejected):
-                self._jobs.put(replace(self._jobs.table[(tenant, name)], failed_in_row=0))
-                for listener in self._context.parts(JobListener):
-                    listener.on_job_paused(job, reason)
+            result = self._set_switch(pause)
+            if isinstance(result, Rejected):
+                continue  # The job's next failure causes another attempt to pause it.
+            self._jobs.put(replace(self._jobs.table[(tenant, name)], failed_in_row=0))
+            for listener in self._context.parts(JobListener):
+                listener.on_job_paused(job, reason)
 
     def _set_switch(self, command: SetSwitch) -> Result:
         """Set a switch and apply it to the occurrences and runs in its scope.
@@ -527,15 +536,18 @@ class Machine(Reads):
         ended = self._switches.clear(command)
         if isinstance(ended, Rejected):
             return ended
+        # Read the revision of the switch's own event now, because resuming the blocked work emits further events.
         revision = self._context.revision
         self._wiring.on_switch_ended(ended)
         return Done(revision=revision)
 
 
 def _build_parts(context: Context) -> Context:
+    """Construct all parts from the context's stored state, and return the context, in which they are registered."""
     Wiring(context, PARTS)
     context.stored = Stored()  # Every part has loaded its rows, so release the snapshot's memory.
-    if not context.part(StartRate).allowance() or context.part(SharedLimits).table:
+    is_start_rate_used_up = not context.part(StartRate).allowance()
+    if is_start_rate_used_up or context.part(SharedLimits).table:
         # Snapshots do not store which occurrences are held back by the start rate or a shared limit. ``assign``
         # recomputes that. It starts no run here, because the last apply already started every run that could start.
         context.part(RunStarts).assign()

@@ -75,7 +75,7 @@ class Reads:
         self._requests = context.part(Requests)
         self._approvals = context.part(Approvals)
         self._starts = context.part(RunStarts)
-        # Code outside the core may read these two parts, but must not change them.
+        # Code outside the core may read these four parts, but must not change them.
         self.budgets = context.part(Budgets)
         self.spending = context.part(Spending)
         self.estimates = context.part(Estimates)
@@ -315,7 +315,10 @@ class Reads:
     def count_unfinished(self, tenant: str, job: str) -> tuple[int, int]:
         """Return the numbers of a job's waiting and running occurrences."""
         index = self._occurrences.by_job.get((tenant, job))
-        return (0, 0) if index is None else (index.states.total() - index.running, index.running)
+        if index is None:
+            return 0, 0
+        unfinished = index.states.total()
+        return unfinished - index.running, index.running
 
     def has_definitions_to_block(self, tenant: str, job: str) -> bool:
         """Return whether agents' code has defined the job, so that deleting it can leave a tombstone."""
@@ -434,9 +437,10 @@ class Reads:
 
     def unused_approvals(self, row: Occurrence) -> list[Action]:
         """Return one approval for each approved effect that was never tried, here or by another occurrence."""
+        # Start with all effects that are not done, and remove those whose record shows an attempt.
         never_tried = self._context.part(RunEnds).find_not_done(row)
         for record in self.effects_of(row):
-            # An effect that stands for an earlier one was held before it started.
+            # A record with ``stands_for`` shows no attempt: it was held as a possible repeat before it started.
             if record.effect is not None and not record.effect.placement.stands_for:
                 never_tried.pop(record.key, None)
         approved = {each.effect: each for each in self._actions.decisions(row) if each.approved}
@@ -480,7 +484,8 @@ class Reads:
     ) -> Iterator[Occurrence]:
         """Yield the occurrences that are waiting for an approval, once for each request, nearest deadline first.
 
-        ``start`` is the (deadline, key) of the first occurrence. Its requests up to the number ``after`` are left out.
+        ``start`` and ``after`` continue an earlier page. ``start`` is the (deadline, key) of the first occurrence,
+        and ``after`` is the number of its last request that was already listed.
         """
         orders = (self._occurrences.approval_order.get((tenant, job)) for tenant in tenants)
         for position in heapq.merge(*(order.starting_at(start) for order in orders if order)):
@@ -490,7 +495,8 @@ class Reads:
             # An occurrence has either one request for each of its actions, or a single request of its own.
             requests = self._actions.open_requests(row).values() or [own_request]
             for request in requests:
-                if position == start and request.number <= after:
+                was_already_listed = position == start and request.number <= after
+                if was_already_listed:
                     continue
                 if row.awaits_actions:
                     # This is a copy of the row that waits only for this one request.

@@ -128,9 +128,8 @@ class SetUnreachableNodes(Command, frozen=True, tag=15):
     nodes: tuple[str, ...]
 
     def problem(self) -> str | None:
-        valid = len(self.nodes) <= bounds.NODES_MAX and all(
-            bounds.fits(node, 1, bounds.NAME_BYTES_MAX) for node in self.nodes
-        )
+        each_fits = (bounds.fits(node, 1, bounds.NAME_BYTES_MAX) for node in self.nodes)
+        valid = len(self.nodes) <= bounds.NODES_MAX and all(each_fits)
         return None if valid else f"nodes must be at most {bounds.NODES_MAX} names"
 
 
@@ -297,7 +296,8 @@ class FailRecord(Command, frozen=True, tag=32):
     def problem(self) -> str | None:
         # An agent that never learned its attempt's number cannot have started the effect (late_outcomes.py).
         is_only_retryable = self.retryable and not self.took_effect and not self.in_doubt
-        if self.lost_session and not self.attempt and not is_only_retryable:
+        is_late_without_attempt = bool(self.lost_session) and not self.attempt
+        if is_late_without_attempt and not is_only_retryable:
             return "a late outcome without its attempt can only be retryable"
         return None
 

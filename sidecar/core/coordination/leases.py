@@ -302,6 +302,7 @@ class Leases(Part):
         # The call is not queued. Release the session's slot only if this very call was granted it.
         token = self.held.get(command.session, {}).get(key)
         holder = None if token is None else _holder(self.table[key], token)
+        # An empty waiter name identifies no call, so it must not match a grant that has no name either.
         if holder is None or not command.waiter or holder.waiter != command.waiter:
             return reject(Reason.WAIT_NOT_FOUND, "no wait and no grant of that name")
         self._requests.forget(holder.request)
@@ -413,7 +414,8 @@ class Leases(Part):
     def resume_after_kill(self, tenant: str) -> None:
         """Resume granting leases to waiters after a kill of the tenant has ended. Tenant "" means the fleet."""
         for key in sorted(self._queues):
-            if tenant in ("", key[0]):
+            lease_tenant, _ = key
+            if tenant in ("", lease_tenant):
                 self._grant_free_slots(key)
 
     def resume_lease(self, key: LeaseKey) -> None:
@@ -445,12 +447,13 @@ class Leases(Part):
             self._rename_holder(key, remembered.token, command.waiter, request)
             return remembered
 
-        old = (*key, command.session, remembered.waiter)
-        new = (*key, command.session, command.waiter)
-        # Nothing moves if the wait has ended, or if the retry has no unused waiter name.
-        if old not in self.waiters or new in self.waiters or not command.waiter:
+        waiter = self.waiters.get((*key, command.session, remembered.waiter))
+        if waiter is None:  # The wait has already ended.
             return remembered
-        waiter = self.waiters[old]
+        is_name_taken = (*key, command.session, command.waiter) in self.waiters
+        if is_name_taken or not command.waiter:
+            return remembered
+
         self._remove_waiter(key, waiter)
         deadline_ms = self._context.now_ms + command.wait_ms if command.wait_ms else waiter.deadline_ms
         self._add_waiter(key, replace(waiter, waiter=command.waiter, deadline_ms=deadline_ms))
@@ -458,10 +461,12 @@ class Leases(Part):
 
     def _rename_holder(self, key: LeaseKey, token: int, waiter: str, request: RequestKey) -> None:
         lease = self.table.get(key)
-        holder = None if lease is None else _holder(lease, token)
+        if lease is None or not waiter:
+            return
+        holder = _holder(lease, token)
         # Rename the grant only if this request created it. A request that acquired an already held lease again must not
         # take over the grant of the earlier request.
-        if lease is None or holder is None or holder.request != request or not waiter:
+        if holder is None or holder.request != request:
             return
         self._rewrite(key, lease, holder, replace(holder, waiter=waiter))
 
@@ -491,14 +496,17 @@ class Leases(Part):
         return [lease for lease in map(self.view, longest) if lease is not None]
 
     def held_by(self, session: str) -> list[tuple[Lease, int]]:
+        """Return the leases that a session holds, each with its fencing token, sorted by name."""
         held = sorted(self.held.get(session, {}).items())
         views = ((self.view(key), token) for key, token in held)
         return [(lease, token) for lease, token in views if lease is not None]
 
     def is_current(self, tenant: str, name: str, token: int) -> bool:
         lease = self.table.get((tenant, name))
-        holder = None if lease is None else _holder(lease, token)
-        return lease is not None and holder is not None and not self._killed_by(lease, holder)
+        if lease is None:
+            return False
+        holder = _holder(lease, token)
+        return holder is not None and not self._killed_by(lease, holder)
 
     def current_facts(self, tenant: str, name: str) -> tuple[tuple[str, str], ...]:
         """Return the lease's current holder and fencing token, to include in the rejection of a wrong token."""
@@ -525,24 +533,28 @@ class Leases(Part):
     def killed_by(self, key: LeaseKey, holder: Holder) -> str:
         """Return the id of the kill that makes a holder's fencing token stale, or "" if there is none."""
         lease = self.table.get(key)
-        # The latest kill decides: that of the lease itself, or else that of the tenant or the fleet.
+        # A floor is the epoch of a scope's last kill. Report the lease's own kill only if it came after the last kill
+        # of the tenant or the fleet.
         if lease is not None and lease.kill_floor > self._switches.floor(lease.tenant):
             return self._switches.killed_at(lease.kill_floor, holder.kill_epoch)
-        return self._switches.killed_by(key[0], holder.kill_epoch)
+        tenant, _ = key
+        return self._switches.killed_by(tenant, holder.kill_epoch)
 
     def _check_kill(self, key: LeaseKey) -> Rejected | None:
         """Return a rejection if the fleet, the tenant or the lease is killed. A job of the same name does not count."""
         tenant, name = key
         has_own_switch = self._switches.of_lease(tenant, name) is not None
+        # With the name "", only the switches of the tenant and the fleet are checked.
         return self._switches.check_kill(tenant, name if has_own_switch else "")
 
     def accepts_switch(self, key: LeaseKey) -> bool:
-        """Return whether a name is known as a lease, so that a switch for it is no typing error."""
+        """Return whether the name belongs to a current or recently held lease, so that a switch can be set on it."""
         if not self._context.has(Feature.LEASE_SWITCHES):
             return False
         if key in self.table or self._switches.of_lease(*key) is not None:
             return True
-        # A leader that keeps failing has no row between its terms, and an operator must be able to stop it.
+        # A lease has no row while nobody holds it, such as between the crashes of its holder. An operator must still be
+        # able to stop that lease, so search the recent events for its release or expiry.
         history = self._context.history
         recent = history.events_from(history.first_revision(), self._context.limits.events_max)
         tenant, name = key

@@ -180,9 +180,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
 
     @property
     def needs_lookup(self) -> bool:
-        """True if the effect is retryable although it may have happened, because its caller can find that out."""
-        may_have_happened = self.effect is not None and not self.effect.rejected
-        return self.state is RecordState.RETRYABLE and self.owner_loss is OwnerLoss.RETRY and may_have_happened
+        """True if an earlier attempt may have caused this retryable effect, so the next one must look it up first."""
+        if self.effect is None or self.effect.rejected:  # A clearly rejected effect cannot have happened.
+            return False
+        return self.state is RecordState.RETRYABLE and self.owner_loss is OwnerLoss.RETRY
 
     @property
     def holds_whole_path(self) -> bool:
@@ -191,12 +192,16 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     @property
     def lacks_result(self) -> bool:
         """True if the work is done and its result is unknown. An empty result from the owner is a result."""
-        if self.state is not RecordState.COMPLETED or self.result or self.holds_whole_path:
+        if self.state is not RecordState.COMPLETED or self.result:
             return False
-        # An operator gave no result, or the error explains why the result was not kept.
-        if self.resolved or self.error:
+        if self.holds_whole_path:  # This record is a question to an operator, and never has a result.
+            return False
+        if self.resolved:  # An operator has completed the record without giving a result.
             return True
-        # ``resolved`` is unset before REPAIRS. But only an operator or a late outcome can have ended a doubt.
+        if self.error:  # The error explains why the result was not kept.
+            return True
+        # Records from before REPAIRS lack ``resolved``, so infer it: unless the owner has reported late, only an
+        # operator can have completed a record that was in doubt.
         was_in_doubt = self.effect is not None and self.effect.stopped_ms > 0
         return was_in_doubt and not self.late
 
@@ -335,7 +340,7 @@ class Records(Part):
         return RecordBegun(outcome=BeginOutcome.NEW, attempt=record.attempt, owner=record.owner, revision=revision)
 
     def add_trigger_key(self, key: str, fingerprint: bytes, occurrence: ProgressKey) -> Rejected | None:
-        """Store an unused key as that of the trigger that is about to create ``occurrence``."""
+        """Store a trigger's unused key, so that a repeat finds ``occurrence``. Reject a key that does not fit."""
         tenant = occurrence[0]
         self._current(tenant, key)  # removes an expired record
         record = Record(
@@ -397,15 +402,17 @@ class Records(Part):
             self._put(record)
             return self.answer_from(record)
 
-        if record.effect is not None:
-            if begun.outcome is BeginOutcome.NEW:
-                effect = _inherit(effect, record.effect)
-            elif record.state in _AWAITING_OUTCOME:
-                # The run has started no attempt, so only note that it has reached the effect.
-                effect = _inherit(replace(record.effect, run=effect.run), record.effect)
-            else:
-                return begun  # The run only reuses a known outcome, so the link stays as it is.
-        self._put(replace(record, effect=effect))
+        earlier = record.effect
+        if earlier is None:
+            linked = effect
+        elif begun.outcome is BeginOutcome.NEW:
+            linked = _inherit(effect, earlier)
+        elif record.state in _AWAITING_OUTCOME:
+            # The run has started no attempt, so only note that it has reached the effect.
+            linked = _inherit(replace(earlier, run=effect.run), earlier)
+        else:
+            return begun  # The run only reuses a known outcome, so the link stays as it is.
+        self._put(replace(record, effect=linked))
         return begun
 
     def put_in_doubt(self, tenant: str, key: str, error: str) -> RecordBegun:
@@ -452,18 +459,22 @@ class Records(Part):
             ended = self._with_outcome(record, RecordState.UNKNOWN, error=command.error)
             return Done(revision=self._store_report(ended, command, "in doubt"))
 
-        state = RecordState.RETRYABLE if command.retryable else RecordState.FAILED
+        if not command.retryable:
+            ended = self._with_outcome(record, RecordState.FAILED, error=command.error)
+            return Done(revision=self._store_report(ended, command, "final"))
+
         # ``rejected`` states that no attempt can have happened, so the next one need not look the effect up.
-        if command.retryable and command.rejected and record.effect is not None:
+        if command.rejected and record.effect is not None:
             record = replace(record, effect=replace(record.effect, rejected=True))
-        ended = self._with_outcome(record, state, error=command.error)
-        return Done(revision=self._store_report(ended, command, "retryable" if command.retryable else "final"))
+        ended = self._with_outcome(record, RecordState.RETRYABLE, error=command.error)
+        return Done(revision=self._store_report(ended, command, "retryable"))
 
     def _store_report(self, ended: Record, command: CompleteRecord | FailRecord, cause: str = "") -> int:
         """Store the outcome that the owner has reported, and return the revision of its event."""
-        self._put(replace(ended, late=True) if command.lost_session else ended)
+        is_late = bool(command.lost_session)
+        self._put(replace(ended, late=True) if is_late else ended)
         kind = Kind.RECORD_COMPLETED if ended.state is RecordState.COMPLETED else Kind.RECORD_FAILED
-        return self._emit(kind, ended, cause=cause, reason=LATE if command.lost_session else "")
+        return self._emit(kind, ended, cause=cause, reason=LATE if is_late else "")
 
     def resolve(self, command: ResolveRecord) -> Done | Rejected:
         """Apply an operator's decision: forget the record, add its missing result, or give it an outcome."""
@@ -486,6 +497,7 @@ class Records(Part):
             return reject(Reason.RECORD_NOT_RUNNING, message, state=record.state.name)
 
         ended = self._with_resolution(record, command)
+        # ``resolved`` marks an outcome that an operator has given. The field exists only with REPAIRS.
         return self._store_resolution(replace(ended, resolved=can_repair), command)
 
     def _with_resolution(self, record: Record, command: ResolveRecord) -> Record:
@@ -503,11 +515,12 @@ class Records(Part):
 
         if state is not RecordState.COMPLETED:
             return self._with_outcome(record, state, error=command.error)
-        if record.holds_whole_path:  # It is no effect, so it has no result.
+        if record.holds_whole_path:  # This record is a question to an operator, and never has a result.
             return self._with_outcome(record, state)
         earlier = self.stood_for(record)
         if not command.result and earlier is not None and earlier.state is RecordState.COMPLETED:
-            # The operator states that both are the same work, so the handler continues with the earlier result.
+            # The record was held because it may repeat ``earlier``. Completing it without a result confirms that both
+            # are the same work, so the handler continues with the earlier result.
             return self._with_outcome(record, state, result=earlier.result, error=earlier.error)
         return self._with_outcome(record, state, result=command.result)
 
@@ -533,6 +546,7 @@ class Records(Part):
     # ---- expiry and cleanup --------------------------------------------------------------------------------------
 
     def end_session(self, ended: EndedSession) -> None:
+        """End the session's running attempts. Each record's policy decides whether it becomes retryable or unknown."""
         for key in sorted(self._running.get(ended.session, {})):
             record = self.table[key]
             retry = record.owner_loss is OwnerLoss.RETRY
@@ -601,8 +615,11 @@ class Records(Part):
     def _is_retained(self, record: Record) -> bool:
         """Return whether an occurrence still needs the record, as an effect or a trigger's key, despite its expiry."""
         if record.effect is None:
+            # A trigger's key lasts as long as the occurrence that it created. Other records have no ``triggered``.
             return record.triggered in self.occurrences
-        return record.effect.occurrence in self.retained or any(each.needs(record) for each in self.followers)
+        if record.effect.occurrence in self.retained:  # The occurrence may run again.
+            return True
+        return any(follower.needs(record) for follower in self.followers)
 
     def effects(self, occurrence: ProgressKey) -> list[Record]:
         return [self.table[key] for key in self._effects.get(occurrence, ())]
@@ -630,9 +647,9 @@ class Records(Part):
         return occurrence in self._decorated
 
     def require_path(self, effects: list[Record], *, after_loss: bool = False) -> None:
-        """Make later attempts reach each of these effects, as if it were decorated and had no key.
+        """Add effects to the recorded path, so that later attempts must reach them before they start a new effect.
 
-        A hold that was settled as the same work becomes such an effect too. The answer was about the old step results.
+        ``after_loss`` states that the effects may depend on a step result that is gone.
         """
         for record in effects:
             assert record.effect is not None
@@ -640,11 +657,13 @@ class Records(Part):
                 continue
             placement = _as_required(record.effect.placement, after_loss=after_loss)
             if record.state is RecordState.COMPLETED:
+                # An operator may have confirmed that this effect is the same work as an earlier one. That answer was
+                # based on the old step results, so the effect now stands for itself.
                 placement = replace(placement, stands_for="")
             self._put(replace(record, effect=replace(record.effect, placement=placement)))
 
     def stood_for(self, record: Record) -> Record | None:
-        """Return the earlier effect that a record stands for. It must belong to the same occurrence."""
+        """Return the earlier effect of the same occurrence that a held effect may repeat, or None."""
         if record.effect is None:
             return None
         key = (record.tenant, record.effect.placement.stands_for)
@@ -741,11 +760,15 @@ class Records(Part):
     def _check_capacity(self, record: Record, extra: int = 0) -> Rejected | None:
         """Return a rejection if storing the record would exceed the byte limit, even after removing expired records."""
         before = self.table.get((record.tenant, record.key))
-        growth = _size(record) + extra - (_size(before) if before is not None else 0)
-        while (refusal := self._bytes.refusal(record.tenant, growth)) is not None:
-            if not self._forget_first():
+        replaced_size = 0 if before is None else _size(before)
+        growth = _size(record) + extra - replaced_size
+        while True:
+            refusal = self._bytes.refusal(record.tenant, growth)
+            if refusal is None:
+                return None
+            found_expired_record = self._forget_first()
+            if not found_expired_record:
                 return refusal
-        return None
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
@@ -813,9 +836,10 @@ def outcome_of(record: Record) -> BeginOutcome:
 
 
 def _inherit(effect: Effect, earlier: Effect) -> Effect:
-    """Return a record's new link to its occurrence, with the facts that outlast an attempt."""
-    # An operator's acceptance of a new path lasts until the effect is held again.
-    if earlier.cleared and not effect.placement.stands_for:
+    """Return ``effect`` with the facts of ``earlier``, the record's previous link, that outlast an attempt."""
+    # ``cleared`` means that an operator has accepted a new path. A new hold of the effect needs a new acceptance.
+    is_held_again = bool(effect.placement.stands_for)
+    if earlier.cleared and not is_held_again:
         effect = replace(effect, cleared=True)
     # The effect may still depend on a lost step result, so later attempts must still reach it (steps.py).
     if earlier.placement.after_loss:
@@ -828,8 +852,10 @@ def _inherit(effect: Effect, earlier: Effect) -> Effect:
 def _is_new_path_accepted(record: Record, effect: Effect, command: ResolveRecord) -> bool:
     """Return whether the occurrence may leave its recorded path after an operator's decision about the record."""
     if record.holds_whole_path:
+        # The record itself asks for permission to leave the path, and only FAILED declines.
         return command.resolution is not Resolution.FAILED
     if command.resolution is Resolution.RETRY and effect.placement.stands_for:
+        # The effect was held because it may repeat an earlier one. The operator lets it run, and may accept the path.
         return command.new_path
     return effect.cleared  # The decision is not about the path.
 

@@ -178,8 +178,10 @@ class Requests(Part):
                 self.used[key.tenant] -= 1
 
     def remove_expired(self, *, is_tick: bool) -> None:
-        while self._queue and self._drop_oldest(self._context.limits.request_retention_ms):
-            pass
+        while self._queue:
+            was_expired = self._drop_oldest(self._context.limits.request_retention_ms)
+            if not was_expired:
+                return
 
     def end_session(self, ended: EndedSession) -> None:
         session = ended.session
@@ -219,5 +221,6 @@ class Requests(Part):
         if self._context.now_ms - self.unary[oldest].answered_ms < age_min_ms:
             return False
         del self.unary[oldest], self._queue[oldest]
-        self.used[oldest[0]] -= 1
+        tenant, _ = oldest
+        self.used[tenant] -= 1
         return True

@@ -89,21 +89,22 @@ class StepSpace:
             del self._by_size[tenant]
 
     def check_job(self, tenant: str, job: str, growth: int) -> Rejected | None:
-        """Return a rejection if a job may not grow, whatever is evicted."""
+        """Return a rejection if the job's steps cannot grow, even after evicting those of all ended occurrences."""
         if growth <= 0 or not self._context.has(Feature.STEP_EVICTION):
             return None
         used = self._sizes.get((tenant, Need.RUN, job), 0)
         what = f"unfinished work has {self._unfinished.total} bytes of steps, of which this job has {used}"
-        # Ask for the headroom too, so that one job cannot take all the space that other jobs' runs need.
-        return self._unfinished.refusal(tenant, growth + used // HEADROOM_PART, what)
+        # The more a job uses, the more space it must leave free, so that it cannot crowd out the runs of other jobs.
+        headroom = used // HEADROOM_PART
+        return self._unfinished.refusal(tenant, growth + headroom, what)
 
     def next_to_evict(self, tenant: str, growth: int) -> ProgressKey | None:
         """Return the occurrence whose steps give way next, or None if ``growth`` fits or no steps may be evicted."""
         largest = self.bytes.tenant_to_evict(tenant, growth)
-        used = self.bytes.used
-        if not largest:
+        if not largest:  # The growth fits.
             return None
 
+        used = self.bytes.used
         may_evict_needed_steps = self._context.has(Feature.STEP_EVICTION)
         if may_evict_needed_steps and largest != tenant:
             # The largest user may have only unfinished work, so take the largest that has steps to give.
@@ -114,6 +115,7 @@ class StepSpace:
             has_evictable_steps = owner in self._by_size
             if not has_evictable_steps or used[owner] < used.get(tenant, 0):
                 continue
+            # The owner's first group has the lowest need, and among those the largest size.
             need, _, job = next(iter(self._by_size[owner]))
             if need is Need.NONE or may_evict_needed_steps:
                 _, oldest = next(iter(self._by_age[owner, need, job]))

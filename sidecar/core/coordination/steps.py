@@ -62,6 +62,7 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
             return True
         # An effect that was in doubt stopped running before its record got an outcome.
         stopped_ms = record.effect.stopped_ms or record.ended_ms
+        # Within one millisecond, the revisions give the order.
         return (self.ended_ms, self.revision) <= (stopped_ms, record.effect.ended_revision)
 
 
@@ -133,16 +134,20 @@ class Steps(Part):
         if before is not None and before.result == page.result:
             return None
 
-        replaced = [] if before is None else [before]
         if page.page == 1:
             replaced = list(pages.values())
+        elif before is not None:
+            replaced = [before]
+        else:
+            replaced = []
         growth = _size(page) - sum(map(_size, replaced))
         if growth > 0:
             refusal = self._free_space(page.occurrence, growth)
             if refusal is not None:
                 return refusal
 
-        # The page inherits the time of those that it replaces, because the effects since then depend on it.
+        # The page keeps the time of the oldest page that it replaces. If the journal is evicted, that time decides
+        # which effects may have depended on it.
         page = replace(page, revision=self._context.revision + 1)
         first = _first_saved([page, *replaced])
         self._remove(replaced)
@@ -171,16 +176,21 @@ class Steps(Part):
         return len(steps)
 
     def _require_effects_after(self, lost: StoredStep) -> None:
-        """Make later attempts reach the effects that another result of the lost step could make them repeat."""
+        """Protect an occurrence's effects from repeats, after the result of the step ``lost`` is gone.
+
+        The step will run again and may return another result. The same work could then look like a new effect, so later
+        attempts must reach the recorded effects first.
+        """
         has_steps = bool(self.of(lost.occurrence))
         for record in self._records.effects(lost.occurrence):
             assert record.effect is not None
             placement = record.effect.placement
-            # Only clients know which call an effect is inside of, and older ones do not even report that it is.
+            # Only clients can tell which call ``inside`` names, so assume that it is the lost step.
             may_be_inside_step = bool(placement.inside) and has_steps
             if lost.precedes(record) or may_be_inside_step:
                 self._records.require_path([record], after_loss=self._context.has(Feature.LOST_ANSWERS))
-            elif not placement.key_definition:  # Of the effects before the step, only keyed ones are spared.
+            elif not placement.key_definition:
+                # The effect finished before the step, but has no key that identifies its work.
                 self._records.require_path([record])
 
     def set_need(self, occurrence: ProgressKey, need: Need) -> None:
@@ -224,10 +234,7 @@ class Steps(Part):
         before = self.losses.get(occurrence)
         count = len(steps)
         names = [step.name or "unnamed" for step in steps]
-        # Add to a run's loss only within that run, or at an eviction. A later run has repeated the steps that were lost
-        # before it, so they are not counted twice.
-        is_eviction = not run
-        if before is not None and before.run and (is_eviction or run == before.run):
+        if before is not None and _is_still_lost(before, run):
             count += before.count
             names = [*before.names, *names]
         distinct = tuple(dict.fromkeys(names))
@@ -257,6 +264,15 @@ class Steps(Part):
 
     def _table_for(self, step: StoredStep) -> dict[ProgressKey, dict[str, StoredStep]]:
         return self._journals if step.page else self._table
+
+
+def _is_still_lost(earlier: Loss, run: str) -> bool:
+    """Return whether an earlier loss adds to a new loss of ``run``. Run "" stands for an eviction."""
+    if not earlier.run:
+        return False  # The occurrence has run since that eviction, and has repeated the evicted steps.
+    is_eviction = not run
+    # A later run has repeated the steps that an earlier run could not store.
+    return is_eviction or run == earlier.run
 
 
 def _first_saved(steps: list[StoredStep]) -> StoredStep:

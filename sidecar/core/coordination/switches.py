@@ -95,11 +95,14 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     def describe_setter(self, level: int) -> str:
         """Name the switch's author in a rejection."""
-        return describe_author(self.identity, self.actor) if self.identity and level >= Feature.AUTHORS else self.actor
+        if self.identity and level >= Feature.AUTHORS:
+            return describe_author(self.identity, self.actor)
+        return self.actor
 
     def may_be_ended_by(self, identity: str, role: Role) -> bool:
         """Return whether a caller may clear or replace this switch."""
         is_own = role is self.role and identity == self.identity
+        # Ending another caller's switch needs the role that set it, and at least that of an operator.
         return is_own or role >= max(self.role, Role.OPERATOR)
 
     def is_overridden(self, despite_pause: bool) -> bool:
@@ -370,7 +373,9 @@ class Switches(Part):
     def check_kill(self, tenant: str, job: str = "") -> Rejected | None:
         """Return a rejection if a kill switch covers the job. Job "" means the whole tenant."""
         row = self.effective(tenant, job)
-        return switched_off(row, self._context.level) if row is not None and row.mode is SwitchMode.KILL else None
+        if row is None or row.mode is not SwitchMode.KILL:
+            return None
+        return switched_off(row, self._context.level)
 
     def floor(self, tenant: str) -> int:
         """Return the kill epoch (the kill counter's value) at the last kill of the tenant or the fleet.
@@ -384,9 +389,12 @@ class Switches(Part):
         return self.killed_at(self.floor(tenant), kill_epoch)
 
     def killed_at(self, floor: int, kill_epoch: int) -> str:
-        """Return the id of the kill that set ``floor``, or "" if ``kill_epoch`` is not below it."""
+        """Return the id of the kill of epoch ``floor``, or "" if a fencing token of ``kill_epoch`` is still valid."""
+        was_issued_after_kill = kill_epoch >= floor
+        if was_issued_after_kill:
+            return ""
         # An old kill may have been evicted from the table. Its epoch then stands in for its id.
-        return "" if kill_epoch >= floor else self._kills.get(floor, f"epoch {floor}")
+        return self._kills.get(floor, f"epoch {floor}")
 
     def concerning(self, tenant: str) -> list[Switch]:
         """Return the active switches of the fleet, of the tenant, and of the tenant's jobs (by name), in that order."""
@@ -451,6 +459,7 @@ class Switches(Part):
         return chosen
 
     def _older_than(self, after: str) -> Iterator[Switch]:
+        """Yield the switches that were set before the switch ``after``, newest first. Yield all if it is empty."""
         end = bisect_left(self._numbers, _number(after)) if after else len(self._numbers)
         for index in reversed(range(end)):
             yield self.table[f"k{self._numbers[index]}"]
@@ -548,11 +557,15 @@ class Switches(Part):
 
 def switched_off(row: Switch, level: int) -> Rejected:
     """Build the rejection for a command that an active switch forbids."""
-    named = f"{'lease' if row.of_lease else 'job'} {row.job}"
-    whole = {"fleet": "the whole fleet", "tenant": f"tenant {row.tenant}", "job": named}[row.scope]
+    if row.job:
+        subject = f"lease {row.job}" if row.of_lease else f"job {row.job}"
+    elif row.tenant:
+        subject = f"tenant {row.tenant}"
+    else:
+        subject = "the whole fleet"
     return reject(
         Reason.SWITCHED_OFF,
-        f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",
+        f"{subject} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",
         switch_id=row.switch,
         scope=row.scope,
         mode=row.mode.name.lower(),

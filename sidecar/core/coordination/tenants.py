@@ -65,8 +65,13 @@ QUOTA_KINDS = (*KINDS, REQUESTS, WATCHES, OBSERVERS, EVENTS, NOTIFICATIONS_KIND)
 
 
 def fits_reserve(limit: int, total: int, used: int) -> bool:
-    """Return whether a tenant may grow to ``used`` in the reserve, if all tenants then use ``total`` of ``limit``."""
-    reserve_left = limit // RESERVE_PART - (total - limit)
+    """Return whether a tenant is small enough for the reserve beyond ``limit``.
+
+    ``used`` is the tenant's usage and ``total`` that of all tenants. Both include the requested growth.
+    """
+    reserve = limit // RESERVE_PART
+    reserve_used = total - limit
+    reserve_left = reserve - reserve_used
     return used * RESERVE_PART <= reserve_left
 
 
@@ -103,7 +108,9 @@ class Usage:
 
     @property
     def limit(self) -> int:
-        limit: int = FIXED_LIMITS.get(self.limit_name) or getattr(self._tenants.limits, self.limit_name)
+        if self.limit_name in FIXED_LIMITS:
+            return FIXED_LIMITS[self.limit_name]
+        limit: int = getattr(self._tenants.limits, self.limit_name)
         return limit
 
     def copy(self) -> Usage:
@@ -153,6 +160,7 @@ class Usage:
         total = self.total + growth + beside
         if total <= limit:
             return True
+        # The cluster's limit is exceeded, so only the reserve for small tenants is left.
         return self._tenants.fairness_enabled and fits_reserve(limit, total, used)
 
     def refusal_of(self, growths: Mapping[str, int]) -> Rejected | None:

@@ -103,6 +103,7 @@ class Gates(Part, StartChecks):
 
         budget_name = job.spec.budget
         if budget_name and not self._budgets.keys_for_name(job.tenant, budget_name):
+            # The job waits for its missing budget, because a mistyped name must not remove a spending cap.
             self._occurrences.set_aside(row, Wait(budget=(job.tenant, budget_name)), self._start_by_ms(row, job))
             self._blocked_jobs.on_budget_blocked(job, row, None)
             return None
@@ -112,14 +113,7 @@ class Gates(Part, StartChecks):
         if not allowance.budgets:
             return NO_ALLOWANCE if cap == UNCAPPED else Allowance(cap=cap)
 
-        # Reserve the job's estimate. If a budget stopped the last attempt, the need that it reported applies instead.
-        wanted = allowance.granted.at_least(row.needed)
-        if self._context.has(Feature.EXACT_NEEDS):
-            wanted = row.needed.filled_from(wanted)
-        if row.may_exceed:
-            wanted = row.needed  # An approval covers only the amount that was requested.
-        granted = wanted.at_most(cap)
-
+        granted = self._amount_to_reserve(row, estimate=allowance.granted).at_most(cap)
         # Even a run that reserves nothing may need its budgets to have something left.
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
         enforced_budgets = (key for key in allowance.budgets if key not in row.may_exceed)
@@ -129,7 +123,16 @@ class Gates(Part, StartChecks):
         self._stop(row, job, shortage, Wait(budget=shortage.budget.key, need=need, spent=shortage.is_spent))
         return None
 
+    def _amount_to_reserve(self, row: Occurrence, estimate: Cost) -> Cost:
+        """Return the need that the last attempt reported when a budget stopped it, or else the job's estimate."""
+        if row.may_exceed:
+            return row.needed  # An approval to exceed a budget covers only the amount that was requested.
+        if self._context.has(Feature.EXACT_NEEDS):
+            return row.needed.filled_from(estimate)
+        return estimate.at_least(row.needed)
+
     def _fail_over_cap(self, row: Occurrence, job: Job, unit: Unit) -> None:
+        """Fail an occurrence that has used up its job's cap, and note whether an unconfirmed cost is the cause."""
         booked = total(each.booked for each in self._costs.unconfirmed_of(row))
         error = run_caps.describe_exhaustion(unit, job.spec, row, booked)
         if self._context.has(Feature.CAP_CAUSES):
@@ -242,17 +245,18 @@ class Gates(Part, StartChecks):
                 seen = budget.seen_by(tenant)
                 left[tenant] = seen.remaining(), seen.remaining(self._budgets.reserved(key))
             unspent, free = left[tenant]
-            # Resume the occurrence if its cost now fits into the budget. Also resume it if it waited for a spent budget
-            # that is now only reserved by other runs, or the reverse. These two cases have different rules, so
-            # ``admit`` must decide again.
+            if waiter.wait.need.fits(free):
+                return True
+            # A budget that is spent and one that is only reserved by other runs have different rules. If the budget has
+            # changed from one case to the other, ``admit`` must decide again.
             is_spent = not waiter.wait.need.fits(unspent)
-            return waiter.wait.need.fits(free) or is_spent != waiter.wait.spent
+            return is_spent != waiter.wait.spent
 
         # Starts only reduce what is free, so once a waiter stays, the rest of its queue stays too.
         # A queue has the waiters with the same tenant and need. It is copied, because a resumed waiter leaves it.
         queues = self._occurrences.budget_waiters[key].values()
-        fronts = [takewhile(resumes, queue.copy()) for queue in queues if resumes(queue[0])]
-        for waiter in heapq.merge(*fronts):
+        candidates_by_queue = [takewhile(resumes, queue.copy()) for queue in queues if resumes(queue[0])]
+        for waiter in heapq.merge(*candidates_by_queue):
             # Check again, because the merge reads ahead of the starts.
             if resumes(waiter):
                 self._occurrences.resume(self._occurrences.table[waiter.key])

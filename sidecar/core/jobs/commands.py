@@ -51,7 +51,8 @@ class ApplyJobs(Command, frozen=True, tag=40):
     def problem(self) -> str | None:
         if not 1 <= len(self.jobs) <= bounds.APPLY_JOBS_MAX:
             return f"jobs must be 1 to {bounds.APPLY_JOBS_MAX}"
-        if len({(job.tenant, job.name): None for job in self.jobs}) < len(self.jobs):
+        distinct_jobs = dict.fromkeys((job.tenant, job.name) for job in self.jobs)
+        if len(distinct_jobs) < len(self.jobs):
             return "a job may be named once only"
         for job in self.jobs:
             if not bounds.fits(job.tenant, 1, bounds.TENANT_BYTES_MAX):
@@ -331,7 +332,9 @@ class RetryOccurrence(Command, frozen=True, tag=49):
 
 
 def _definition_problem(job: JobDefinition) -> str | None:
-    if found := job_name_problem(job.name) or specification_problem(job.spec):
+    if found := job_name_problem(job.name):
+        return found
+    if found := specification_problem(job.spec):
         return found
     if not -1 <= job.expected_revision <= bounds.COUNT_MAX:
         return "expected_revision must be -1 or more"

@@ -42,8 +42,11 @@ def count_in_a_row(row: Occurrence, command: FailRun, now_ms: int) -> Occurrence
 
 
 def outage_left_ms(row: Occurrence, deadline_ms: int, began_ms: int, now_ms: int) -> int:
-    """Return how much longer the occurrence may wait for a provider. Its last attempt started at ``began_ms``."""
-    since_ms = _outage_since_ms(row) or now_ms
+    """Return how much longer the occurrence may wait for a failing model provider.
+
+    ``deadline_ms`` is the longest wait for one outage, and ``began_ms`` is when the last attempt started.
+    """
+    since_ms = _outage_since_ms(row) or now_ms  # Without an earlier failure, the outage starts now.
     left_ms = since_ms + deadline_ms - now_ms
     # The occurrence's own deadline counts too, unless it had passed before the attempt started.
     own_left_ms = row.start_by_ms - began_ms
@@ -51,7 +54,8 @@ def outage_left_ms(row: Occurrence, deadline_ms: int, began_ms: int, now_ms: int
 
 
 def _outage_since_ms(row: Occurrence) -> int:
-    """Return when the provider's current outage started, or 0. Progress ends the deferrals in a row, and the outage."""
+    """Return when the provider's current outage started, or 0 if there is none."""
+    # Progress ends an outage, but resets only ``deferrals_in_a_row``, so the stored time can be outdated.
     return row.outage_since_ms if row.deferrals_in_a_row else 0
 
 
@@ -60,7 +64,8 @@ def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, leve
     requested_ms = command.retry_after_ms
     # A budget stop is no consecutive deferral, so its requested delay does not grow.
     if not backs_off(command, level):
-        return max(requested_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
+        wanted_ms = requested_ms or backoff_ms(retry, row, step=row.postponed)
+        return max(wanted_ms, DELAY_MIN_MS)
 
     wanted_ms = _grown_delay_ms(row, retry, command)
     if wanted_ms >= left_ms:

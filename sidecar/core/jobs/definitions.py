@@ -171,7 +171,9 @@ class Definitions(Part):
         return Definition(tenant=key[0], name=key[1], number=number, spec=spec, edited=tuple(edited))
 
     def _next_number(self, key: Key) -> int:
-        return max(self._tombstones.last_number(key), max(self._known.get(key, {}), default=0)) + 1
+        last_deleted = self._tombstones.last_number(key)
+        last_known = max(self._known.get(key, {}), default=0)
+        return max(last_deleted, last_known) + 1
 
     def _apply_definition(self, key: Key, newest: SessionDefinition, definition: Definition) -> JobsApplied | Rejected:
         """Update the job with the fields that the newest definition has changed."""
@@ -199,9 +201,11 @@ class Definitions(Part):
         """Return the specification that an existing job gets from a definition."""
         key = (job.tenant, job.name)
         spec = definition.spec
-        # The schedule has a relative time such as "in 90 seconds", which became an absolute time when this definition
-        # was first applied. Keep that absolute time, so that the 90 seconds do not start again.
-        if definition.counts and spec.schedule.after_ms >= 0:
+        is_already_active = definition.counts
+        has_relative_time = spec.schedule.after_ms >= 0
+        if is_already_active and has_relative_time:
+            # A time such as "in 90 seconds" became an absolute time when this definition was first applied. Keep that
+            # absolute time, so that the 90 seconds do not start again.
             spec = replace(spec, schedule=job.spec.schedule)
         if replaces:
             return spec
@@ -291,7 +295,11 @@ class Definitions(Part):
 
     def _update_pending(self, key: Key) -> None:
         """Mark the job as pending if its newest definition is not active yet, and unmark it otherwise."""
-        if key in self._definers and not self._known[key][self._newest(key).number].counts:
+        is_pending = False
+        if key in self._definers:
+            newest = self._known[key][self._newest(key).number]
+            is_pending = not newest.counts  # ``counts`` marks the active definition.
+        if is_pending:
             self._waiting[key] = None
         else:
             self._waiting.pop(key, None)
@@ -342,8 +350,10 @@ def _merge(base: JobSpec, present: JobSpec, new: JobSpec, edited: tuple[str, ...
 
 
 def _with_changes(base: S, present: S, new: S, edited: tuple[str, ...], prefix: str = "") -> S:
-    """Merge one struct as ``_merge`` describes, without validation. ``prefix`` is its path, such as "retry."."""
-    # This is a three-way merge: the differences from ``base`` to ``new`` are applied to ``present``.
+    """Return ``present`` with the changes from ``base`` to ``new``, except those of the ``edited`` fields.
+
+    ``prefix`` is the path of a nested struct as ``edited`` spells it, such as "retry.".
+    """
     changes: dict[str, Any] = {}
     for name in base.__struct_fields__:
         was = getattr(base, name)

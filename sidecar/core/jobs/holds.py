@@ -85,6 +85,7 @@ class Holds(Part):
         step = self._occurrences.new_timeline_entry("resolved", row.attempt, cause=cause, actor=actor, reason=reason)
         row = replace(row, held=False, cancelled_for="", steps=append_to_timeline(row.steps, step))
         key = (row.tenant, row.job)
+        # The occurrence no longer counts among the job's unknown outcomes.
         self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
 
         if state is OccurrenceState.RETRYING:
@@ -118,7 +119,8 @@ class Holds(Part):
             # ``cancelled_for`` is the reason of a cancellation that had to wait for the doubts.
             if row.cancelled_for or job is None:
                 self._leave_unknown(row, OccurrenceState.CANCELLED, row.cancelled_for or Why.JOB_DELETED, actor, reason)
-            elif self._check_repeat(row):
+            elif self._check_repeat(row) is not None:
+                # Another occurrence of the same due time, such as a backfill, may have done the work.
                 self._leave_unknown(row, OccurrenceState.CANCELLED, reasons.write(Why.REPEAT), actor, reason)
             elif job.spec.delivery is Delivery.AT_MOST_ONCE:
                 # Here and under a kill, the occurrence stays held, and its new reason tells the operator why.

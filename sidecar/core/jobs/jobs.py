@@ -126,12 +126,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     @property
     def is_over(self) -> bool:
         """True if the job will not be due again and may be deleted automatically."""
-        return (
-            self.spec.remove_when_over
-            and not self.next_due_ms
-            and self.spec.schedule.kind is not ScheduleKind.MANUAL
-            and self.unapproved is None
-        )
+        if not self.spec.remove_when_over or self.next_due_ms:
+            return False
+        if self.spec.schedule.kind is ScheduleKind.MANUAL:  # A manual job is never due, but can always be triggered.
+            return False
+        # A job with an unapproved change stays, or an agent could bypass the approval by creating it again.
+        return self.unapproved is None
 
 
 class JobRevision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -165,6 +165,7 @@ class RevisionRows:
         return sum(map(len, self._of_jobs))
 
     def __iter__(self) -> Iterator[JobRevision]:
+        # The job's own row holds its current specification, so a placeholder saves storing that twice.
         for *earlier, present in self._of_jobs:
             yield from earlier
             yield present if self._repeat_spec else replace(present, spec=SAME_AS_JOB)
@@ -282,10 +283,11 @@ class Jobs(Part):
         definitions = [self._resolve(definition, by) for definition in command.jobs]
         for definition in definitions:
             job = self.table.get((definition.tenant, definition.name))
-            refusal = self._check_definition(definition, by)
-            if refusal is None and job is not None:
-                refusal = self._reject_if_behind(job, definition.spec.schedule)
-            if refusal is not None:
+            if refusal := self._check_definition(definition, by):
+                return refusal
+            if job is None:
+                continue
+            if refusal := self._reject_if_behind(job, definition.spec.schedule):
                 return refusal
         refusal = self._check_capacity(definitions, self._rows, self._bytes, self._callbacks.remove_job_if_idle)
         if refusal is not None:
@@ -294,7 +296,8 @@ class Jobs(Part):
         applied = tuple(self._apply(definition, command, identity) for definition in definitions)
         for definition in definitions:
             key = (definition.tenant, definition.name)
-            # The source decides which jobs an operator's prune deletes, so it is protected too.
+            # ``source`` is the job's file, which decides whether an operator's prune deletes the job. So an agent
+            # cannot change the source of a protected job.
             is_locked = definition.spec.protected and protection.is_agent(by)
             if definition.source and not is_locked:
                 self.table[key] = replace(self.table[key], source=definition.source)
@@ -361,9 +364,11 @@ class Jobs(Part):
     def _with_absolute_time(self, definition: JobDefinition) -> JobDefinition:
         """Convert a relative one-shot time (``after_ms``) to an absolute time, counted from this log entry."""
         schedule = definition.spec.schedule
-        if schedule.after_ms < 0:
+        is_relative = schedule.after_ms >= 0
+        if not is_relative:
             return definition
-        dated = replace(schedule, at_ms=max(1, self._context.stamp.wall_ms + schedule.after_ms), after_ms=-1)
+        at_ms = max(1, self._context.stamp.wall_ms + schedule.after_ms)  # 0 would mean that no time is set.
+        dated = replace(schedule, at_ms=at_ms, after_ms=-1)
         return replace(definition, spec=replace(definition.spec, schedule=dated))
 
     def _check_revision(self, definition: JobDefinition) -> Rejected | None:
@@ -432,7 +437,8 @@ class Jobs(Part):
         if has_just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
             return at_ms - 1  # so that the one-shot time is still due
         # Never move back, even if the clock has, or a settled time could become due again.
-        return max(0 if job is None else job.settled_ms, wall_ms)
+        settled_before_ms = 0 if job is None else job.settled_ms
+        return max(settled_before_ms, wall_ms)
 
     def _was_due_at(self, job: Job | None, at_ms: int) -> bool:
         """Return whether the job has already been due at ``at_ms`` under a one-shot schedule.
@@ -589,9 +595,11 @@ class Jobs(Part):
         skipped due times are recorded, and some may predate the switch.
         """
         wall_ms = self._context.stamp.wall_ms
-        is_behind = 0 < job.next_due_ms <= wall_ms
         if job.next_due_ms == NOT_COMPUTED:
             is_behind = job.settled_ms < wall_ms  # Any time that is not settled may be a due time.
+        else:
+            is_due_again = job.next_due_ms > 0
+            is_behind = is_due_again and job.next_due_ms <= wall_ms
         if schedule == job.spec.schedule or not is_behind:
             return None
         return reject(
@@ -732,8 +740,10 @@ class Jobs(Part):
         # A job that the command itself defines must not be evicted.
         named = [(definition.tenant, definition.name) for definition in definitions]
         refusal = used_rows.refusal_of(rows)
-        if refusal is not None and not self._evict_for(rows, named, used_rows, evict):
-            return refusal
+        if refusal is not None:
+            fits_after_eviction = self._evict_for(rows, named, used_rows, evict)
+            if not fits_after_eviction:
+                return refusal
         return used_bytes.refusal_of(sizes)
 
     def _evict_for(

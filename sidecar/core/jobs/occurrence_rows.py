@@ -305,8 +305,11 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
         if self.parked:
             # A pause suspends the starting deadline, but not the deadline of an approval request.
             return self.question is not None
-        # An ordinary retry after a failure has no deadline.
-        return self.state is OccurrenceState.PENDING or self.waited or self.is_deferred or self.needs_newer_client
+        if self.state is OccurrenceState.PENDING:
+            return True
+        # An ordinary retry has no deadline. It gets one by waiting for an approval or a budget (``waited``), for the
+        # end of a deferral, or for a newer client.
+        return self.waited or self.is_deferred or self.needs_newer_client
 
     @property
     def attempts_counted(self) -> int:
@@ -336,13 +339,14 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def has_undone_payload(self) -> bool:
         """True if the occurrence ended with work left, and its row has the only copy of the work's payload."""
-        has_work_left = self.resumable or self.spared
+        has_work_left = self.resumable or self.spared  # ``spared`` marks an unknown outcome.
         return has_work_left and self.payload is not None and not self.shadow
 
     @property
     def is_undone_trigger(self) -> bool:
         """True if a trigger with its own payload has ended with work left, and no operator has given it up."""
-        return self.resumable and self.payload is not None and self.origin is Origin.TRIGGER and not self.is_resolved
+        is_payload_trigger = self.origin is Origin.TRIGGER and self.payload is not None
+        return is_payload_trigger and self.resumable and not self.is_resolved
 
     @property
     def is_resolved(self) -> bool:
@@ -424,7 +428,10 @@ def jitter(spec: JobSpec, tenant: str, job: str, due_ms: int, sequence: int) -> 
 
 
 def is_canary(spec: JobSpec, tenant: str, job: str, due_ms: int) -> bool:
-    return spec.canary is not None and spread(99, "canary", tenant, job, due_ms) < spec.canary.percent
+    if spec.canary is None:
+        return False
+    percentile = spread(99, "canary", tenant, job, due_ms)
+    return percentile < spec.canary.percent
 
 
 def backoff_ms(retry: Retry, row: Occurrence, step: int | None = None) -> int:
@@ -437,8 +444,8 @@ def backoff_ms(retry: Retry, row: Occurrence, step: int | None = None) -> int:
     power = max(0, step - 1)
     grown_ms: int = retry.initial_ms * retry.multiplier_percent**power // 100**power
     base_ms = min(retry.max_ms, grown_ms)
-    span = base_ms * retry.jitter_percent // 100
-    return base_ms + spread(span, "backoff", row.tenant, row.job, row.due_ms, row.sequence, row.attempt)
+    jitter_max_ms = base_ms * retry.jitter_percent // 100
+    return base_ms + spread(jitter_max_ms, "backoff", row.tenant, row.job, row.due_ms, row.sequence, row.attempt)
 
 
 UNFINISHED = frozenset({OccurrenceState.PENDING, OccurrenceState.RUNNING, OccurrenceState.RETRYING})

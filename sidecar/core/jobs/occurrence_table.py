@@ -225,8 +225,8 @@ class OccurrenceTable(Part, ABC):
         end = bisect_left(index.order, (due_ms + 1, 0))
         found = [self.table[(tenant, job, *position)] for position in index.order[start:end]]
 
-        # Triggers and backfills can lie inside a range, so only the next scheduled row can be the range's own.
-        # The row of a range is stored under its last due time.
+        # A range of missed due times is one scheduled row, which is stored under its last due time. So only the next
+        # scheduled row can be a range that contains ``due_ms``.
         after = bisect_right(index.scheduled, due_ms)
         if after < len(index.scheduled):
             row = self.table[(tenant, job, index.scheduled[after], 0)]
@@ -264,7 +264,8 @@ class OccurrenceTable(Part, ABC):
     def sharing_progress(self, occurrence: ProgressKey) -> list[Occurrence]:
         """Return the rows that share steps and effects: one trigger, or a scheduled occurrence and its backfills."""
         tenant, job, due_ms, sequence = occurrence
-        if not sequence:
+        is_trigger = bool(sequence)
+        if not is_trigger:
             return [row for row in self.at(tenant, job, due_ms) if progress_key(row) == occurrence]
         # A whole batch of triggers has one due time, so a trigger is looked up by its own key.
         trigger = self.table.get(occurrence)
@@ -314,11 +315,13 @@ class OccurrenceTable(Part, ABC):
 
     def _update_steps(self, occurrence: ProgressKey) -> None:
         """Keep an occurrence's steps for the row that needs them most. Remove them if no row is left."""
-        if self._steps.uses_space(occurrence):
-            if rows := self.sharing_progress(occurrence):
-                self._steps.set_need(occurrence, max(map(_need_of, rows)))
-            else:
-                self._steps.forget(occurrence)
+        if not self._steps.uses_space(occurrence):
+            return
+        rows = self.sharing_progress(occurrence)
+        if rows:
+            self._steps.set_need(occurrence, max(map(_need_of, rows)))
+        else:
+            self._steps.forget(occurrence)
 
     def _retain(self, occurrence: ProgressKey, change: int) -> None:
         """Add ``change`` to the number of rows that still need an occurrence's steps and effects.
@@ -565,7 +568,7 @@ class OccurrenceTable(Part, ABC):
         self._drop_results(tenant, growth=0)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = self._rows.tenant_to_evict(tenant, count) or self._bytes.tenant_to_evict(tenant, 0)
-            if not largest_user:
+            if not largest_user:  # Both the rows and the bytes fit.
                 return True
             oldest = self._next_to_expire(largest_user)
             if oldest is None:
@@ -604,11 +607,13 @@ class OccurrenceTable(Part, ABC):
             history[owner] = history.get(owner, 0) + len(index.history)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = rows.tenant_to_evict(tenant, count)
+            if not largest_user:  # The new rows fit.
+                break
             candidates = [largest_user, tenant]
             if not self._context.has(Feature.HISTORY_BY_OUTCOME):
                 candidates += history.keys()  # Without the feature, any tenant can lose a row.
             owner = next((each for each in candidates if history.get(each)), "")
-            if not largest_user or not owner:
+            if not owner:  # No candidate has history left.
                 break
             history[owner] -= 1
             rows.add(owner, -1)
@@ -630,7 +635,11 @@ class OccurrenceTable(Part, ABC):
 
     def _drop_results(self, tenant: str, growth: int) -> None:
         """Drop large results, oldest first, until ``growth`` bytes fit. Start with the tenant that uses the most."""
-        while largest_user := self._bytes.tenant_to_evict(tenant, growth):
+        while True:
+            largest_user = self._bytes.tenant_to_evict(tenant, growth)
+            if not largest_user:  # The growth fits.
+                return
+            # If the largest user has nothing to drop, the tenant loses its own results.
             large = self._large.get(largest_user) or self._large.get(tenant)
             if not large:
                 return
@@ -690,6 +699,7 @@ def _is_special(row: Occurrence) -> bool:
 
 
 def _has_droppable_bytes(row: Occurrence) -> bool:
+    """Return whether a finished row has a large result, or keeps a payload or a checkpoint for a retry."""
     if len(row.result) >= LARGE_BYTES:
         return True
     return row.resumable and bool(row.payload or row.checkpoint)

@@ -214,6 +214,7 @@ class Occurrences(OccurrenceTable):
         return Done(revision=self._context.revision)
 
     def name_cluster(self, command: SetClusterName) -> Done:
+        """Set the name that goes into idempotency keys, unless the cluster already has one."""
         if not self.identity.cluster:
             since_ms = 0
             if self._jobs.table or self.table:
@@ -340,7 +341,8 @@ class Occurrences(OccurrenceTable):
         waived = [*OUTCOME_LOST] if command.repeat_forgotten else []
         if command.repeat_at_most_once:
             waived.append(Obstacle.AT_MOST_ONCE)
-        return str(self._obstacle(job, due_ms, waived) or "")
+        obstacle = self._obstacle(job, due_ms, waived)
+        return "" if obstacle is None else str(obstacle)
 
     def _obstacle(self, job: Job, due_ms: int, waived: Container[Obstacle] = ()) -> Obstacle | None:
         rows = self._evidence(job, due_ms)
@@ -355,17 +357,20 @@ class Occurrences(OccurrenceTable):
 
     def _mark_forgotten(self, row: Occurrence) -> None:
         """Record that a removed row may have run its due time, so that a backfill does not run it again unnoticed."""
+        if row.origin is Origin.TRIGGER:  # A trigger is separate work, which no backfill repeats.
+            return
         may_have_run = row.attempt or row.state in (OccurrenceState.SUCCEEDED, OccurrenceState.UNKNOWN)
-        if not may_have_run or row.origin is Origin.TRIGGER or not self._context.has(Feature.SAFE_REPEATS):
+        if not may_have_run or not self._context.has(Feature.SAFE_REPEATS):
             return
         span = ((row.due_ms, row.due_ms),)
         self._repeats.forget((row.tenant, row.job), span)
 
-        # The remaining rows of this due time no longer prove its outcome. A trigger is separate work.
+        # The remaining rows of this due time no longer prove its outcome, so mark them too.
         for other in self.at(row.tenant, row.job, row.due_ms):
             if other.origin is Origin.TRIGGER:
                 continue
-            # A row that has started retains the shared steps and effects, so it only lacks the news of a success.
+            # If ``other`` has started, it keeps the due time's steps and effects, so its retry repeats nothing. It
+            # then needs the mark only if the removed row had succeeded.
             if row.state is OccurrenceState.SUCCEEDED or not other.attempt:
                 self.put(replace(other, forgotten=merged(other.forgotten + span)))
 
@@ -412,7 +417,8 @@ class Occurrences(OccurrenceTable):
             row = replace(row, traceparent=traceparent, key_words=key_words)
         is_checked_backfill = origin is Origin.BACKFILL and self._context.has(Feature.SAFE_REPEATS)
         if is_checked_backfill and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms)):
-            row = replace(row, forgotten=((due_ms, due_ms),))  # The operator's confirmation ends with this row.
+            # The operator has allowed only this backfill to repeat the due time. A later one must be confirmed again.
+            row = replace(row, forgotten=((due_ms, due_ms),))
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
 
         switch = self._switches.effective(job.tenant, job.name) or was_off
@@ -479,7 +485,9 @@ class Occurrences(OccurrenceTable):
             # The due time can be later than ``wall_ms``, so clamp the difference at 0. This happens if one leader found
             # the job due, and a new leader with a slower clock stamped this log entry.
             late_ms = max(0, wall_ms - due_ms)
-            ready_ms = max(now_ms, now_ms + jitter(spec, job.tenant, job.name, due_ms, sequence) - late_ms)
+            # The jitter and the deadline both count from the due time.
+            jitter_ms = jitter(spec, job.tenant, job.name, due_ms, sequence)
+            ready_ms = now_ms + max(0, jitter_ms - late_ms)
             start_by_ms = now_ms + max(0, spec.starting_deadline_ms - late_ms)
         # This matters only without ACCEPTED_WORK. With it, the last line gives every trigger this deadline.
         if self._is_payload_trigger(origin, payload):
@@ -519,7 +527,11 @@ class Occurrences(OccurrenceTable):
         """
         if not self._context.has(Feature.ACCEPTED_WORK):
             return False
-        return row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.retries > 0 or row.one_shot or row.asked > 0
+        if row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.one_shot:
+            return True
+        was_retried_by_command = row.retries > 0
+        has_requested_approvals = row.asked > 0  # for single calls of a run
+        return was_retried_by_command or has_requested_approvals
 
     def is_one_shot(self, job: Job, due_ms: int) -> bool:
         """Return whether ``due_ms`` is the single due time of a one-shot job."""
@@ -562,7 +574,8 @@ class Occurrences(OccurrenceTable):
         if not others:
             return ""
         catches_up = row.origin in (Origin.CATCH_UP, Origin.BACKFILL)
-        if catches_up or row.one_shot or self._is_payload_trigger(row.origin, row.payload):
+        is_always_queued = catches_up or row.one_shot or self._is_payload_trigger(row.origin, row.payload)
+        if is_always_queued:
             return ""
 
         match spec.overlap:
@@ -593,15 +606,22 @@ class Occurrences(OccurrenceTable):
         """Return the cluster time until which the occurrence waits for the overlapping run to report its end."""
         wait_ms = REPORT_WAIT_MAX_MS
         if job.next_due_ms > row.due_ms:
-            wait_ms = min(wait_ms, (job.next_due_ms - row.due_ms) // REPORT_WAIT_DIVISOR)
+            period_ms = job.next_due_ms - row.due_ms
+            wait_ms = min(wait_ms, period_ms // REPORT_WAIT_DIVISOR)
         by_ms = max(row.ready_ms, self._context.now_ms) + wait_ms
+
+        # The overlapping run is the job's only unfinished occurrence. If it is interrupted or times out by then, it is
+        # about to end, so also wait for its grace period. For any other run, ``grace_ends_ms`` is 0.
         (position,) = self.by_job[(job.tenant, job.name)].unfinished
         running = self.table[(job.tenant, job.name, *position)]
         grace_ends_ms = self._callbacks.run_ends_by(running.run, by_ms)
         return max(by_ms, grace_ends_ms + wait_ms)
 
     def without_report_wait(self, row: Occurrence, job: Job) -> Occurrence:
-        """Return the row for its start, with the deadline that it would have if it had not waited for a report."""
+        """Return a starting row with its usual starting deadline, which a later deferral needs.
+
+        While a row waits for the previous run to report its end, it has only the short deadline of that wait.
+        """
         is_waiting = row.awaits_report and row.state is OccurrenceState.PENDING
         if not is_waiting or not self._context.has(Feature.OWN_DEADLINES):
             return row
@@ -629,7 +649,7 @@ class Occurrences(OccurrenceTable):
         # The rows that ``special`` leaves out are accepted work, which is never cancelled here.
         others = self.special(key) if self._context.has(Feature.ACCEPTED_WORK) else self.unfinished(key)
         for row in others:
-            # ``asked`` counts the attempts that have requested the approval of actions.
+            # An occurrence that has ``asked`` for the approval of actions is accepted work, so both branches spare it.
             if row.state is OccurrenceState.RUNNING and not row.asked:
                 self._callbacks.interrupt_run(row.run, Why.OVERLAP)
             elif not self.is_accepted(row):
@@ -772,8 +792,10 @@ class Occurrences(OccurrenceTable):
         # A hold for an effect in doubt is no failure.
         if job is None or not job.spec.pause_after_failures or reasons.parse(row.reason).why is Why.IN_DOUBT:
             return
-        if row.held and not row.attempt and row.reason != Why.RECORD_UNKNOWN:
-            return  # The occurrence was held for review before its first attempt, so the job's code has not failed.
+        # Nor is a hold before the first attempt, unless a record shows that the work was begun without an outcome.
+        is_held_before_start = row.held and not row.attempt
+        if is_held_before_start and row.reason != Why.RECORD_UNKNOWN:
+            return
 
         in_a_row = job.failed_in_row
         if row.state is OccurrenceState.SUCCEEDED:
@@ -795,8 +817,9 @@ class Occurrences(OccurrenceTable):
         job = self._jobs.table.get(key)
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
 
-        # ``resumable`` is only for known outcomes. An unknown one always keeps its inputs, and is ``spared`` instead,
-        # which also protects its payload from ``history_count``.
+        # An ended row keeps its payload and checkpoint in two cases:
+        # * Its outcome is unknown. It is marked as ``spared``, which protects its payload from ``history_count``.
+        # * Its outcome is known and work is left, as after a failure. It is marked as ``resumable``.
         unknown = state is OccurrenceState.UNKNOWN
         all_done = state is OccurrenceState.SUCCEEDED and not row.resumable
         has_work_left = not unknown and not all_done

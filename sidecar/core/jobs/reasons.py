@@ -106,7 +106,7 @@ _KEYWORDS = {why.value: why for why in Why}
 
 
 def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
-    """Return the text that is stored for a keyword."""
+    """Return a reason in its stored form, "keyword subject: detail". The subject and the detail are optional."""
     head = f"{keyword} {subject}" if subject else str(keyword)
     if not detail:
         return head
@@ -182,7 +182,10 @@ ADVICE_END = "--reason '...'"
 
 
 def without_advice(text: str, instead: str = "") -> str:
-    """Remove a budget's advice. Its command may be outdated, or truncated by a limit on the text's length."""
+    """Replace a budget's advice with ``instead``, because the command in it may be outdated or truncated.
+
+    The text reads like "$1 is unconfirmed (1 call timed out). If the unconfirmed cost ... --reason '...'".
+    """
     before, found, rest = text.partition("). If the unconfirmed")
     if not found:
         return text

@@ -88,7 +88,7 @@ class Repeats(Part):
         has_started = any(row.attempt for row in rows)
         # ``restored`` means that the work may have run after the backup from which the cluster was restored.
         may_have_started = has_started or forgotten or restored
-        # A row with a higher count is a range of missed due times, which never ran.
+        # A row with a count above 1 is a range of missed due times, which never ran.
         has_doubts = any(self._records.doubts(progress_key(row)) for row in rows if row.count == 1)
         found = {
             Obstacle.SUCCEEDED: OccurrenceState.SUCCEEDED in states,
@@ -108,8 +108,9 @@ class Repeats(Part):
     def refusal(
         self, row: Occurrence, rows: Sequence[Occurrence], waived: Container[Obstacle], *, restored: bool = False
     ) -> Rejected | None:
-        """Return the rejection for a command that continues ``row``, which is one of ``rows``."""
-        if row.state is OccurrenceState.SUCCEEDED:  # It left effects not done, so it does not supersede itself.
+        """Return a rejection if continuing ``row`` could repeat work. ``rows`` are all occurrences of that work."""
+        if row.state is OccurrenceState.SUCCEEDED:
+            # A success that has left effects not done can be retried. Count it as failed, or it would block itself.
             rows = [replace(each, state=OccurrenceState.FAILED) if each == row else each for each in rows]
         match self.obstacle(self._jobs.table[(row.tenant, row.job)], row.due_ms, rows, waived, restored=restored):
             case None:
@@ -135,6 +136,7 @@ class Repeats(Part):
     def is_forgotten(self, job: Job, due_ms: int, rows: Sequence[Occurrence]) -> bool:
         """Return whether a removed occurrence may have run this due time. ``rows`` are the remaining ones."""
         if rows:
+            # A row proves the outcome of its due time, unless it is marked as ``forgotten``.
             return all(_covers(row.forgotten, due_ms) for row in rows)
         if not self._context.has(Feature.SAFE_REPEATS):
             return True  # Removed rows leave no trace at this level, so any due time may have run.

@@ -86,7 +86,8 @@ class Restoration(Part):
 
     def covers(self, due_ms: int) -> bool:
         """Return whether the old cluster may have run or backfilled this due time."""
-        return self.wall_ms > 0 and due_ms <= self.wall_ms
+        was_restored = self.wall_ms > 0  # ``wall_ms`` is the time of the last restore.
+        return was_restored and due_ms <= self.wall_ms
 
 
 def next_safe_value(number: int, wall_ms: int) -> int:
@@ -94,5 +95,8 @@ def next_safe_value(number: int, wall_ms: int) -> int:
 
     The old cluster cannot have counted up to the new value by ``wall_ms``.
     """
-    now = min(wall_ms * 1_000, _NUMBER_MAX)
-    return now if now > number else number + _STEP
+    # No counter grows a million times per second, so the time in microseconds outruns it.
+    now_micros = min(wall_ms * 1_000, _NUMBER_MAX)
+    if now_micros > number:
+        return now_micros
+    return number + _STEP  # The counter is already ahead of the clock, so skip a large range instead.

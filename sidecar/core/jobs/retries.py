@@ -144,7 +144,8 @@ class Retries(Part):
         if role < Role.OPERATOR and _needs_operator(row, command):
             message = f"this retry needs the role operator, and the caller has {role.name.lower()}"
             return Rejected(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=facts_of(row))
-        if command.nothing_since_backup and 0 < row.due_ms <= self._restoration.earlier_wall_ms:
+        predates_earlier_restore = 0 < row.due_ms <= self._restoration.earlier_wall_ms
+        if command.nothing_since_backup and predates_earlier_restore:
             message = "the occurrence was due before an earlier restore, which may have lost some of its effects too"
             return not_retryable(row, "earlier_restore", message)
         if command.drop_from_step:
@@ -161,6 +162,7 @@ class Retries(Part):
             return None
         if not self._context.has(Feature.SAFE_REPEATS):
             return self._repeats.refusal(row, [row], REVIEWED)
+        # After a restore, the work may have started in the old cluster, unless the operator states that it has not.
         restored = self._restoration.may_have_run(row) and not command.nothing_since_backup
         rows = self._occurrences.sharing_progress(progress_key(row))
         return self._repeats.refusal(row, rows, REVIEWED, restored=restored)

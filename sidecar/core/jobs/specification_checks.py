@@ -88,7 +88,8 @@ def _selector_problem(selector: tuple[tuple[str, tuple[str, ...]], ...]) -> str 
     if len(selector) > s.SELECTOR_TERMS_MAX or not _distinct([key for key, _ in selector]):
         return f"selector must have at most {s.SELECTOR_TERMS_MAX} terms, each of a key of its own"
     for key, values in selector:
-        if not bounds.fits(key, 1, high) or not 1 <= len(values) <= s.SELECTOR_VALUES_MAX or not _distinct(values):
+        has_valid_count = 1 <= len(values) <= s.SELECTOR_VALUES_MAX
+        if not (bounds.fits(key, 1, high) and has_valid_count and _distinct(values)):
             return f"selector must accept 1 to {s.SELECTOR_VALUES_MAX} different values for each key"
         if not all(bounds.fits(value, 0, high) for value in values):
             return f"values of selector must be at most {high} bytes of UTF-8"

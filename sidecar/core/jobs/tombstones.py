@@ -98,7 +98,10 @@ class Tombstones(Part):
     def last_number(self, key: Key) -> int:
         """Return the number of the newest definition in the job's tombstone, or 0 if the job has no tombstone."""
         row = self.get(key)
-        return row.definitions[-1][0] if row else 0
+        if row is None:
+            return 0
+        number, _ = row.definitions[-1]
+        return number
 
     def number_of(self, key: Key, spec: JobSpec) -> int:
         """Return the number that a definition had when its job was deleted, or 0 if it is not in the tombstone."""

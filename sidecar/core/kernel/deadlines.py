@@ -79,13 +79,17 @@ class Deadlines(Generic[Key]):
 
     def first(self) -> Key | None:
         """Return the key with the earliest deadline, without removing it."""
-        return None if self.next_ms() is None else self._heap[0][1]
+        if self.next_ms() is None:
+            return None
+        _, key = self._heap[0]  # ``next_ms`` has removed the stale entries above it.
+        return key
 
     def could_be_due(self, now_ms: int) -> bool:
-        """Return whether a deadline may have passed at ``now_ms``. The check is cheap: False is certain, but True is
-        not.
-        """
-        return bool(self._heap) and self._heap[0][0] <= now_ms
+        """Check cheaply whether a deadline may have passed. True can be wrong, because the top entry may be stale."""
+        if not self._heap:
+            return False
+        at_ms, _ = self._heap[0]
+        return at_ms <= now_ms
 
     def _compact(self) -> None:
         """Rebuild the heap without its stale entries, once they far outnumber the valid ones."""

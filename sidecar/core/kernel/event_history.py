@@ -88,14 +88,18 @@ class EventHistory:
 
     def most(self, tenant: str, events_max: int) -> int:
         """Return the number of events above which a tenant's older events are evicted."""
-        quota = self.quotas.get(tenant, self.quotas.get("")) if tenant else None
+        if not tenant:  # The fleet's own events have no quota.
+            return events_max
+        default_quota = self.quotas.get("")
+        quota = self.quotas.get(tenant, default_quota)
         return events_max if quota is None else min(quota, events_max)
 
     # ---- reading -------------------------------------------------------------------------------------------------
 
     def first_revision(self) -> int:
         """Return the revision of the first recent event, or the next revision if there is none."""
-        return self._revision - (len(self._recent) - self._start) + 1
+        recent_count = len(self._recent) - self._start
+        return self._revision - recent_count + 1
 
     def first_revision_of(self, tenants: Collection[str]) -> int:
         """Return the revision from which no event of ``tenants`` is missing. No tenants means all."""
@@ -113,14 +117,21 @@ class EventHistory:
         return self._recent[position : position + limit]
 
     def events_for(self, tenants: Collection[str], revision: int, limit: int) -> list[Event]:
-        """Return the next events from ``revision`` on. Only events of other tenants may be left out."""
+        """Return up to ``limit`` events from ``revision`` on, without a gap for ``tenants``. No tenants means all.
+
+        The result may include events of other tenants, which the caller must filter out.
+        """
         first = self.first_revision()
         if revision >= first:
             return self.events_from(revision, limit)
         # The revision precedes the recent events, so merge the tenants' queues of older events.
         selected = tenants or self._older
-        queues = (self._older[tenant] for tenant in selected if tenant in self._older)
-        tails = (islice(queue, bisect_left(queue, revision, key=_REVISION), None) for queue in queues)
+        tails = []
+        for tenant in selected:
+            if tenant in self._older:
+                queue = self._older[tenant]
+                start = bisect_left(queue, revision, key=_REVISION)
+                tails.append(islice(queue, start, None))
         older = list(islice(heapq.merge(*tails, key=_REVISION), limit))
         if older:
             return older
@@ -159,7 +170,7 @@ class EventHistory:
                 self._older_count += 1
                 self._enforce_quota(tenant, events_max)
 
-        # Delete them in batches, because deleting from the front of a list moves all other entries.
+        # Delete the moved entries in batches, because deleting from the front of a list moves all other entries.
         if self._start >= _TRIM_EVENTS:
             del self._recent[: self._start]
             self._start = 0

@@ -91,7 +91,9 @@ class Bound(NamedTuple):
     later: tuple[tuple[int, int], ...] = ()
 
     def high_at(self, level: int) -> int:
-        return max([self.high, *(high for since, high in self.later if since <= level)])
+        """Return the upper bound at a feature level."""
+        raised_bounds = [high for since, high in self.later if since <= level]
+        return max([self.high, *raised_bounds])
 
 
 Tenant = Annotated[str, Bound(0, TENANT_BYTES_MAX)]

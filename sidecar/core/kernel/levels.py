@@ -227,7 +227,7 @@ def omit_added_defaults(value: Any) -> Any:
     for position in layout.nested:
         if position < len(fields):
             fields[position] = omit_added_defaults(fields[position])
-    return [*layout.tag, *fields]
+    return [*layout.tag, *fields]  # msgspec encodes a struct as this array: its tag, if any, and its fields.
 
 
 def required_level(value: Any) -> int:
@@ -239,8 +239,9 @@ def required_level(value: Any) -> int:
     if layout is None:
         return 1
     fields = msgspec.structs.astuple(value)
-    used = [level for position, level, default in layout.fields if fields[position] != default]
-    return max([1, *used, *(required_level(fields[position]) for position in layout.nested)])
+    own_levels = [level for position, level, default in layout.fields if fields[position] != default]
+    nested_levels = [required_level(fields[position]) for position in layout.nested]
+    return max([1, *own_levels, *nested_levels])
 
 
 def as_of_level(level: int, value: T, explicit: Container[str] = ()) -> T:

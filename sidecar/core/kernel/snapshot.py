@@ -116,7 +116,7 @@ class Captured:
         tables = list(self._tables)
         _omit_unused(values, tables)
         yield array_start(2 + len(tables))  # the format, the values, and each table
-        # Without that feature, the cluster may still have nodes that read only the first format.
+        # Below STORED_LEVEL, the cluster may still have nodes that read only the first format.
         yield _ENCODER.encode(FORMAT if self._level >= Feature.STORED_LEVEL else 1)
         yield from as_bytes([_ENCODER.encode([omit_added_defaults(value) for _, value in values])])
         for table, rows in tables:
@@ -138,7 +138,7 @@ def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
 
 
 def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], object]) -> Iterator[tuple[Any, Any]]:
-    """Yield each part's rows, and the same rows in the form to encode."""
+    """Split the rows into chunks, and yield (chunk, its form to encode). Other threads can run after a full chunk."""
     left = iter(rows)
     # ``table.rows`` is a type such as ``list[Row]``. Only rows with ``Since`` fields need converting (levels.py).
     row_types = [kind for kind in getattr(table.rows, "__args__", ()) if isinstance(kind, type)]
@@ -151,7 +151,10 @@ def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], obj
 
 
 def _share_results(rows: list[object], encodable: list[object]) -> list[bytes]:
-    """Encode an array of rows as pieces. A large result is a piece that refers to the row's own bytes."""
+    """Encode an array of rows as byte strings that add up to its encoding. ``encodable`` has each row's form to encode.
+
+    A large ``result`` appears in the list as the row's own bytes object, so that the snapshot holds no copy of it.
+    """
     large: dict[int, bytes] = {}  # by the row's position
     for position, row in enumerate(rows):
         result = getattr(row, "result", None)
@@ -216,12 +219,12 @@ class Stored:
             raise SnapshotError(str(NewerLevel(feature.level, feature.release)))
 
     def value(self, value: Value[T]) -> T:
-        if value.place >= len(self._values):
+        if value.place >= len(self._values):  # A snapshot omits unused values at its end.
             return value.default
         return msgspec.msgpack.decode(self._values[value.place], type=value.kind)
 
     def rows(self, table: Table[Row]) -> list[Row]:
-        if table.place >= len(self._tables):
+        if table.place >= len(self._tables):  # A snapshot omits empty tables at its end.
             return []
         decoder = msgspec.msgpack.Decoder(table.rows)
         rows: list[Row] = []

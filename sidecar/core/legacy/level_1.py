@@ -97,9 +97,12 @@ class Level1Keys(OldKeys):
         outdated = self._workers.outdated
         if not outdated or not self._context.has(Feature.UNIQUE_KEYS):
             return False
-        if not claimed and session in outdated:
+        is_assigned_to_old_client = not claimed and session in outdated
+        if is_assigned_to_old_client:
             return True
-        if not self._context.has(Feature.STABLE_KEYS) or self._began_with_plain_keys(row):
+        if not self._context.has(Feature.STABLE_KEYS):
+            return False
+        if self._began_with_plain_keys(row):  # All attempts must use the same keys.
             return False
         # Any worker that serves the job may get a later attempt.
         groups = self._workers.assignment.groups.serving(row.tenant, row.job)
@@ -139,7 +142,7 @@ class Level1History(OldHistory):
         return False
 
     def reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
-        """Evict rows only if the whole request is accepted."""
+        """Free capacity for ``count`` rows and ``size`` bytes. If they cannot fit, reject them and evict nothing."""
         occurrences = self._context.part(Occurrences)
         surplus = len(occurrences.table) + count - self._context.limits.occurrences_max
         if surplus > min(occurrences.history_rows, EVICTIONS_MAX + count):

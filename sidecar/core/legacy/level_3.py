@@ -58,10 +58,11 @@ class Level3Evidence(OldEvidence):
         key = (row.tenant, row.job)
         job = self._context.part(Jobs).table.get(key)
         kept = self._context.part(Occurrences).by_job[key].counted.get(OccurrenceState.SUCCEEDED, [])
-        # The job's count of successes covers this row only if the job has not been created again since.
-        keeps_all = job is not None and job.created_wall_ms <= row.created_wall_ms and job.succeeded <= len(kept)
-        if keeps_all:
-            return True
+        # A job that was deleted and created again counts its successes anew, so it must be older than the row.
+        if job is not None and job.created_wall_ms <= row.created_wall_ms:
+            keeps_every_success = job.succeeded <= len(kept)
+            if keeps_every_success:
+                return True
         if not kept:
             return False
         # Successes leave the history oldest first, so if an earlier one remains, all later ones do.

@@ -49,11 +49,12 @@ def rank_resolved_calls(context: Context) -> None:
 
 
 def is_capped_by_unconfirmed(row: Occurrence) -> bool:
+    """Return whether an unconfirmed cost has filled the row's cap. Only then does its error advise settling costs."""
     return reasons.ADVICE in row.error and reasons.parse(row.reason).is_over_cap
 
 
 def record_cap_causes(context: Context) -> None:
-    """At the upgrade to level 5, store the fact that only the errors have stated."""
+    """At the upgrade to level 5, set ``capped_by_unconfirmed`` on the rows whose error text shows that cause."""
     table = context.part(Occurrences).table
     for key, row in table.items():
         if is_capped_by_unconfirmed(row):

@@ -32,6 +32,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
         return self.question is None and not self.approved and not self.actor
 
     def closed(self) -> Action:
-        """Return the request as one that nobody has decided in time."""
-        # Without BOUND_APPROVALS, a request names no effect, and its decision keeps no function.
-        return replace(self, question=None, function=self.function if self.effect else "", arguments="")
+        """Return the action without its open request and arguments. It counts as expired until a decision is set."""
+        # A request from before BOUND_APPROVALS names no effect, and must drop its function as older releases do.
+        function = self.function if self.effect else ""
+        return replace(self, question=None, function=function, arguments="")

@@ -145,6 +145,7 @@ class Actions(JobListener):
 
     def _notify(self, row: Occurrence, questions: Iterable[ApprovalRequest]) -> None:
         job = self._jobs.table[(row.tenant, row.job)]
+        # The target that an operator has trusted is notified too, even if an agent has since named another one.
         for question in questions:
             for target in dict.fromkeys((job.trusted_notify, notify_of(job.spec))):
                 self._notifier.on_approval_requested(job, row, question, target)
@@ -196,9 +197,10 @@ class Actions(JobListener):
         self._continue_if_decided(self._occurrences.with_timeline_entry(row, "rejected", reason=reason))
 
     def _continue_if_decided(self, row: Occurrence) -> None:
-        """Store the row, either waiting for its first open request, or ready for an attempt that has no deadline."""
+        """Queue the occurrence's next attempt if all its requests are decided. Otherwise keep it waiting."""
         question = next(iter(self.open_requests(row).values()), None)
         if question is not None:
+            # The row holds a copy of its first open request. The approval links stay with the action.
             self._occurrences.put(replace(row, wait=Wait(question=replace(question, links=()))))
             return
         now_ms = self._context.now_ms
@@ -213,15 +215,18 @@ class Actions(JobListener):
             self._forget([each for each in self.of(row) if each.is_expired])
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
-        obsolete = self.of(row)
-        if obsolete and row.can_continue:  # A later attempt needs the decisions, so only the open requests go.
-            obsolete = [each for each in obsolete if each.question is not None]
-        self._forget(obsolete)
+        """Withdraw the occurrence's open requests. Keep its decisions only if a later attempt may need them."""
+        actions = self.of(row)
+        if actions and row.can_continue:
+            self._forget([each for each in actions if each.question is not None])
+        else:
+            self._forget(actions)
 
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         self._forget(list(self._table.get(key, {}).values()))
 
     def _put(self, action: Action) -> None:
+        """Store an open request or a decision. A decision removes its request from the indexes of open requests."""
         actions = self._table.setdefault(action.occurrence, {})
         before = actions.get(action.key)
         actions[action.key] = action

@@ -92,7 +92,10 @@ class Approvals(Part):
         """Request an approval if the job requires one for this occurrence. Return whether a request was made."""
         # The policy from before an unapproved change applies, so that a change cannot exempt itself.
         policy = job.unapproved or job.spec.approval
-        if policy is None or job.spec.mode is Mode.SHADOW or row.approved_revision == job.revision:
+        if policy is None or job.spec.mode is Mode.SHADOW:
+            return False
+        is_already_approved = row.approved_revision == job.revision
+        if is_already_approved:
             return False
 
         if job.unapproved is not None:
@@ -158,8 +161,11 @@ class Approvals(Part):
     def trusted_target(self, row: Occurrence) -> str:
         """Return the only notification target that may decide the occurrence's open request, or "" if there is none."""
         wait, _ = row.approval_request()
-        of_job = "" if wait.concerns_fleet else self._jobs.table[(row.tenant, row.job)].trusted_notify
-        return self._budget_target(wait) or of_job
+        if wait.concerns_fleet:
+            # A job's target belongs to one tenant, so it may not decide about a budget of the fleet.
+            return self._budget_target(wait)
+        job = self._jobs.table[(row.tenant, row.job)]
+        return self._budget_target(wait) or job.trusted_notify
 
     def trust_target(self, command: TrustApprovalTarget) -> Done | Rejected:
         job = self._jobs.table.get((command.tenant, command.name))
@@ -238,10 +244,13 @@ class Approvals(Part):
         if job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.ALWAYS:
             return
         for other in self._occurrences.special((job.tenant, job.name)):
-            if other.question is not None and not other.awaits_actions:
-                resumed = self._occurrences.resume(other)
-                if self._has_unapproved_payload(resumed, job):
-                    self.review(resumed, job)
+            awaits_approval_to_start = other.question is not None and not other.awaits_actions
+            if not awaits_approval_to_start:
+                continue
+            resumed = self._occurrences.resume(other)
+            # The approval of the change does not cover a trigger's own payload, which needs a new request.
+            if self._has_unapproved_payload(resumed, job):
+                self.review(resumed, job)
 
 
 def describe_change(job: Job) -> str:

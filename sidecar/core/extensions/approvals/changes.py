@@ -57,6 +57,8 @@ class JobChanges(Part, ChangeReview):
         return {PATTERNS: list(self.patterns.items())}
 
     def is_reviewed(self, job: Job) -> bool:
+        """Return whether changes of the job need an approval. Every policy but OVER_BUDGET requires that."""
+        # The policy from before an unapproved change applies, so that a change cannot exempt itself.
         policy = job.unapproved or job.spec.approval
         return policy is not None and policy.required is not ApprovalCondition.OVER_BUDGET
 
@@ -68,9 +70,10 @@ class JobChanges(Part, ChangeReview):
         return replace(job, unapproved=job.spec.approval, approved_revision=approved)
 
     def before_rollback(self, job: Job, to_revision: int) -> Job:
-        # Only an operator can roll back, so a rollback needs no further approval. But after two unapproved changes,
-        # the previous revision is unapproved too, and the operator may not know that.
-        is_unapproved_target = 0 < job.approved_revision < to_revision
+        """Return the job as approved, because only an operator can roll back, unless the target is unapproved too."""
+        # After two unapproved changes, the previous revision is also unapproved, and the operator may not know that.
+        awaits_approval = job.approved_revision > 0
+        is_unapproved_target = awaits_approval and to_revision > job.approved_revision
         if is_unapproved_target:
             return job
         return replace(job, unapproved=None, approved_revision=0)
@@ -83,6 +86,8 @@ class JobChanges(Part, ChangeReview):
         notify = notify_of(job.spec)
         by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
 
+        # A target becomes trusted when an operator introduces it, but not when an operator's edit or rollback merely
+        # carries an agent's target along.
         trusted = job.trusted_notify
         has_new_target = before is None or notify != notify_of(before.spec)
         if by_operator and has_new_target and not self._was_untrusted(job, notify):
@@ -165,13 +170,18 @@ class JobChanges(Part, ChangeReview):
             self._jobs.put(replace(job, trusted_notify=self._apply_patterns(job, trusted="")))
 
     def _apply_patterns(self, job: Job, trusted: str) -> str:
-        """Return the target that the job trusts, given the one that it would trust without patterns."""
+        """Return the job's trusted target. ``trusted`` is its trusted target so far, or "" if it has none.
+
+        The job's current ``approval.notify`` replaces ``trusted`` if a trusted pattern covers it.
+        """
+        is_chosen_for_this_job = bool(trusted) and not self._is_covered(job, trusted)
+        if is_chosen_for_this_job:
+            return trusted  # An operator's choice for a single job takes precedence over patterns.
         notify = notify_of(job.spec)
-        if trusted and not self._is_covered(job, trusted):
-            return trusted  # An operator has chosen it for this very job.
         return notify if self._is_covered(job, notify) else trusted
 
     def _is_covered(self, job: Job, notify: str) -> bool:
+        """Return whether an operator has trusted the target for a pattern that matches the job's name."""
         patterns = self.patterns.get(job.tenant, ())
         return any(each.notify == notify and job.name.startswith(each.prefix) for each in patterns)
 

@@ -56,13 +56,14 @@ class Claims:
         scope = self._scopes.get((action.occurrence, action.key))
         if scope is None or not action.job_scope:
             return
-        self._records.discard(scope[0], _rejection_key(scope))
+        tenant, _, _ = scope
+        self._records.discard(tenant, _rejection_key(scope))
         if not action.approved:
             error = f"{action.actor} has rejected the effect {action.effect}"
             self._records.add_rejection(_rejection_key(scope), action.occurrence, error)
 
     def find(self, row: Occurrence, key: str) -> Rejected | None:
-        """Return the rejection for an occurrence that wants to begin or request the effect with this record key."""
+        """Return a rejection if another occurrence has claimed the effect ``key``, or a person has rejected it."""
         scope = self._index.scope_of(progress_key(row), key)
         actions = [action for _, action in sorted(self._by_scope.get(scope, {}).items())]
         if any(each.occurrence == row_key(row) for each in actions):
@@ -70,10 +71,11 @@ class Claims:
 
         for action in actions:
             other = self._occurrences.table[action.occurrence]
-            is_open = other.state in UNFINISHED or other.held
-            is_recorded_rejection = action.job_scope and bool(action.actor)  # Its record decides, below.
-            if is_open and not is_recorded_rejection:
-                return reject_as_claimed("rejection" if action.actor else "approval", action.occurrence, "")
+            is_rejected = bool(action.actor)
+            if is_rejected and action.job_scope:
+                continue  # This rejection has a record, which an operator can remove. That record is checked below.
+            if other.state in UNFINISHED or other.held:
+                return reject_as_claimed("rejection" if is_rejected else "approval", action.occurrence, key="")
 
         # No open occurrence claims the effect, but an earlier rejection may still stand.
         record = self._records.find(row.tenant, _rejection_key(scope))

@@ -78,17 +78,23 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
         unapproved = [each for each in revisions if each.revision > job.approved_revision]
         changes = list(_compare(approved.spec if approved else None, job.spec))
 
+    revisions_omitted = 0
+    if approved is not None:
+        # A job keeps only some of its revisions, so ``unapproved`` may be incomplete.
+        revisions_since_approval = job.revision - approved.revision
+        revisions_omitted = revisions_since_approval - len(unapproved)
+
     triggered_by = None
     if row.origin in (Origin.TRIGGER, Origin.BACKFILL):
-        # The first timeline entry records the occurrence's creation.
-        triggered_by = Requester(row.triggered_by, row.steps[0].actor, row.steps[0].reason, row.created_wall_ms)
+        creation = row.steps[0]  # the first entry of the timeline
+        triggered_by = Requester(row.triggered_by, creation.actor, creation.reason, row.created_wall_ms)
     return ApprovalFacts(
         triggered_by=triggered_by,
         payload=payload,
         payload_differs=payload != job.spec.payload,
         approved_revision=approved.revision if approved else 0,
         changed_by=tuple(Requester(r.identity, r.actor, r.reason, r.wall_ms, r.revision) for r in unapproved),
-        revisions_omitted=job.revision - approved.revision - len(unapproved) if approved else 0,
+        revisions_omitted=revisions_omitted,
         changes=tuple(changes),
         warnings=tuple(_warnings(job, approved, payload)),
         estimate=estimate,
@@ -104,6 +110,7 @@ def _warnings(job: Job, approved: JobRevision | None, payload: bytes) -> Iterato
 
     notify = notify_of(job.spec)
     has_lost_trusted_target = job.trusted_notify not in ("", notify)
+    # If the unapproved change has replaced the trusted target, ``weakenings`` has already warned about that.
     is_listed_as_change = job.unapproved is not None and job.unapproved.notify == job.trusted_notify
     if has_lost_trusted_target and not is_listed_as_change:
         verb = "replaced" if notify else "removed"
@@ -136,7 +143,8 @@ def _flatten(struct: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, ob
         value = getattr(struct, name)
         if isinstance(value, msgspec.Struct):
             yield from _flatten(value, f"{prefix}{name}.")
-        elif isinstance(value, ScheduleKind):  # The other kinds show in their own fields.
+        elif isinstance(value, ScheduleKind):
+            # Only a manual schedule has no field of its own, such as ``cron``, that shows its kind.
             if value is ScheduleKind.MANUAL:
                 yield prefix + name, True
         elif name in (*_TIMES, "interval_ms", "after_ms") and value <= 0:
@@ -165,4 +173,5 @@ def format_payload(payload: bytes) -> str:
     try:
         return payload.decode()
     except UnicodeDecodeError:
-        return f"(binary, {len(payload):,} bytes) {repr(payload)[2:-1]}"
+        escaped = repr(payload)[2:-1]  # without the enclosing b'...'
+        return f"(binary, {len(payload):,} bytes) {escaped}"

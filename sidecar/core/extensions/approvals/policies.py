@@ -32,10 +32,9 @@ def weakenings(before: ApprovalPolicy, after: ApprovalPolicy | None) -> list[str
 
 
 def policy_for_change(before: ApprovalPolicy, after: ApprovalPolicy | None) -> ApprovalPolicy:
-    """Return the policy that judges a change, which is the stricter of the two in each respect.
-
-    A timeout never approves a weaker policy. Nor does a lax old policy let a run slip past a strict new one.
-    """
+    """Return the policy for the approval of a change, given the job's policies before and after that change."""
     if after is None or weakenings(before, after):
+        # A timeout must never approve a change that removes or weakens the policy.
         return replace(before, otherwise=Decision.REJECT)
+    # The new policy is at least as strict as the old one, so its deadline and its default decision apply at once.
     return replace(before, otherwise=after.otherwise, within_ms=after.within_ms)

@@ -69,8 +69,8 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     def seen_by(self, tenant: str) -> Account:
         """Return the account without the overruns of other tenants."""
         own = overruns.of_tenant(self.overruns, tenant)
-        spent = self.spent - (overruns.total(self.overruns) - own)
-        return replace(self, spent=spent, overruns=overruns.with_amount((), tenant, own))
+        of_others = overruns.total(self.overruns) - own
+        return replace(self, spent=self.spent - of_others, overruns=overruns.with_amount((), tenant, own))
 
     def rebooked(self, old: Booked, new: Booked) -> Account:
         """Return the account with a run's cost changed from ``old`` to ``new``."""
@@ -86,7 +86,8 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
         )
 
     def unconfirmed_in(self, unit: Unit) -> int:
-        """Return the unconfirmed amount. ``seen_by`` can leave less spending than that."""
+        """Return the unconfirmed part of the spending."""
+        # ``seen_by`` subtracts other tenants' overruns from ``spent`` only, so ``in_doubt`` can be the larger one.
         return min(self.in_doubt.of(unit), self.spent.of(unit))
 
     def describe_unconfirmed(self, unit: Unit) -> str:
@@ -134,6 +135,7 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.revisions[0].spec
 
     def account(self, cap: Cap) -> Account:
+        """Return the account of the cap's window. The accounts are in the order of ``Window``, which starts at 1."""
         return self.accounts[cap.window - 1]
 
     def seen_by(self, tenant: str) -> Budget:
@@ -154,7 +156,7 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         left = {Unit.USD_MICROS: SUM_MAX, Unit.TOKENS: SUM_MAX}
         for cap in self.spec.caps:
             left[cap.unit] = min(left[cap.unit], self.remaining_under(cap, reserved))
-        return Cost(*left.values())
+        return Cost(left[Unit.USD_MICROS], left[Unit.TOKENS])
 
     def at(self, wall_ms: int, revision: int) -> Budget:
         """Return a copy of the budget as it is at ``wall_ms``.
@@ -366,8 +368,9 @@ class Budgets(JobListener):
         users = [("budget", *each) for each, row in self.table.items() if row.spec.parent == name]
         users += [("job", *each) for each, job in self._jobs.table.items() if job.spec.budget == name]
         for kind, tenant, user in users:
-            # A tenant and the fleet can both have a budget of this name. The user needs only one of them to remain.
-            if self.keys_for_name(tenant, name) == [key]:
+            # A tenant and the fleet can both have a budget of this name, and it is enough if one of the two remains.
+            depends_on_this_budget = self.keys_for_name(tenant, name) == [key]
+            if depends_on_this_budget:
                 message = f"{kind} {user} names budget {name}: change or remove the {kind} first"
                 return reject(Reason.BUDGET_IN_USE, message, budget=name)
         return None
@@ -379,6 +382,7 @@ class Budgets(JobListener):
         return self._reindex()
 
     def raise_(self, command: RaiseBudget) -> Done | Rejected:
+        """Raise a budget's caps for some time, replacing any earlier raise. An amount of 0 only ends that raise."""
         row = self.table.get((command.tenant, command.name))
         if row is None:
             return _not_found(command.name)
@@ -402,11 +406,11 @@ class Budgets(JobListener):
             row = before.at(wall_ms, self._context.revision)
             self.table[key] = row
             for old, new in zip(before.accounts, row.accounts, strict=True):
-                # Without ``previous``, the clock has only returned to a window that it had left, and the spending
-                # stays.
-                if new.start_ms > old.start_ms and new.previous is not None:
+                # ``previous`` is None if the clock has only returned to a window that it had left by stepping back.
+                has_window_ended = new.start_ms > old.start_ms and new.previous is not None
+                if has_window_ended:
                     self.portions.close(key, new.window)
-            # The spenders add up to the spending in the first cap's window, so they restart with it.
+            # Each job's spending is counted in the window of the first cap, so clear these counts if it is empty.
             if not row.account(row.spec.caps[0]).spent:
                 self.spenders[key] = {}
         self._reindex()
@@ -474,8 +478,10 @@ class Budgets(JobListener):
             accounts = [each.rebooked(_UNBOOKED, booked) for each in row.accounts]
             is_fleet_budget = not row.tenant
             if overrun and is_fleet_budget:
-                accounts = [a.with_overrun(tenant, overruns.of_tenant(a.overruns, tenant) + overrun) for a in accounts]
-            self._book(row, accounts, job, amount, NOTHING)
+                for at, account in enumerate(accounts):
+                    earlier_overrun = overruns.of_tenant(account.overruns, tenant)
+                    accounts[at] = account.with_overrun(tenant, earlier_overrun + overrun)
+            self._book(row, accounts, job, more=amount, less=NOTHING)
             if has_ledger:
                 self.portions.add(run, row.key, booked)
 
@@ -489,6 +495,7 @@ class Budgets(JobListener):
         """
         rows = self.rows(changes)
         tenant = job[0]
+        # An increase beyond the tenant's own caps is an overrun: in a fleet budget, it counts only against this tenant.
         own_caps_left = _own_left(rows, revision, before) if self._context.has(Feature.COST_LEDGER) else {}
         added_overrun = overruns.overrun_in(after - before, NOTHING, own_caps_left)
 
@@ -573,7 +580,8 @@ def _roll_window(old: Account, offsets: windows.Offsets, wall_ms: int, revision:
 def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost = NOTHING) -> dict[Unit, int]:
     """Return what the tenant's own budgets among ``rows`` have left, for each unit that they cap.
 
-    With ``revision``, use the windows of that revision. A window that has since ended is known to hold only ``of_run``.
+    A correction passes the ``revision`` at which its run ended and the run's cost ``of_run``. The result then refers to
+    the windows in which that run ended.
     """
     left: dict[Unit, int] = {}
     for row in rows:
@@ -582,14 +590,23 @@ def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost 
             continue
         for cap in row.spec.caps:
             is_same_window = revision is None or row.account(cap).opened < revision
-            amount = row.remaining_under(cap) if is_same_window else max(0, row.most(cap) - of_run.of(cap.unit))
+            if is_same_window:
+                amount = row.remaining_under(cap)
+            else:
+                # The run's window has ended, and the run's own cost is all that is still known of its spending.
+                known_spending = of_run.of(cap.unit)
+                amount = max(0, row.most(cap) - known_spending)
             left[cap.unit] = min(amount, left.get(cap.unit, amount))  # The tightest cap decides.
     return left
 
 
 def _lasting_overrun(overrun: Cost, own_caps_left: Mapping[Unit, int]) -> Cost:
-    """Return a tenant's corrected overrun, or nothing if only units that the tenant does not cap are left in it."""
-    if not own_caps_left:
+    """Return the overrun that remains after a correction. The keys of ``own_caps_left`` are the tenant's capped units.
+
+    An overrun in an uncapped unit only accompanies one in a capped unit. For example, if the tenant caps only money
+    and its overrun in money has fallen to 0, its overrun in model tokens ends too.
+    """
+    if not own_caps_left:  # No cap of the tenant covers this run, so the overrun comes from other runs.
         return overrun
     exceeds_own_cap = any(overrun.of(unit) for unit in own_caps_left)
     return overrun if exceeds_own_cap else NOTHING

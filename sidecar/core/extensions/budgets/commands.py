@@ -111,8 +111,9 @@ class SettleRun(Command, frozen=True, tag=96):
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     def problem(self) -> str | None:
-        # An operator's command has no session.
-        if self.session and (self.usd_micros, self.tokens) != (None, None):
+        is_from_agent = bool(self.session)
+        has_exact_totals = self.usd_micros is not None or self.tokens is not None
+        if is_from_agent and has_exact_totals:
             return "only an operator can set exact totals"
         exact = Cost(self.usd_micros or 0, self.tokens or 0)
         if problem := costs_problem(self.spent, self.in_doubt, exact, causes=self.causes):

@@ -67,8 +67,9 @@ class Corrections(Part):
         The caller has charged the budgets with ``charge.total``, of which ``in_doubt`` is provisional. ``lost_by`` is
         the session that held the run, if the run was lost.
         """
+        job = key[:2]
         self._count_in_occurrence(key, NOTHING, charge.reported)
-        self._estimates.add_cost(key[:2], charge.reported, charge.reported)
+        self._estimates.add_cost(job, more=charge.reported, of_run=charge.reported)
         row = RunCost(run, lost_by, key, charge, self._context.revision, self._context.stamp.wall_ms)
         if not self._context.has(Feature.COST_LEDGER):
             # Without the feature, only a lost run can be corrected, so no other run needs a row.
@@ -77,21 +78,24 @@ class Corrections(Part):
             return
 
         # If the handler reports costs, a later attempt without a report has only replayed, and is free (spending.py).
-        # A run can be lost between a paid step and its first report, so the job's earlier runs count as evidence too.
-        would_report = lost_by and self._context.has(Feature.FREE_REPLAYS) and self._estimates.history(key[:2]).recent
-        if charge.reported or would_report:
+        handler_reports_costs = bool(charge.reported)
+        if not handler_reports_costs and lost_by and self._context.has(Feature.FREE_REPLAYS):
+            # The run may have been lost before its first report, so judge by the job's recent runs.
+            handler_reports_costs = bool(self._estimates.history(job).recent)
+        if handler_reports_costs:
             self._note_reports_costs(key)
 
-        # Store which budget windows hold the cost, including those of budgets that have left the run.
+        # Store which budget windows hold the cost, including those of budgets that no longer cover the run.
         charged = self._budgets.portions.take(run)
-        whole = Booked(charge.total, in_doubt, causes)
-        budgets = tuple(dict.fromkeys((*charge.budgets, *(budget for budget, _ in charged))))
-        if budgets or charge.total:
-            portions = _partial_portions(budgets, charged, whole)
-            charge = replace(charge, budgets=budgets)
-            row = replace(row, charge=charge, doubt=in_doubt, portions=portions, lost=bool(lost_by), causes=causes)
-            self._costs.put(row)
-            self._count_lost(key, NOTHING, row.lost_allowance)
+        charged_budgets = [budget for budget, _ in charged]
+        budgets = tuple(dict.fromkeys((*charge.budgets, *charged_budgets)))
+        if not budgets and not charge.total:
+            return
+        portions = _partial_portions(budgets, charged, whole=Booked(charge.total, in_doubt, causes))
+        charge = replace(charge, budgets=budgets)
+        row = replace(row, charge=charge, doubt=in_doubt, portions=portions, lost=bool(lost_by), causes=causes)
+        self._costs.put(row)
+        self._count_lost(key, NOTHING, row.lost_allowance)
 
     def _note_reports_costs(self, key: OccurrenceKey) -> None:
         row = self._occurrences.table.get(key)
@@ -100,10 +104,13 @@ class Corrections(Part):
 
     def settle(self, command: SettleRun) -> Done | RunCorrected | Rejected:
         """Set the cost of an ended run, from the late report of a session that lost it or from an operator."""
-        if command.session or not self._context.has(Feature.COST_LEDGER):
+        is_from_operator = not command.session
+        if not is_from_operator or not self._context.has(Feature.COST_LEDGER):
             return self._settle_lost(command)
         row = self._costs.get(command.tenant, command.run) or self._find_in_history(command)
-        return row if isinstance(row, Rejected) else self._correct(row, _amounts_of(command, row))
+        if isinstance(row, Rejected):
+            return row
+        return self._correct(row, _amounts_of(command, row))
 
     def _settle_lost(self, command: SettleRun) -> Done | Rejected:
         """Replace the allowance that a lost run was charged with its actual cost. This is possible only once."""
@@ -118,8 +125,9 @@ class Corrections(Part):
 
         # Earlier reports stand: neither the total, nor its confirmed or its unconfirmed part, can fall.
         total = command.spent.at_least(row.reported)
-        certain = row.booked.certain
-        in_doubt = command.in_doubt.at_least(row.reported - certain).at_most(total - certain)
+        confirmed_before = row.booked.certain
+        unconfirmed_before = row.reported - confirmed_before
+        in_doubt = command.in_doubt.at_least(unconfirmed_before).at_most(total - confirmed_before)
         causes = command.causes or row.booked.causes
         if not in_doubt:
             causes = ()
@@ -133,7 +141,10 @@ class Corrections(Part):
         return Done(revision=self._context.revision)
 
     def _find_in_history(self, command: SettleRun) -> RunCost | Rejected:
-        """Return a new row for a run that had neither a cost nor a budget, or the reason why there can be none."""
+        """Find an ended run in the occurrences' timelines, and return an empty cost row for it, or a rejection.
+
+        A run that had neither a cost nor a budget has no stored row, but an operator can still give it a cost.
+        """
         run = command.run
         facts = (("run", command.run),)
         for key, row in self._occurrences.table.items():
@@ -161,6 +172,7 @@ class Corrections(Part):
         """Set a run's cost to an operator's ``amounts``, which confirms these units, and update all derived totals."""
         before = row.booked
         key = row.occurrence
+        # Only a unit that the operator has omitted can stay unconfirmed.
         in_doubt = before.in_doubt.replacing(dict.fromkeys(amounts, 0))
         after = Booked(before.spent.replacing(amounts), in_doubt, before.causes if in_doubt else ())
         reported = row.reported.replacing(amounts)
@@ -218,7 +230,7 @@ class Corrections(Part):
         self._estimates.correct_success(job, row.run, row.booked.certain, amounts, succeeded=succeeded)
 
     def _release_waiting(self, row: RunCost, refunded: Cost) -> None:
-        """Check the job's waiting occurrences again, because what they need was derived from the wrong cost."""
+        """After a refund, lower any need that included the wrong cost, and resume the job's waiters for budgets."""
         if not refunded:
             return
         for each in self._occurrences.special(row.job_key):
@@ -226,7 +238,7 @@ class Corrections(Part):
             if each.needed and _last_run(each) == row.run:
                 needed = each.needed - refunded
                 if self._context.has(Feature.EXACT_NEEDS):
-                    # A need that is no larger than the removed cost did not include it.
+                    # If the subtraction leaves 0, the need cannot have included the refunded cost, so keep the need.
                     needed = needed.filled_from(each.needed)
                 each = replace(each, needed=needed)
                 self._occurrences.put(each)
@@ -248,8 +260,10 @@ def _partial_portions(
 
 
 def _amounts_of(command: SettleRun, row: RunCost) -> dict[Unit, int]:
-    """Return the amounts that an operator sets. In ``spent``, which cannot omit a unit, 0 means "as reported"."""
-    if command.usd_micros is None and command.tokens is None:
+    """Return the new total of each unit that an operator's command sets."""
+    has_exact_totals = command.usd_micros is not None or command.tokens is not None
+    if not has_exact_totals:
+        # ``spent`` cannot omit a unit, so 0 stands for the amount that the run has reported.
         return {unit: command.spent.of(unit) or row.reported.of(unit) for unit in Unit}
     stated = zip(Unit, (command.usd_micros, command.tokens), strict=True)
     return {unit: amount for unit, amount in stated if amount is not None}

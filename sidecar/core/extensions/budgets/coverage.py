@@ -79,10 +79,12 @@ class Coverage(JobListener):
         self._changed_jobs[(job.tenant, job.name)] = None
 
     def next_deadline_ms(self) -> int | None:
-        """Return a cluster time no later than the end of the next raise, or None if no run can be affected by one."""
+        """Return when the active runs must be checked because a temporary raise may have ended, or None."""
         if not self._has_raise or not self._runs.table or not self._context.has(Feature.LIVE_BUDGETS):
             return None
-        return self._context.now_ms + self._budgets.until_wall_ms - self._context.stamp.wall_ms
+        # ``until_wall_ms`` is the next wall time at which any raise or budget window ends.
+        left_ms = self._budgets.until_wall_ms - self._context.stamp.wall_ms
+        return self._context.now_ms + left_ms
 
     # ---- changes of budgets and jobs -----------------------------------------------------------------------------
 
@@ -137,6 +139,7 @@ class Coverage(JobListener):
         new_units = _units(self._terms, new.share.budgets)
         newly_capped_units = new_units - old_units
 
+        # Withdraw the allowance in each unit that is newly capped, or whose stricter cap cannot hold all reservations.
         withdrawn_units = newly_capped_units
         for row in self._budgets.seen_by(new.tenant, new.share.budgets):
             earlier_terms = before.get(row.key) if row.key in old.share.budgets else None
@@ -146,7 +149,8 @@ class Coverage(JobListener):
 
         is_reduced = allowed != old.allowance or bool(newly_capped_units)
         if is_moved or is_reduced or new_units != old_units:
-            change = AllowanceChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
+            awaits_confirmation = old.change.unconfirmed or is_reduced
+            change = AllowanceChange(version=old.change.version + 1, allowed=allowed, unconfirmed=awaits_confirmation)
             changed = self._set_allowance(new, new.share, change)
             self._runs.emit(Kind.RUN_SHARE_CHANGED, changed)
 
@@ -167,10 +171,13 @@ class Coverage(JobListener):
             granted = _choose(new_units, granted.at_least(expected), granted)
 
         if sorted(keys) != sorted(share.budgets) or granted != share.granted:
-            return self._set_allowance(run, replace(share, budgets=keys, granted=granted), run.change), True
-        # A run with ``allowed`` set loses its leaving budgets with its next report anyway.
+            moved = self._set_allowance(run, replace(share, budgets=keys, granted=granted), run.change)
+            return moved, True
+        is_change_under_way = run.change.allowed is not None
+        if is_change_under_way:
+            return run, False  # The holder's next report removes any leaving budget anyway.
         has_leaving_budget = len(keys) > len(covering)
-        return run, has_leaving_budget and run.change.allowed is None
+        return run, has_leaving_budget
 
     def _covering(self, run: Run) -> tuple[Key, ...]:
         """Return the budgets that should cover a run. It keeps its own if its job or the job's budget is missing."""
@@ -208,7 +215,8 @@ class Coverage(JobListener):
         version = run.change.version
         allowance = run.allowance
         # A holder that has not received the change may still spend all that it was granted.
-        at_risk = command.in_use if command.share_version == version else run.share.granted
+        has_received_change = command.share_version == version
+        at_risk = command.in_use if has_received_change else run.share.granted
         covering = self._covering(run)
         has_leaving_budget = len(covering) < len(run.share.budgets)
         if has_leaving_budget:
@@ -226,9 +234,10 @@ class Coverage(JobListener):
     def _reserve_at_risk(self, run: Run, at_risk: Cost, version: int) -> None:
         """Reserve at least ``at_risk`` for the run, without allowing its holder to spend any more."""
         allowance = run.share.granted
-        granted = run.share.granted.at_least(at_risk)
-        change = AllowanceChange(version, None if allowance == granted else allowance)
-        self._set_allowance(run, replace(run.share, granted=granted), change)
+        reserved = allowance.at_least(at_risk)
+        # ``allowed`` limits the holder while more than its allowance is reserved. None completes the change.
+        allowed = None if reserved == allowance else allowance
+        self._set_allowance(run, replace(run.share, granted=reserved), AllowanceChange(version, allowed))
 
     def _extend(self, command: ExtendAllowance, withdrawn: Cost = NOTHING) -> AllowanceExtended:
         """Charge the reported spending, and extend the allowance unless the job's own cap or a budget denies that."""
@@ -240,8 +249,10 @@ class Coverage(JobListener):
             command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
         share, shortage = self._spending.extend(job, run.share, command, withdrawn)
         # Only a request for more updates ``cap_reached``. A mere report must not erase an earlier denial.
-        if unit_over_cap is not None or not needed.fits(run.share.granted):
-            share = replace(share, cap_reached=unit_over_cap is not None, capped_by_unconfirmed=False)
+        is_over_cap = unit_over_cap is not None
+        asks_for_more = is_over_cap or not needed.fits(run.share.granted)
+        if asks_for_more:
+            share = replace(share, cap_reached=is_over_cap, capped_by_unconfirmed=False)
 
         run = self._runs.put(replace(run, share=share))
         if unit_over_cap is not None:

@@ -83,7 +83,9 @@ class Estimates(JobListener):
         budgets = self._budgets.rows(self._budgets.covering(tenant, spec.budget))
         known = self.history(job)
         stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
-        may_guess = bool(spec.budget or known.total) or not self._context.has(Feature.COST_LEDGER)
+        # A job that names no budget and has never reported a cost probably makes no paid calls, so it gets no guess.
+        is_known_to_spend = bool(spec.budget or known.total)
+        may_guess = is_known_to_spend or not self._context.has(Feature.COST_LEDGER)
         usd_micros = _estimate_in(Unit.USD_MICROS, budgets, known.recent, stated, may_guess=may_guess)
         tokens = _estimate_in(Unit.TOKENS, budgets, known.recent, stated, may_guess=may_guess)
         return Cost(usd_micros, tokens).at_most(cap_of(spec))
@@ -103,7 +105,7 @@ class Estimates(JobListener):
         return job in self._jobs.table and self._jobs.table[job].spec.free
 
     def fallback(self, keys: Iterable[Key], granted: Cost) -> Cost:
-        """Return the amounts to assume for the units that the budgets limit and the allowance ``granted`` lacks."""
+        """Return a default estimate for each unit that the budgets cap and in which nothing is ``granted``, else 0."""
         if not self._context.has(Feature.COST_LEDGER):
             return NOTHING
         budgets = self._budgets.rows(keys)
@@ -114,7 +116,7 @@ class Estimates(JobListener):
         if more and job in self._jobs.table:
             known = self.history(job)
             self.costs[job] = replace(known, total=known.total + more, last=of_run)
-        # Do this even for a run without a cost, which shows that the job is free again.
+        # If the job is declared free, remember what its last run has cost anyway. A run without a cost clears that.
         if job in self.costs:
             despite_free = of_run if self._jobs.table[job].spec.free else NOTHING
             self.costs[job] = replace(self.costs[job], despite_free=despite_free)
@@ -125,10 +127,11 @@ class Estimates(JobListener):
         if job not in self._jobs.table or is_all_unconfirmed:
             return
         if spent is not None and in_doubt:
-            # A wholly unconfirmed unit keeps its estimate. Counting it as 0 would make the job free in that unit.
-            certain = spent - in_doubt
-            before = self.next_run(job, self._jobs.table[job].spec)
-            spent = certain.filled_from(before.at_most(in_doubt))
+            # Count only the confirmed cost. If none of a unit is confirmed, 0 would make the job look free in that
+            # unit, so count the current estimate instead, up to the unconfirmed amount.
+            confirmed = spent - in_doubt
+            estimate = self.next_run(job, self._jobs.table[job].spec)
+            spent = confirmed.filled_from(estimate.at_most(in_doubt))
 
         known = self.history(job)
         if spent is None:
@@ -144,10 +147,11 @@ class Estimates(JobListener):
         """Change the cost of one run in the job's total. ``is_last`` is true if no later run has had a cost."""
         known = self.history(job)
         total = known.total - before + after
-        # ``refunded`` sums up the amounts by which ``total`` has fallen, and it cannot fall below 0.
-        refunded = known.refunded + (before - after).at_most(known.total)
+        decrease = (before - after).at_most(known.total)
+        refunded = known.refunded + decrease
         if is_last:
-            # An empty ``despite_free`` after a run with a cost means that a later run was free again.
+            # ``despite_free`` is the cost of a free job's latest run. If it is empty although this run had a cost, a
+            # later run without a cost has cleared it, and it must stay empty.
             was_free_again = bool(before) and not known.despite_free
             still_counts = self._jobs.table[job].spec.free and not was_free_again
             known = replace(known, last=after, despite_free=after if still_counts else NOTHING)
@@ -156,7 +160,10 @@ class Estimates(JobListener):
     def correct_success(
         self, job: Key, run: str, certain: Cost, amounts: Mapping[Unit, int], *, succeeded: bool
     ) -> None:
-        """Correct a run's cost in the estimate. Add the run if it is a recent success whose cost was unknown."""
+        """Apply an operator's ``amounts`` to the recent costs from which the job's estimate is computed.
+
+        A recent success is added if it was left out because its cost was unknown. ``certain`` is its confirmed cost.
+        """
         known = self.history(job)
         if run in known.recent_runs:
             recent = list(known.recent)

@@ -21,7 +21,10 @@ Overruns = tuple[tuple[str, Cost], ...]
 
 
 def overrun_in(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
-    """Return the overrun in ``amount``. ``left`` has what the tenant's own caps can hold, for each capped unit."""
+    """Return the part of ``amount`` that is neither ``reserved`` nor within the tenant's own caps.
+
+    ``left`` has the amount that these caps have left, for each capped unit.
+    """
     over = {}
     for unit, most in left.items():
         # A reserved amount is never an overrun, even if the tenant's own cap cannot hold it.
@@ -36,9 +39,13 @@ def overrun_in(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
 def _overrun_in_unit(unit: Unit, amount: Cost, capped_overruns: Mapping[Unit, int]) -> int:
     if unit in capped_overruns:
         return capped_overruns[unit]
-    # The tenant does not cap this unit, so the same fraction is an overrun as in the capped one.
-    scaled = [amount.of(unit) * overrun // amount.of(capped) for capped, overrun in capped_overruns.items() if overrun]
-    return max(scaled, default=0)
+    # The tenant does not cap this unit, so it follows the capped one. For example, if a third of the money is an
+    # overrun, a third of the model tokens is too.
+    largest = 0
+    for capped_unit, overrun in capped_overruns.items():
+        if overrun:
+            largest = max(largest, amount.of(unit) * overrun // amount.of(capped_unit))
+    return largest
 
 
 def total(overruns: Overruns) -> Cost:
@@ -50,6 +57,7 @@ def of_tenant(overruns: Overruns, tenant: str) -> Cost:
 
 
 def with_amount(overruns: Overruns, tenant: str, amount: Cost) -> Overruns:
+    """Return the overruns with the tenant's set to ``amount``. A tenant without an overrun has no entry."""
     amounts = dict(overruns)
     amounts[tenant] = amount
     return tuple((name, each) for name, each in sorted(amounts.items()) if each)

@@ -93,13 +93,18 @@ def corrected_portion(portion: Booked, original: Booked, current: Booked) -> Boo
     correction can be undone exactly.
     """
     # The corrected total covers the certain cost first, then the unconfirmed cost. Any rest is an increase.
-    certain = portion.certain.at_most(current.spent)
-    confirmed = portion.in_doubt.at_most(current.spent - original.certain)
+    kept_certain = portion.certain.at_most(current.spent)
+    left_for_unconfirmed = current.spent - original.certain
+    kept_unconfirmed = portion.in_doubt.at_most(left_for_unconfirmed)
     increase = current.spent - original.spent  # Like every difference of costs, it is never negative.
-    spent = certain + confirmed + increase
+    spent = kept_certain + kept_unconfirmed + increase
+
     # The cost that is still unconfirmed is attributed to the other windows first.
     doubt_elsewhere = original.in_doubt - portion.in_doubt
     in_doubt = (current.in_doubt - doubt_elsewhere).at_most(spent)
+    if not in_doubt:
+        return Booked(spent, in_doubt)
+
     # The window keeps its own causes, unless the correction has stated others.
-    causes = portion.causes if portion.causes and current.causes == original.causes else current.causes
-    return Booked(spent, in_doubt, causes if in_doubt else ())
+    keeps_causes = bool(portion.causes) and current.causes == original.causes
+    return Booked(spent, in_doubt, portion.causes if keeps_causes else current.causes)

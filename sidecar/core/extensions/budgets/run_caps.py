@@ -42,12 +42,16 @@ def exceeded_unit(cap: Cost, needed: Cost) -> Unit | None:
 def exhausted_unit(spec: JobSpec, row: Occurrence) -> Unit | None:
     """Return a unit in which the occurrence has nothing left of its cap, or None."""
     left = remaining(spec, row)
-    return None if left is UNCAPPED else exceeded_unit(left, Cost(1, 1))
+    if left is UNCAPPED:
+        return None
+    smallest_cost = Cost(usd_micros=1, tokens=1)
+    return exceeded_unit(left, smallest_cost)
 
 
 def missing_to_start(unit: Unit, spec: JobSpec, row: Occurrence) -> int:
     """Return by how much the occurrence's cost must fall, so that the cap has something left for an attempt."""
-    return (row.cost + row.lost_allowance - cap_of(spec)).of(unit) + 1
+    over_cap = row.cost + row.lost_allowance - cap_of(spec)
+    return over_cap.of(unit) + 1  # Exactly at the cap, nothing would be left.
 
 
 def settling_helps(unit: Unit, missing: int, booked: Booked) -> bool:
@@ -74,8 +78,10 @@ def describe_exhaustion(unit: Unit, spec: JobSpec, row: Occurrence, booked: Book
 
 def _remedy(unit: Unit, missing: int, tenant: str, booked: Booked) -> str:
     """Return the end of an error message: settle the unconfirmed cost if that suffices, or else raise the cap."""
-    amount = booked.in_doubt.of(unit) if booked.causes else 0
-    note = f"; {unconfirmed.describe(format_amount(unit, amount), booked.causes)}" if amount else ""
+    amount = booked.in_doubt.of(unit)
+    note = ""
+    if amount and booked.causes:
+        note = f"; {unconfirmed.describe(format_amount(unit, amount), booked.causes)}"
     if settling_helps(unit, missing, booked):
         return f"{note}. {unconfirmed.advise(tenant, booked.causes)}"
     return f"{note}. Raise {OPTIONS[unit]}, then retry the occurrence"

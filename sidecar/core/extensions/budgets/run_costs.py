@@ -80,7 +80,9 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def original(self) -> Booked:
         """The cost as it was booked when the run ended, before any correction."""
-        in_doubt = self.charge.total - self.charge.reported if self.doubt is None else self.doubt
+        in_doubt = self.doubt
+        if in_doubt is None:  # In a row from before COST_LEDGER, exactly the unreported part is unconfirmed.
+            in_doubt = self.charge.total - self.charge.reported
         return Booked(self.charge.total, in_doubt, self.causes)
 
     @property
@@ -98,15 +100,22 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def held_by(self, budget: Key, window: Window) -> Booked:
         """Return the part of the run's cost that counts in the budget window in which the run ended."""
-        # A window holds the whole cost, unless ``portions`` has an entry for it.
-        portion = original = self.original
-        if self.doubt is None:
-            # Rows from before COST_LEDGER do not say in which windows the run's reports were charged.
-            portion = Booked(original.in_doubt, original.in_doubt)
-        for each in self.portions:
+        portion = self._original_portion(budget, window)
+        if self.correction is None:
+            return portion
+        return corrected_portion(portion, self.original, self.correction.booked)
+
+    def _original_portion(self, budget: Key, window: Window) -> Booked:
+        """Return what a budget window held of the run's cost before any correction."""
+        for each in self.portions:  # These are the windows that were charged less than the whole cost.
             if (each.budget, each.window) == (budget, window):
-                portion = each.booked
-        return portion if self.correction is None else corrected_portion(portion, original, self.correction.booked)
+                return each.booked
+        if self.doubt is None:
+            # A row from before COST_LEDGER does not record in which windows the run's reports were charged. Only the
+            # unreported part, which was charged at the run's end, is known to be in this window.
+            unreported = self.original.in_doubt
+            return Booked(spent=unreported, in_doubt=unreported)
+        return self.original
 
 
 UNSETTLED = Table(26, list[RunCost], since=Feature.BUDGETS)
@@ -147,7 +156,8 @@ class RunCosts(JobListener):
     def unconfirmed_of(self, row: Occurrence | Run) -> list[RunCost]:
         """Return the ended runs of an occurrence that have an unconfirmed cost."""
         key = (row.tenant, row.job, row.due_ms, row.sequence)
-        return list(self._unconfirmed.get(key[:2], {}).get(key, {}).values())
+        of_job = self._unconfirmed.get((row.tenant, row.job), {})
+        return list(of_job.get(key, {}).values())
 
     def unconfirmed_of_job(self, job: Key) -> list[RunCost]:
         return [row for rows in self._unconfirmed.get(job, {}).values() for row in rows.values()]
@@ -170,6 +180,7 @@ class RunCosts(JobListener):
             if job_key != job:
                 break
             yield self.table[run]
+        # ``_order`` does not list the unsettled runs.
         tenant, _ = job
         for row in self.unsettled.get(tenant, {}).values():
             if row.job_key == job and row.wall_ms > wall_ms:
@@ -199,7 +210,7 @@ class RunCosts(JobListener):
 
     def _keep(self, row: RunCost) -> None:
         """Move a row into ``table``. Retire the rows whose runs no timeline shows any more."""
-        self._unindex_unconfirmed(row)
+        self._unindex_unconfirmed(row)  # The row may be dropped below. If it is kept, ``_insert`` indexes it again.
         if not self._context.has(Feature.COST_LEDGER):
             return
         occurrence = self._occurrences.table.get(row.occurrence)
@@ -251,18 +262,13 @@ class RunCosts(JobListener):
             self._remove(run)
 
     def _evict(self, runs: list[str], keep: int) -> None:
-        """Keep at most ``keep`` of the runs: the most expensive in money and the most expensive in model tokens."""
+        """Remove all but the ``keep`` most expensive of the runs. Runs older than ``RETIRED_MS`` are always removed."""
         since_ms = self._context.stamp.wall_ms - RETIRED_MS
         rows = [self.table[run] for run in runs]
-        # A row's peak is the higher of its original and its corrected cost. Expired rows are not ranked, so they go.
-        peaks = [(row, _peak(row)) for row in rows if row.wall_ms >= since_ms]
-        by_money = sorted(((peak.usd_micros, row.revision, row.run) for row, peak in peaks), reverse=True)
-        by_tokens = sorted(((peak.tokens, row.revision, row.run) for row, peak in peaks), reverse=True)
-        # The two units cannot be compared, so take runs from both rankings in turn.
-        alternating = chain.from_iterable(zip(by_money, by_tokens, strict=True))
-        ranked = dict.fromkeys(run for amount, _, run in alternating if amount)
-        kept = dict.fromkeys(list(ranked)[:keep])
-        for run in [each for each in runs if each not in kept]:
+        recent = [row for row in rows if row.wall_ms >= since_ms]
+        kept = dict.fromkeys(_most_expensive_first(recent)[:keep])
+        evicted = [run for run in runs if run not in kept]
+        for run in evicted:
             self._remove(run)
 
     def _index_unconfirmed(self, row: RunCost) -> None:
@@ -316,6 +322,15 @@ class RunCosts(JobListener):
             self._rankings[key].remove(place)
             if not self._rankings[key]:
                 del self._rankings[key]
+
+
+def _most_expensive_first(rows: list[RunCost]) -> list[str]:
+    """Return the ids of the runs that had a cost. Money and model tokens cannot be compared, so they take turns."""
+    peaks = [(row, _peak(row)) for row in rows]
+    by_money = sorted(((peak.usd_micros, row.revision, row.run) for row, peak in peaks), reverse=True)
+    by_tokens = sorted(((peak.tokens, row.revision, row.run) for row, peak in peaks), reverse=True)
+    alternating = chain.from_iterable(zip(by_money, by_tokens, strict=True))
+    return list(dict.fromkeys(run for amount, _, run in alternating if amount))
 
 
 def _places(row: RunCost) -> Iterator[tuple[tuple[Key, str, Unit], tuple[int, int, str]]]:

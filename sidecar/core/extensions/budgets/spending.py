@@ -81,7 +81,6 @@ class Spending(JobListener):
         reserved for the run until this request, in addition to ``before`` (coverage.py).
         """
         needed = command.needed
-        wanted = command.wanted
         tenant, _ = job
 
         report = Booked(command.spent, command.in_doubt, command.causes)
@@ -89,28 +88,39 @@ class Spending(JobListener):
         share = self._exchange(before, charged)
 
         more = needed - share.granted
-        # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
-        # unit anyway. Otherwise the check would always pass, and an exhausted budget would never stop the run.
-        asked = needed - before.granted
-        one_unit = asked.at_most(Cost(1, 1))
-        shortage = self._budgets.shortage(tenant, share.budgets, more.at_least(one_unit), share.held)
+        shortage = self._find_shortage(tenant, share, more, asked=needed - before.granted)
         if shortage is not None:
-            unit = shortage.cap.unit
-            if not more.of(unit):
-                # The message should state the amount that was requested, and not that one unit.
-                shortage = shortage._replace(need=asked.of(unit))
             return share, shortage
 
-        # The run has a cost, so also reserve an estimate in each capped unit in which it has nothing yet.
-        if needed and not self._estimates.is_free(job):
-            wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
         granted = share.granted + more
+        wanted = command.wanted
+        if needed and not self._estimates.is_free(job):
+            # The run has a cost, so also reserve an estimate in each capped unit in which it has nothing yet.
+            wanted = wanted.at_least(self._estimates.fallback(share.budgets, granted))
+
         # Add a spare amount toward ``wanted``, but only a part of what the job's cap and each budget have left.
         spare = (wanted - granted).at_most((share.cap - granted) // SPARE_PART)
         for row in self._budgets.seen_by(tenant, share.budgets):
             left = row.remaining(self._budgets.reserved(row.key)) - more
             spare = spare.at_most(left // SPARE_PART)
         return self._exchange(share, replace(share, granted=granted + spare)), None
+
+    def _find_shortage(self, tenant: str, share: Allowance, more: Cost, asked: Cost) -> Shortage | None:
+        """Return a cap that cannot cover an extension of the allowance ``share``, or None.
+
+        ``asked`` is the increase that the run has requested, and ``more`` is the part of it that is not spent yet.
+        """
+        # If the run has already spent the whole increase, ``more`` is 0 and would fit even into an exhausted budget,
+        # which would then never stop the run. So require at least 1 in each unit that the run has asked for.
+        minimum = asked.at_most(Cost(usd_micros=1, tokens=1))
+        shortage = self._budgets.shortage(tenant, share.budgets, more.at_least(minimum), share.held)
+        if shortage is None:
+            return None
+        unit = shortage.cap.unit
+        if more.of(unit):
+            return shortage
+        # The message should state the requested amount instead of that minimum.
+        return shortage._replace(need=asked.of(unit))
 
     def _exchange(self, old: Allowance, new: Allowance) -> Allowance:
         """Replace the reservation of the allowance ``old`` with that of ``new``, and return ``new``."""
@@ -124,7 +134,7 @@ class Spending(JobListener):
         # Only the increase can be unconfirmed, because a cost that was confirmed stays so.
         doubt = (report.in_doubt - share.in_doubt).at_most(more)
         # The report counts its causes for the whole run, so subtract those that are already booked.
-        causes = unconfirmed.combine(report.causes, share.causes) if doubt else ()
+        causes = unconfirmed.combine(report.causes, less=share.causes) if doubt else ()
         self._budgets.charge(share.budgets, job, run, Booked(more, doubt, causes), reserved=share.held + withdrawn)
         if causes:
             share = replace(share, causes=unconfirmed.combine((*share.causes, *causes)))
@@ -139,7 +149,8 @@ class Spending(JobListener):
         job = key[:2]
         spent = end.spent
         succeeded = end.cause is EndCause.SUCCEEDED
-        if spent is None and not share.spent and self._is_free_without_report(key, end):
+        has_never_reported = spent is None and not share.spent
+        if has_never_reported and self._is_free_without_report(key, end):
             self._corrections.record(run, key, Charge(share.budgets))
             return
 
@@ -147,14 +158,18 @@ class Spending(JobListener):
             self._charge_allowance(key, share, run, in_doubt=self._context.has(Feature.COST_LEDGER))
         else:
             share = self._report(job, run, share, Booked(spent, end.in_doubt, end.causes))
-            charge = Charge(share.budgets, share.spent, share.spent)
+            charge = Charge(share.budgets, total=share.spent, reported=share.spent)
             self._corrections.record(run, key, charge, in_doubt=share.in_doubt, causes=share.causes)
 
-        # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
-        incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
-        is_metered = spent is not None or bool(share.budgets)
-        if succeeded and is_metered and not incomplete:
-            self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
+        # Only a complete cost may go into the job's estimate. A run that has spent something, but has nothing in one of
+        # the capped units, may merely not report that unit. Counting the run would lower that unit's estimate to 0.
+        lacks_capped_unit = bool(share.spent and self._estimates.fallback(share.budgets, share.granted))
+        if not succeeded or lacks_capped_unit:
+            return
+        if spent is not None:
+            self._estimates.add_success(job, run, share.spent, share.in_doubt)
+        elif share.budgets:  # A missing report matters only under a budget.
+            self._estimates.add_success(job, run, None, share.in_doubt)
 
     def _is_free_without_report(self, key: OccurrenceKey, end: RunEnd) -> bool:
         """Return whether a run that reported no cost is charged nothing, instead of its whole allowance.
@@ -163,7 +178,9 @@ class Spending(JobListener):
         """
         if not self._context.has(Feature.FREE_REPLAYS):
             return end.cause is EndCause.SUCCEEDED and self._occurrences.table[key].reports_costs
-        return end.cause is EndCause.ASKED or self._occurrences.table[key].reports_costs
+        if end.cause is EndCause.ASKED:  # A run that stops to request an approval costs only what it reports.
+            return True
+        return self._occurrences.table[key].reports_costs
 
     def on_run_started(self, run: Run) -> None:
         self.hold(run.share, 1)
@@ -186,8 +203,11 @@ class Spending(JobListener):
     def _charge_allowance(
         self, key: OccurrenceKey, share: Allowance, run: str, *, in_doubt: bool, lost_by: str = ""
     ) -> None:
-        """Charge the part of an ended run's allowance that it has not reported."""
-        charge = Charge(share.budgets, share.granted, share.spent)
+        """Charge ``share.held``, the part of an ended run's allowance that it has not reported, and record the run.
+
+        With ``in_doubt``, that part counts as unconfirmed. ``lost_by`` is the run's session, if the run was lost.
+        """
+        charge = Charge(share.budgets, total=share.granted, reported=share.spent)
         doubt = share.held if in_doubt else NOTHING
         cause = unconfirmed.LOST if lost_by else unconfirmed.UNREPORTED
         causes: Causes = ((cause, 1),) if doubt and self._context.has(Feature.COST_CAUSES) else ()

@@ -54,7 +54,11 @@ def combine(more: Iterable[tuple[str, int]], less: Causes = ()) -> Causes:
 def describe_cause(code: str, count: int) -> str:
     if code == UNKNOWN:
         return "cause not recorded"
-    noun, what = _PHRASES.get(code) or ("call", f"got HTTP {code.removeprefix('http_')}")
+    if code in _PHRASES:
+        noun, what = _PHRASES[code]
+    else:  # an HTTP status, such as "http_500"
+        noun = "call"
+        what = f"got HTTP {code.removeprefix('http_')}"
     plural = "" if count == 1 else "s"
     return f"{count:,} {noun}{plural} {what}"
 

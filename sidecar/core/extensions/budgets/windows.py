@@ -21,6 +21,7 @@ UTC: Offsets = ((0, 0),)
 
 
 def local_ms(offsets: Offsets, wall_ms: int) -> int:
+    """Convert a UTC time to local time. The first offset also applies to the time before it begins."""
     begun = bisect_right(offsets, wall_ms, key=lambda each: each[0])  # the number of offsets that have begun
     _, ahead_ms = offsets[max(0, begun - 1)]
     return wall_ms + ahead_ms
@@ -46,14 +47,15 @@ def around(window: Window, offsets: Offsets, wall_ms: int) -> tuple[int, int]:
 
 def _first_ms(offsets: Offsets, day: int) -> int:
     """Return the UTC time at which a local day first begins."""
+    local_midnight_ms = day * DAY_MS
     _, ahead_ms = offsets[0]
-    found = day * DAY_MS - ahead_ms
-    for from_ms, ahead_ms in offsets[1:]:
-        if found < from_ms:
+    start_ms = local_midnight_ms - ahead_ms
+    for change_ms, ahead_ms in offsets[1:]:
+        if start_ms < change_ms:  # The day has begun before this change of the offset.
             break
-        # If the new offset skips midnight, the day begins with that offset.
-        found = max(from_ms, day * DAY_MS - ahead_ms)
-    return found
+        # If the clocks jump forward across midnight, the day begins at the moment of the jump.
+        start_ms = max(change_ms, local_midnight_ms - ahead_ms)
+    return start_ms
 
 
 def format_utc(wall_ms: int) -> str:
@@ -74,6 +76,7 @@ def _estimate_month(day: int) -> int:
 def _month(day: int) -> tuple[int, int]:
     """Return the first day of the month that contains ``day``, and of the next month. Days count from 1970-01-01."""
     near = _estimate_month(day)
+    # The estimate can be off by one, so try the months on both sides too, and take the first that ends after the day.
     firsts = map(_first_day, range(near - 1, near + 3))
     return next((first, after) for first, after in pairwise(firsts) if day < after)
 

@@ -94,7 +94,9 @@ class LimitQueues(Part):
         if oversize_reason := self._limits.oversize_reason(command):
             return _limit_reached(command, oversize_reason, 0)
         # Both the tenant's limit and the fleet's (tenant "") must have capacity.
-        wait_ms = max(self._limits.fits_ms(tenant, command) for tenant in (command.tenant, "")) - now_ms
+        tenant_fits_ms = self._limits.fits_ms(command.tenant, command)
+        fleet_fits_ms = self._limits.fits_ms("", command)
+        wait_ms = max(tenant_fits_ms, fleet_fits_ms) - now_ms
         if wait_ms > command.wait_max_ms:
             return _limit_reached(
                 command, f"limit {command.name} has no room for this in the next {wait_ms} ms", wait_ms
@@ -167,7 +169,8 @@ class LimitQueues(Part):
                 ready.append((taken.get(tenant, 0), arrival, key))
 
         if ready:
-            # Of the tenants that their own limits admit, the one that has taken the least asks the fleet's limit.
+            # These requests fit into their tenants' own limits. The tenant that has recently taken the least goes next,
+            # as soon as the fleet's limit (tenant "") has capacity too.
             _, _, key = min(ready)
             at_ms = limits.fits_ms("", self._table[key].wants)
             if at_ms <= now_ms:

@@ -222,12 +222,15 @@ class SharedLimits(Part):
         row = self._row(key)
         if isinstance(row, Rejected):
             return row
-        is_lifted = not for_ms
-        until_ms = 0 if is_lifted else self._context.now_ms + for_ms
-        if is_lifted or until_ms > row.held_until_ms:
-            row = replace(row, held_until_ms=until_ms, held_by=by, held_identity=identity, held_reason=reason)
-            operator_hold = None if is_lifted else row.operator_hold
-            self._put(replace(row, returned=0, operator_hold=operator_hold))
+        if for_ms:
+            until_ms = self._context.now_ms + for_ms
+            if until_ms <= row.held_until_ms:
+                return None
+            row = replace(row, held_until_ms=until_ms)
+        else:
+            row = replace(row, held_until_ms=0, operator_hold=None)
+        # ``returned`` counts the starts and requests of the ramp-up after a hold, which begins anew.
+        self._put(replace(row, held_by=by, held_identity=identity, held_reason=reason, returned=0))
         return None
 
     def _row(self, key: Key) -> SharedLimit | Rejected:
@@ -283,12 +286,15 @@ class SharedLimits(Part):
         """Count a granted request against the tenant's and the fleet's limit."""
         step = self._context.now_ms // STEP_MS
         for row in self._of(wants.tenant, (wants.name,)):
+            is_ramping_up = bool(row.held_until_ms)
+            is_fleet_limit = not row.tenant
+            # A limit tracks only the kinds of usage that it caps.
             self.table[(row.tenant, row.name)] = replace(
                 row,
                 requested=_add_usage(row.requested, step, wants.requests) if row.requests_max else (),
                 spent=_add_usage(row.spent, step, wants.tokens) if row.tokens_max else (),
-                returned=row.returned + 1 if row.held_until_ms else 0,
-                taken_by=() if row.tenant else _taken_with(row, wants, step),
+                returned=row.returned + 1 if is_ramping_up else 0,
+                taken_by=_taken_with(row, wants, step) if is_fleet_limit else (),
             )
 
     def taken_by_tenants(self, name: str) -> dict[str, int]:
@@ -304,7 +310,8 @@ class SharedLimits(Part):
         step = self._context.now_ms // STEP_MS
         for row in self._of(tenant, names):
             started = _add_usage(row.started, step, 1) if row.starts_max else ()
-            returned = row.returned + 1 if row.held_until_ms else 0
+            is_ramping_up = bool(row.held_until_ms)
+            returned = row.returned + 1 if is_ramping_up else 0
             self.table[(row.tenant, row.name)] = replace(row, started=started, returned=returned)
 
     def count(self, tenant: str, names: Iterable[str], change: int) -> None:
@@ -312,7 +319,7 @@ class SharedLimits(Part):
         for name in names:
             for key in ((tenant, name), ("", name)):
                 self._runs[key] = self._runs.get(key, 0) + change
-                if change < 0:
+                if change < 0:  # A run has ended, so the occurrences that wait for this limit need another check.
                     self.opened[key] = None
                     if not self._runs[key]:
                         del self._runs[key]
@@ -333,6 +340,7 @@ class SharedLimits(Part):
     def watch(self, row: SharedLimit) -> Key:
         """Arrange for a limit's key to be added to ``opened`` when a run may start again, and return the key."""
         key = (row.tenant, row.name)
+        # Only a hold or the start rate needs a timer. If concurrency is the obstacle, the end of a run adds the key.
         opens_ms = self._run_fits_ms(row)
         if opens_ms > self._context.now_ms:
             self._opens.arm(key, opens_ms)
@@ -378,11 +386,12 @@ class SharedLimits(Part):
 
     def _clear_hold(self, key: Key) -> None:
         """Clear a limit's hold after the ramp-up has finished."""
-        self._hold(key, 0, "", "", "")
+        self._hold(key, for_ms=0, by="", reason="", identity="")
 
 
 def used_in_minute(used: Used, now_ms: int) -> int:
-    return sum(amount for step, amount in used if step > now_ms // STEP_MS - WINDOW_STEPS)
+    last_expired_step = now_ms // STEP_MS - WINDOW_STEPS
+    return sum(amount for step, amount in used if step > last_expired_step)
 
 
 def _full() -> Rejected:
@@ -421,17 +430,20 @@ def _ramp_admits_ms(row: SharedLimit) -> int:
     """
     if not row.held_until_ms:
         return 0
-    doublings = (row.returned + 1).bit_length() - 1
-    return row.held_until_ms + 1_000 * doublings
+    position = row.returned + 1  # among the runs and requests since the hold ended
+    seconds_after_hold = position.bit_length() - 1  # 0 for the 1st, 1 for the 2nd and 3rd, 2 for the 4th to 7th
+    return row.held_until_ms + 1_000 * seconds_after_hold
 
 
 def _fits_ms(used: Used, most: int, amount: int, now_ms: int) -> int:
     """Return when ``amount`` first fits under the per-minute maximum ``most``. Requires ``amount <= most``."""
-    if not (most and amount):
+    is_unlimited = not most
+    if is_unlimited or not amount:
         return now_ms
     step = now_ms // STEP_MS
     in_step = sum(begun for each, begun in used if each == step)
-    # Usage is spread over the minute. Only an empty step admits more than its part, so that large amounts can pass.
+    # Each step admits only its part of the maximum, which spreads the usage over the minute. The first amount of a step
+    # is exempt, because a large amount could otherwise never pass.
     if in_step and in_step + amount > _step_max(most):
         step += 1
     # Wait until enough earlier usage has left the sliding minute.

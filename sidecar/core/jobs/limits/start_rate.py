@@ -81,4 +81,6 @@ class StartRate(Part):
         """Return the starts per second that are kept for tenants that have not started a run recently."""
         limit = self._context.limits.starts_per_second_max
         is_shared_by_tenants = self._tenants.fairness_enabled and len(self._tenants.usage["jobs"].used) > 1
-        return max(1, limit // 10) if is_shared_by_tenants and limit > 1 else 0
+        if not is_shared_by_tenants or limit <= 1:  # A rate of 1 cannot be divided.
+            return 0
+        return max(1, limit // 10)

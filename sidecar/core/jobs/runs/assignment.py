@@ -191,7 +191,8 @@ class Assignment:
 
     def on_slot_freed(self, session: str) -> None:
         """Recheck a worker that may have gained a free slot."""
-        if self._list_free(session):
+        has_free_slot = self._list_free(session)
+        if has_free_slot:
             group = self._group_of[session]
             for demand in group.queues:
                 self._dirty[(group.key, demand)] = None
@@ -392,16 +393,23 @@ class Assignment:
         """
         (tenant, _), demand = key
         limit = self._limits.blocking_limit(tenant, demand.limits)
-        if limit is not None:
-            self._limited.setdefault(self._limits.watch(limit), {})[key] = None
-        return limit is not None
+        if limit is None:
+            return False
+        limit_key = self._limits.watch(limit)
+        self._limited.setdefault(limit_key, {})[key] = None
+        return True
 
     def _nominate(self, key: QueueKey) -> Head | None:
         """Add the first entry of a queue to the candidates for the next start, and return that entry."""
         group_key, demand = key
         group = self.groups.table.get(group_key)
-        head = None if group is None else self._head(group, demand)
-        if head is not None and self._candidate_of.get(key) != head:
+        if group is None:
+            return None
+        head = self._head(group, demand)
+        if head is None:
+            return None
+        is_already_candidate = self._candidate_of.get(key) == head
+        if not is_already_candidate:
             self._candidate_of[key] = head
             self._count += 1  # a unique tie-breaker, so that the heap never compares queue keys
             heapq.heappush(self._candidates, (self._turn(head.tenant), head, self._count, key))
@@ -500,7 +508,9 @@ class Assignment:
 
 
 def _head_of(row: Occurrence, job: Job) -> Head:
-    # Each start sends a job to the back of the queue, so that its backlog cannot starve other jobs.
+    """Return the sort key of a ready occurrence."""
+    # The turn is the occurrence's ready time or its job's latest start, whichever is later. So each start sends a job
+    # to the back of the queue, and its backlog cannot starve other jobs. ``last_start`` is (time, fencing token).
     turn = max((row.ready_ms, 0), job.last_start)
     return Head(-row.priority, turn, row.ready_ms, row.due_ms, row.tenant, row.job, row.sequence)
 

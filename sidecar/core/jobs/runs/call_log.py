@@ -153,5 +153,6 @@ def _importance(call: Call) -> tuple[bool, bool]:
 
 
 def _is_all_done(row: Occurrence) -> bool:
-    """Return whether the row has plainly succeeded. That is final, so a snapshot gives its calls the same rank."""
+    """Return whether the occurrence has succeeded with all its effects done. That outcome never changes again."""
+    # Only a success that has left effects not done has a ``succeeded_token``.
     return row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token

@@ -178,10 +178,13 @@ class RunEnds(JobListener):
         left = dict.fromkeys(start_checks(self._context).approved_effects(row))
         for record in effects:
             assert record.effect is not None
-            if record.state not in (RecordState.RETRYABLE, RecordState.FAILED):
+            has_failed = record.state in (RecordState.RETRYABLE, RecordState.FAILED)
+            # An effect that was held as a possible repeat of an earlier one was never tried. It is not added, because
+            # the handler may have made that call with other arguments.
+            was_tried = not record.effect.placement.stands_for
+            if not has_failed:
                 left.pop(record.key, None)
-            # A hold that was never tried does not count. The handler may have made that call with other arguments.
-            elif not record.effect.placement.stands_for:
+            elif was_tried:
                 left[record.key] = None
         # An effect with job scope does not count if another occurrence has taken it over.
         return {key: None for key in left if not self._scope.is_taken_over(progress_key(row), key)}
@@ -223,15 +226,15 @@ class RunEnds(JobListener):
         if over_cap:  # Waiting cannot help an occurrence that has reached its own cap.
             command = replace(command, not_now=False, worker_stopped=False)
 
-        may_defer = not row.despite_pause  # A trigger that overrides a pause gets only one attempt.
         must_not_repeat = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
         wants_repeat = command.not_now or command.worker_stopped
-        if must_not_repeat and wants_repeat:
-            if self._context.has(Feature.STOPPED_RUNS):
-                self._end_at_most_once(run, job, command)
-                return
-            if command.needed:  # Without that feature, only a budget's stop prevents the repeat.
-                may_defer = False
+        if must_not_repeat and wants_repeat and self._context.has(Feature.STOPPED_RUNS):
+            self._end_at_most_once(run, job, command)
+            return
+
+        may_defer = not row.despite_pause  # A trigger that overrides a pause gets only one attempt.
+        if must_not_repeat and command.needed:
+            may_defer = False  # Without STOPPED_RUNS, only a budget's stop keeps at-most-once work from a repeat.
 
         if command.not_now and may_defer:
             self._postpone(run, job, command)
@@ -272,7 +275,8 @@ class RunEnds(JobListener):
         if self._may_hand_over(run, job, command):
             self._hand_over(run, command)
             return True
-        is_claimed = bool(undecided)  # Other occurrences were first with all of the requests.
+        # Any undecided request was left out above. The next attempt will find the other occurrence's claim or outcome.
+        is_claimed = bool(undecided)
         wants_restart = is_claimed or command.replayed_errors
         if wants_restart and self._may_restart(run, job):
             self._restart(run, EndCause.CLAIMED if is_claimed else EndCause.REPLAYED, command)
@@ -293,9 +297,10 @@ class RunEnds(JobListener):
         self._occurrences.retry(row, 0, keep_place=True)
 
     def _without_time_running(self, run: Run) -> Occurrence:
-        """Return the run's occurrence, with a deadline for later deferrals that leaves out the time spent running."""
+        """Return the run's occurrence with its starting deadline extended, because only waiting counts against it."""
         row = self._runs.occurrence_of(run)
-        return replace(row, start_by_ms=row.start_by_ms + self._context.now_ms - run.started_ms)
+        running_ms = self._context.now_ms - run.started_ms
+        return replace(row, start_by_ms=row.start_by_ms + running_ms)
 
     def _may_wait_for_provider(self, run: Run, job: Job, command: FailRun) -> bool:
         """Return whether a model provider's failure counts as a deferral: a repeat is safe, and time is left."""
@@ -306,7 +311,9 @@ class RunEnds(JobListener):
         return left_ms > max(command.retry_after_ms, deferrals.DELAY_MIN_MS)
 
     def _may_restart(self, run: Run, job: Job) -> bool:
-        # A first attempt has nothing to replay, and nobody has allowed an at-most-once occurrence to start again.
+        """Return whether the next attempt may start at once, without this one counting against ``attempts_max``."""
+        # At-most-once work restarts only if this run already continues it, as a later attempt or a backfill. Its very
+        # first attempt has nothing to replay, and nobody has allowed a second one.
         is_first = run.attempt == 1 and run.origin is not Origin.BACKFILL
         if is_first and job.spec.delivery is Delivery.AT_MOST_ONCE:
             return False
@@ -334,7 +341,7 @@ class RunEnds(JobListener):
 
         row = self._runs.occurrence_of(run)
         row = replace(row, doubted=row.doubted + 1)  # This exempts the attempt from ``attempts_max``.
-        cancelled = run.interrupt_cause not in ("", Why.TIMEOUT)
+        cancelled = run.interrupt_cause not in ("", Why.TIMEOUT)  # such as by a kill or an operator
         job = self._jobs.table.get((run.tenant, run.job))
         if cancelled or job is None:
             state = OccurrenceState.CANCELLED
@@ -343,6 +350,7 @@ class RunEnds(JobListener):
             state = OccurrenceState.UNKNOWN
             reason = Why.IN_DOUBT
         elif job.spec.delivery is Delivery.AT_MOST_ONCE:
+            # The skipped effect needs another attempt, which only an operator may give to at-most-once work.
             state = OccurrenceState.UNKNOWN
             reason = reasons.SETTLED_AT_MOST_ONCE
         else:
@@ -399,12 +407,11 @@ class RunEnds(JobListener):
         self._hold_limit(run, command)
 
     def _hold_limit(self, run: Run, command: FailRun) -> None:
-        """Block the run's only shared limit for the delay of a deferral, so that all replicas wait.
-
-        A client that reports the source of the delay knows which provider requested it, and holds the limit itself.
-        """
+        """Block the run's only shared limit for the delay of a deferral, so that all replicas wait."""
+        if command.delay_source is not DelaySource.UNKNOWN:
+            return  # A client that reports the delay's source blocks the right limit itself.
         is_budget_stop = bool(command.needed)
-        if command.delay_source is not DelaySource.UNKNOWN or is_budget_stop:
+        if is_budget_stop:
             return
         # With several limits, it is not known which one caused the deferral.
         if command.retry_after_ms and len(run.limits) == 1:
@@ -524,9 +531,10 @@ class RunEnds(JobListener):
         """Return when the run's grace period ends if it is interrupted or times out by ``by_ms``, or else 0."""
         run = self._runs.table[name]
         if run.interrupt_cause:
-            return run.deadline_ms
+            return run.deadline_ms  # The interrupt has replaced the timeout with the end of the grace period.
         grace_ms: int = self._jobs.table[(run.tenant, run.job)].spec.interrupt_grace_ms
-        return run.deadline_ms + grace_ms if run.deadline_ms <= by_ms else 0
+        times_out = run.deadline_ms <= by_ms
+        return run.deadline_ms + grace_ms if times_out else 0
 
     def end_session(self, ended: EndedSession) -> None:
         for run in self._runs.of_session(ended.session):
@@ -548,10 +556,12 @@ class RunEnds(JobListener):
             # The worker never received the run, so even an at-most-once occurrence can safely start again.
             self._retry(row, run, EndCause.NOT_DELIVERED, 0)
             return
-        why_not = self._why_no_attempt(row, job) if policy is HolderLoss.RETRY else ""
-        if policy is HolderLoss.RETRY and not why_not:
-            self._retry(row, run, EndCause.LOST, _wait_after_disturbance(row, job))
-            return
+        why_not = ""
+        if policy is HolderLoss.RETRY:
+            why_not = self._why_no_attempt(row, job)
+            if not why_not:
+                self._retry(row, run, EndCause.LOST, _wait_after_disturbance(row, job))
+                return
 
         reason = reasons.write(Why.HOLDER_LOST, why_not)
         held = policy is HolderLoss.HOLD_FOR_PERSON
@@ -601,22 +611,25 @@ class RunEnds(JobListener):
         is_timeout = run.interrupt_cause == Why.TIMEOUT
         row = self._runs.occurrence_of(run)
         job = self._jobs.table.get((run.tenant, run.job))
-        if is_timeout and job is not None:
-            may_retry = job.spec.retry.on_timeout and not self._why_no_attempt(row, job)
+        if is_timeout and job is not None and self._may_retry_timeout(row, job):
             # A run that hangs must not also make the job skip its next occurrence.
-            if may_retry and not self._occurrences.is_overtaken(row):
+            blocks_next_occurrence = self._occurrences.is_overtaken(row)
+            if not blocks_next_occurrence:
                 self._retry(row, run, reason, backoff_ms(job.spec.retry, row), error=error)
                 return
-            if may_retry and acknowledged:
+            if acknowledged:  # Otherwise the reason must still state that the acknowledgement is missing.
                 reason = reasons.write(Why.TIMEOUT, "the next due time has come")
 
         if acknowledged:
             state = OccurrenceState.FAILED if is_timeout else OccurrenceState.CANCELLED
             held = False
         else:
-            state = OccurrenceState.UNKNOWN
+            state = OccurrenceState.UNKNOWN  # The work may still be running.
             held = job is not None and _holds_unknown_outcome(job) and self._context.has(Feature.LOST_WORKERS)
         self._end_occurrence(run, row, state, reason, error=error, held=held)
+
+    def _may_retry_timeout(self, row: Occurrence, job: Job) -> bool:
+        return job.spec.retry.on_timeout and not self._why_no_attempt(row, job)
 
     def _retry(self, row: Occurrence, run: Run, cause: str, wait_ms: int, *, error: str = "") -> None:
         self._occurrences.retry(self._with_run_end(row, run, cause, error), wait_ms, error=error)

@@ -50,8 +50,12 @@ class JobScope(Part):
         self._restoration = context.part(Restoration)
 
     def is_inherited(self, occurrence: ProgressKey, key: str) -> bool:
-        """Return whether an effect has job scope in this occurrence, whatever the call states."""
-        own = self._records.find(occurrence[0], key)
+        """Return whether the effect already has job scope in this occurrence, which then also binds older code.
+
+        It has if the occurrence's own record has job scope, or if it has received another occurrence's outcome.
+        """
+        tenant, _, _, _ = occurrence
+        own = self._records.find(tenant, key)
         if own is not None and own.has_job_scope:
             return True
         if not self._index.has_loans(occurrence):
@@ -71,6 +75,7 @@ class JobScope(Part):
         occurrence = progress_key(run)
         own = self._records.find(command.tenant, command.key)
         others = self._index.list_others(occurrence, command.key)
+        # These records may come from older code, in which the effect had no job scope yet.
         if own is not None:
             self._records.add_job_scope(own)
         for record in others:
@@ -96,12 +101,15 @@ class JobScope(Part):
         return self._records.begin(command, earlier_tries=max(tries, default=0))
 
     def find_answer(self, occurrence: ProgressKey, key: str) -> Record | None:
-        """Return the record of another occurrence that keeps this one from trying an effect with job scope."""
+        """Return another occurrence's record of the same effect, or None. Retryable records do not count.
+
+        Of several, prefer a completed one, then one in doubt, a running one and a failed one. The oldest wins a tie.
+        """
         others = (each for each in self._index.list_others(occurrence, key) if each.state in _PRECEDENCE)
         return min(others, key=lambda each: (_PRECEDENCE.index(each.state), each.begun_ms), default=None)
 
     def is_taken_over(self, occurrence: ProgressKey, key: str) -> bool:
-        """Return whether another occurrence has done an effect for the whole job, or now answers for its outcome."""
+        """Return whether another occurrence has the effect with job scope as completed, running or in doubt."""
         other = self.find_answer(occurrence, key)
         return other is not None and other.has_job_scope and other.state is not RecordState.FAILED
 
@@ -133,7 +141,7 @@ class JobScope(Part):
 
 
 def reject_as_claimed(cause: str, other: ProgressKey, key: str) -> Rejected:
-    """Build the rejection. ``key`` is the record that an operator can resolve, if any. The services word the text."""
+    """Reject an effect that the occurrence ``other`` has claimed. ``key`` is a record to resolve, or "" if none."""
     tenant, job, due_ms, sequence = other
     message = "another occurrence of the job has claimed the effect"
     return reject(

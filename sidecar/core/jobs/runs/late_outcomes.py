@@ -45,9 +45,12 @@ class LateOutcomes(Part):
         return {CompleteRecord: self.report, FailRecord: self.report}
 
     def report(self, command: Report) -> Result:
-        """Store the outcome of an attempt. Ordinary reports, which name no lost session, go straight to ``Records``."""
-        before = self._records.find(command.tenant, command.key) if command.lost_session else None
-        if before is None:
+        """Store the outcome of an attempt. A late outcome needs further checks, and continues its occurrence."""
+        is_late = bool(command.lost_session)
+        if not is_late:
+            return self._store(command)
+        before = self._records.find(command.tenant, command.key)
+        if before is None:  # ``Records`` rejects the unknown key.
             return self._store(command)
         if refusal := self._check_reporter(command, before):
             return refusal
@@ -70,13 +73,13 @@ class LateOutcomes(Part):
         if isinstance(session, Rejected):
             return session
         owner = self._sessions.table.get(record.owner)
-        # When a session ends, its records take over this flag.
+        # If the owner's session has ended, the record has a copy of its ``of_operator``.
         begun_by_operator = record.of_operator if owner is None else owner.of_operator
         if begun_by_operator and not session.of_operator:
             message = "an operator's session began the attempt, so an agent cannot report its outcome"
             return reject(Reason.RECORD_OWNED_BY_OTHER, message, owner=record.owner)
-        # These are the times of the last restore, or 0 if there was none.
-        if self._restoration.wall_ms and record.begun_ms <= self._restoration.cluster_ms:
+        was_restored = bool(self._restoration.wall_ms)
+        if was_restored and record.begun_ms <= self._restoration.cluster_ms:
             return _leave_to_operator(record, "the cluster was restored from a backup after the attempt began")
         if record.effect is not None and record.effect.placement.stands_for:
             return _leave_to_operator(record, "the effect is held because its attempt left the recorded path")
@@ -99,7 +102,7 @@ class LateOutcomes(Part):
     def _continue_occurrence(self, before: Record) -> None:
         """Add a late outcome to the timeline, and continue the occurrence. ``before`` predates the report."""
         outcome = _OUTCOMES.get(self._records.table[before.tenant, before.key].state)
-        if before.effect is None or outcome is None:
+        if before.effect is None or outcome is None:  # The record has no occurrence, or is still in doubt.
             return
         text = f"{before.effect.name or 'an effect'} {outcome}"
         for row in self._occurrences.sharing_progress(before.effect.occurrence):

@@ -155,7 +155,7 @@ class Progress(Part):
     def _trust_records(self, occurrence: ProgressKey) -> None:
         """Note that no effect of the occurrence has happened without a record, despite the restore."""
         for row in self._occurrences.sharing_progress(occurrence):
-            # The next restore withdraws this from the rows that it holds, which include all that have started.
+            # Mark only rows that have started. A later restore must clear the mark, and could miss a pending row.
             if row.attempt and self._restoration.may_have_run(row):
                 self._occurrences.put(replace(row, nothing_since_backup=True))
 

@@ -63,11 +63,13 @@ class ScopeIndex(Part):
         return {LOANS: [(occurrence, key) for occurrence, keys in self._loans.items() for key in keys]}
 
     def scope_of(self, occurrence: ProgressKey, key: str) -> ScopeKey:
-        """Return what identifies an effect within its job. The occurrence may have left the history."""
+        """Return what identifies an effect within its job: its record key without the occurrence's idempotency key."""
         tenant, job, _, sequence = occurrence
+        # The occurrence may have left the history, so compute its idempotency key without its row.
         origin = Origin.TRIGGER if sequence else Origin.SCHEDULE
-        prefix = self._occurrences.key_of(_Reference(*occurrence, origin))
-        return tenant, job, key[len(prefix) + 1 :]
+        occurrence_key = self._occurrences.key_of(_Reference(*occurrence, origin))
+        effect_key = key[len(occurrence_key) + 1 :]  # One separator follows the occurrence's key.
+        return tenant, job, effect_key
 
     def list_others(self, occurrence: ProgressKey, key: str) -> list[Record]:
         """Return the other occurrences' records of an effect, sorted by key."""
@@ -105,6 +107,7 @@ class ScopeIndex(Part):
         # ``needs_lookup`` means that a failed try may have happened, which other occurrences must know.
         is_free_to_try = record.state is RecordState.RETRYABLE and not record.needs_lookup
         binds_job = record.has_job_scope and not is_free_to_try
+        # While an occurrence can continue, a deploy may still give job scope to any of its effects.
         is_relevant = binds_job or self._can_continue(record)
         # A hold of the whole path is no effect (records.py).
         if record.holds_whole_path or not is_relevant:
@@ -123,14 +126,15 @@ class ScopeIndex(Part):
         for record in self._records.effects(occurrence):
             self.on_record_stored(record)
         if occurrence not in self._records.retained:
+            tenant, _, _, _ = occurrence
             for key in self._loans.pop(occurrence, ()):
-                unindex(self._borrowers, (occurrence[0], key), occurrence)
-                self._bytes.add(occurrence[0], -_loan_size(key))
+                unindex(self._borrowers, (tenant, key), occurrence)
+                self._bytes.add(tenant, -_loan_size(key))
 
     def needs(self, record: Record) -> bool:
         """Return whether another occurrence's replay needs the record, which must then outlast its retention."""
         key = (record.tenant, record.key)
-        if key in self._borrowers:
+        if key in self._borrowers:  # Another occurrence has received the record's outcome.
             return True
         if key not in self._scopes or record.state is not RecordState.COMPLETED:
             return False

@@ -162,9 +162,10 @@ class RunStarts(Part):
             self._occurrences.end(row, OccurrenceState.MISSED, Why.STARTING_DEADLINE)
             return False
 
-        # A record under the occurrence's own key shows that a caller has begun the same work.
+        # A shadow job does no work, so it cannot repeat any. An empty table saves computing the idempotency key.
         if job.spec.mode is Mode.SHADOW or not self._records.table:
             return True
+        # A record under the occurrence's own key shows that a caller has begun the same work.
         record = self._find_record(row)
         if record is None or record.state is RecordState.RETRYABLE:
             return True
@@ -244,6 +245,7 @@ class RunStarts(Part):
         return run
 
     def deliver(self, command: DeliverRun) -> Done | Rejected:
+        """Record that an at-most-once run is being sent to its holder. From now on, its work may have started."""
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
@@ -283,7 +285,7 @@ class RunStarts(Part):
         self._occurrences.put(replace(row, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
 
     def has_path(self, row: Occurrence) -> bool:
-        """Return whether the occurrence has a decorated effect, or has asked for the approval of one."""
+        """Return whether attempts must follow a recorded path, after a decorated effect or an approval request."""
         return row.asked > 0 or self._records.has_path(progress_key(row))
 
     def _as_running(self, row: Occurrence, run: Run) -> Occurrence:

@@ -117,14 +117,16 @@ class Runs(Part):
         """Return the number of runs in the scope of a switch."""
         if job:
             return self.count_of_job(tenant, job)
-        return len(self.by_tenant.get(tenant, {}) if tenant else self.table)
+        if tenant:
+            return len(self.by_tenant.get(tenant, {}))
+        return len(self.table)
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
     def _add(self, run: Run) -> None:
         self.table[run.run] = run
         self.by_session.setdefault(run.session, {})[run.token] = run.run
-        if run.session in self._by_key:
+        if run.session in self._by_key:  # ``owner_of_key`` builds this index on demand.
             self._by_key[run.session][self._occurrences.key_of(run)] = run.run
         self._by_job.setdefault((run.tenant, run.job), {})[run.token] = run.run
         self.by_tenant.setdefault(run.tenant, {})[run.token] = run.run
@@ -133,19 +135,24 @@ class Runs(Part):
     def _remove(self, run: Run) -> None:
         del self.table[run.run]
         unindex(self.by_session, run.session, run.token)
-        if run.session not in self.by_session:
-            self._by_key.pop(run.session, None)
-        elif run.session in self._by_key:
-            runs = self._by_key[run.session]
-            key = self._occurrences.key_of(run)
-            runs.pop(key, None)
-            # A backfill shares its idempotency key with the scheduled occurrence, so the key just removed may still
-            # belong to another run of this session. Drop the session's index, so that it is rebuilt on its next use.
-            if len(runs) != len(self.by_session[run.session]):
-                del self._by_key[run.session]
+        if run.session in self._by_key:  # ``owner_of_key`` builds this index on demand.
+            self._unindex_key(run)
         unindex(self._by_job, (run.tenant, run.job), run.token)
         unindex(self.by_tenant, run.tenant, run.token)
         self._shared_limits.count(run.tenant, run.limits, -1)
+
+    def _unindex_key(self, run: Run) -> None:
+        """Remove a run from its session's index of idempotency keys. The run must already have left ``by_session``."""
+        runs_by_key = self._by_key[run.session]
+        remaining_runs = self.by_session.get(run.session)
+        if remaining_runs is None:
+            del self._by_key[run.session]
+            return
+        runs_by_key.pop(self._occurrences.key_of(run), None)
+        # A backfill shares its idempotency key with the scheduled occurrence, so the key just removed may still belong
+        # to another run of this session. Drop the session's index, so that it is rebuilt on its next use.
+        if len(runs_by_key) != len(remaining_runs):
+            del self._by_key[run.session]
 
     def emit(self, kind: Kind, run: Run, **facts: Any) -> int:
         facts |= {"session": run.session, "token": run.token, "attempt": run.attempt, "run": run.run}
