@@ -53,7 +53,7 @@ def _blocking(
     name = method.__name__
 
     def call(self: AgentCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        # The blocked loop may be the one that has to run the awaited job.
+        # Blocking an event loop could deadlock: the job that this call waits for may have to run in that loop.
         if asyncio._get_running_loop() is not None:
             raise TypeError(f"{name}_sync would block this event loop: await agent.{name}(...)")
         with self._borrow_sync() as client:

@@ -45,6 +45,7 @@ class ClientState:
         self.every_replica = EveryReplica(connection)
         connection.feed(self.worker)
         self.closed: asyncio.Task[None] | None = None  # exists once closing has started
+        # Close the client when the process exits, or when the event loop that opened it ends.
         connection.io_thread.open[self] = functools.partial(self.close, threading.main_thread())
         connection.on_orphaned = self.begin_close
 
@@ -100,6 +101,7 @@ class ClientState:
         await asyncio.shield(self.begin_close(closer))
 
     async def _close(self, closer: Owner | None) -> None:
+        """Stop all work first, and the session last. ``closer`` is the task or thread that has asked to close."""
         self.connection.limit_work(WORK_TIMEOUT_AFTER_WORK if self.worker.recently_cancelled else WORK_TIMEOUT)
         self.leases.waits.close()
         await self.worker.close()

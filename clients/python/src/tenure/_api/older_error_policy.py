@@ -92,6 +92,7 @@ class OlderErrorPolicy:
         return Failure(text, retryable=True, rejected=True)
 
     def _is_final(self, error: BaseException) -> bool:
+        """Return whether the error, or one in its exception group, is among the user's ``final_errors``."""
         if not isinstance(error, Exception):
             return False
         return any(isinstance(each, self._final_errors) for each in (error, *errors.flatten_group(error)))
@@ -116,15 +117,19 @@ class OlderErrorPolicy:
 
     def _callers_outcome(self, error: BaseException) -> ErrorOutcome | None:
         """Call the user's ``classify`` function. If that function fails, the effect is in doubt."""
+        if self._classify is None:
+            return None
         try:
-            outcome: object = None if self._classify is None else self._classify(error)
+            outcome: object = self._classify(error)
         except Exception:
             log.exception("classify failed for %r, so the effect counts as in doubt", error)
             return "in_doubt"
-        if outcome not in ("in_doubt", "not_done", None):
+        if outcome is None:
+            return None
+        if outcome == "not_done":
+            return "not_done"
+        if outcome != "in_doubt":
             log.error(
                 "classify returned %r, not 'in_doubt', 'not_done' or None; the effect counts as in doubt", outcome
             )
-        if outcome is None:
-            return None
-        return "not_done" if outcome == "not_done" else "in_doubt"
+        return "in_doubt"

@@ -46,7 +46,8 @@ async def run_step(
     call = Call(run.key(f"step-{identity}"), name, summarize(_choose_shown(args, kwargs), key))
 
     value = await Step(run, call, bound).run(driver, functools.partial(_check_repeat, run, call, name, function))
-    # Only the captured values can tell such calls apart, so remember them for `_check_repeat`.
+    # Steps without a key and arguments differ only in the variables that their functions capture, as a lambda does.
+    # Remember those variables, so that `_check_repeat` can compare a later call with this one.
     has_only_a_name = key is None and not args and not kwargs
     if has_only_a_name and call.key in run.saved_steps:
         run.callers.setdefault(call.key, Caller(None, captured_by(function)))
@@ -106,7 +107,8 @@ def once_effect(
 
     reject_generator(function)
     options = EffectOptions(ResultSerializer(function, exact=False), owner_loss_of(in_doubt), policy)
-    effect = Effect(run, call, caller, options, function, look_up if callable(in_doubt) else None)
+    has_lookup = callable(in_doubt)  # ``in_doubt`` is a policy's name, or a function that finds the effect's result
+    effect = Effect(run, call, caller, options, function, look_up if has_lookup else None)
     effect.arguments = arguments
     return effect
 
@@ -129,11 +131,13 @@ def bind_arguments(function: Callable[..., Any], arguments: object) -> Callable[
     """
     require_function(function, "run.once(name, arguments, function)")
     # The ways to call the function, as (args, kwargs), in order of preference.
-    ways: list[tuple[tuple[Any, ...], dict[str, Any]]] = [((arguments,), {}), ((), {})]
+    ways: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
     if isinstance(arguments, Mapping):
-        ways.insert(0, ((), dict(arguments)))
+        ways.append(((), dict(arguments)))  # function(**arguments)
     elif isinstance(arguments, (list, tuple)):
-        ways.insert(0, (tuple(arguments), {}))
+        ways.append((tuple(arguments), {}))  # function(*arguments)
+    ways.append(((arguments,), {}))  # function(arguments)
+    ways.append(((), {}))  # function()
     signature = inspect.signature(function)
     for args, kwargs in ways:
         try:

@@ -28,7 +28,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 async def choose_step(run: RunState, driver: Driver, present: Definition, arguments: Arguments) -> Definition:
-    """Return the definition under which a call of a step is recorded."""
+    """Return the released definition if release 0.4.0 has stored this call of a step, and otherwise ``present``."""
     if not run.message.may_have_steps:
         return present
     identity = _identify_as_released(present, arguments)
@@ -37,18 +37,20 @@ async def choose_step(run: RunState, driver: Driver, present: Definition, argume
 
     # Look for a result under the key that the released definition gives the first such call.
     parent = current_call.get()
-    inside = "" if parent is None else call_id(parent.key)
-    which = digest_step(present.name, "key" if present.has_key else "arguments", identity.serialized, inside, 0)
+    parent_id = "" if parent is None else call_id(parent.key)
+    source = "key" if present.has_key else "arguments"
+    which = digest_step(present.name, source, identity.serialized, parent_id, number=0)
     step = Step(run, Call(run.key(f"step-{which[:32]}"), present.name), functools.partial(present.function))
     try:
         await step.load(driver)
     except errors.TenureError as error:
         raise run.reject(error) from None
-    return present.with_generated_ids() if step.saved_ms else present
+    was_stored = bool(step.saved_ms)
+    return present.with_generated_ids() if was_stored else present
 
 
 async def choose_effect(run: RunState, driver: Driver, present: Definition, arguments: Arguments) -> Definition:
-    """Return the definition under which a call of an effect has a record or a decision."""
+    """Return the released definition if the call has a record or an approver's decision under it, else ``present``."""
     if not run.message.has_effects and not run.decisions:
         return present
     identity = _identify_as_released(present, arguments)
@@ -57,8 +59,8 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
 
     # Look for a decision, and then for a record, under the key that the released definition gives the call.
     released = present.with_generated_ids()
-    is_readable = present.has_key and type(identity.which) in (str, int)
-    which = identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]
+    is_key_used_as_is = present.has_key and type(identity.which) in (str, int)
+    which = identity.which if is_key_used_as_is else identity.digest[:FINGERPRINT_DIGITS]
     key = run.key(f"{present.name}/{which}")
     if _is_decided(run, key, released, arguments):
         return released
@@ -66,16 +68,17 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
     if has_same_key:
         return present
     try:
-        is_new = await run.path.is_new(driver, Call(key))
+        is_not_done = await run.path.is_new(driver, Call(key))
     except errors.TenureError as error:
         raise run.reject(error) from None
-    has_no_record = is_new and run.facts.effects.get(key) is None
+    has_no_record = is_not_done and run.facts.effects.get(key) is None
     return present if has_no_record else released
 
 
 def _identify_as_released(present: Definition, arguments: Arguments) -> Identity | None:
     """Return a call's identity in release 0.4.0, or None if the call has no generated IDs or was rejected."""
-    if stabilize(arguments) is arguments:
+    has_generated_ids = stabilize(arguments) is not arguments
+    if not has_generated_ids:
         return None
     try:
         return present.with_generated_ids().identify(*arguments)
@@ -89,4 +92,5 @@ def _is_decided(run: RunState, key: str, released: Definition, arguments: Argume
         decision = run.decisions.get(released_action_key(key, *released.list_arguments(*arguments)))
     except (TypeError, ValueError, RecursionError):
         return False
+    # Only later releases name the effect in a request, so a decision without one was requested by release 0.4.0.
     return decision is not None and not decision.effect

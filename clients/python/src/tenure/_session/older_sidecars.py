@@ -47,12 +47,13 @@ class Feature(IntEnum):
 
 
 def drop_new_fields(request: Message, error: errors.TenureError) -> bool:
-    """Remove fields that an older sidecar has rejected with ``error``. Return True to send the request again."""
+    """After an UNKNOWN_FIELD error, remove the first group of NEW_FIELDS that is set. Return whether there was one."""
     if error.reason != "UNKNOWN_FIELD":
         return False
     present = {field.name for field, _ in request.ListFields()}
     for group in NEW_FIELDS:
-        if dropped := present & group:
+        dropped = present & group
+        if dropped:
             for name in dropped:
                 request.ClearField(name)
             return True
@@ -62,7 +63,7 @@ def drop_new_fields(request: Message, error: errors.TenureError) -> bool:
 async def retry_if_supported(
     channel: grpc.aio.Channel, request: job_pb2.RetryOccurrenceRequest, timeout: float
 ) -> job_pb2.RetryOccurrenceResponse:
-    """Call RetryOccurrence. Without this check, a sidecar that lacks the method would cause an Indefinite error."""
+    """Call RetryOccurrence. If the sidecar lacks that method, raise Definite, because nothing has happened."""
     try:
         return await job_pb2_grpc.JobServiceStub(channel).RetryOccurrence(request, timeout=timeout)
     except grpc.aio.AioRpcError as error:

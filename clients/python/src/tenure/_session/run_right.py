@@ -92,7 +92,7 @@ class RunRight:
         if self.interrupt_cause is None:
             self.cancel(message.cause)
         else:
-            # This process has already cancelled the run. The sidecar's cause replaces its own.
+            # This process has already cancelled the run, so only replace the local cause with the sidecar's.
             self.interrupt_cause = message.cause
 
     def cancel(self, cause: str) -> None:

@@ -67,7 +67,8 @@ class TenureMiddleware(AgentMiddleware):
 
     @property
     def state_schema(self) -> type[_State]:
-        # `create_agent` reads this, and may get a middleware that is older than the run.
+        # `create_agent` reads this property. A read inside a run therefore shows that the agent is being built there,
+        # even if this middleware was created earlier.
         self._is_agent_new |= find_run() is not None
         return _State
 
@@ -86,7 +87,8 @@ class TenureMiddleware(AgentMiddleware):
             return await call_either(lambda: handler(request))
         graph = find_graph()
         loop = graph.loop or self._start(run, graph, request)
-        with _starting:  # Parallel tools come first if the graph resumes from a checkpoint.
+        # A graph that resumes from a checkpoint can start with parallel tools. They must all use the first one's loop.
+        with _starting:
             if graph.loop is None:
                 graph.loop = loop
         try:
@@ -125,7 +127,8 @@ def _list_given_messages(inputs: Any) -> Any:
 
 
 def _find_name(graph: Chain, config: Any) -> str:
-    own = getattr(graph.agent, "name", "")  # Older versions do not put it into the metadata.
+    """Return the agent's name, or "". Older versions of LangChain have it only on the graph, not in the metadata."""
+    own = getattr(graph.agent, "name", "")
     if own == "LangGraph":  # the default of a graph without a name
         own = ""
     return str(config["metadata"].get("lc_agent_name", own) or "")
@@ -141,20 +144,23 @@ def _list_data(run: RunState, request: Any, config: Any) -> dict[str, object]:
 def _list_restored_calls(
     graph: Chain, request: Any, given: list[Any], response: Any
 ) -> list[tuple[int, str, object]] | None:
-    """Implement `Loop.restored`: return the calls of a stored turn that the graph may not make again.
+    """Implement `Loop.restored`: return the tool calls of a stored turn that the checkpoint may already have finished.
 
-    Return None if the checkpoint lacks the turn, or if it is a final answer, which is replayed. This also notes in
-    ``graph.repeated`` the ``given`` messages that a later attempt has appended again.
+    Return None if the turn must be replayed.
     """
     message = _restore_first_message(response)
     messages = request.state["messages"]
-    if not message.tool_calls or all(each.id != message.id for each in messages):
+    if not message.tool_calls:  # a final answer
+        return None
+    is_in_checkpoint = any(each.id == message.id for each in messages)
+    if not is_in_checkpoint:
         return None
 
+    # Each attempt appends the handler's ``given`` messages to the checkpoint again. Hide those copies from the model.
     later = itertools.dropwhile(lambda each: each.id != message.id, messages)
     graph.repeated |= {each.id for each in later if each.type == "human" and each.content in given}
 
-    # A graph that resumes at its tools may have finished any of the calls. Otherwise the replies show which it has.
+    # A graph that resumes at its tools may have finished any call. Any other graph has finished those with a reply.
     answered = {each.tool_call_id for each in messages if each.type == "tool"}
     resumes_at_tools = isinstance(request, ToolCallRequest)
     calls = enumerate(message.tool_calls)
@@ -176,12 +182,13 @@ async def _call_model(
     await _record_raised_calls(loop, graph, driver, messages)
     await loop.enter(driver, await describe_prompt(loop, driver, request, graph.agent, is_agent_new=is_agent_new))
     stored, structured = await loop.turn(driver, bind_work(driver, ask), tokens=_count_tokens)
-    # LangGraph would overwrite an older message with the same ID, and not append this one.
+
+    # Give a message a new ID if the conversation already has its ID. LangGraph would overwrite the older message.
     known = {each.id for each in messages}
     result = [each.model_copy(update={"id": str(uuid4())}) if each.id in known else each for each in restore(stored)]
     is_final_answer = structured is not None or not any(getattr(each, "tool_calls", None) for each in result)
     if is_final_answer:
-        await loop.finish(driver)  # The end of the graph would do that too, but has to block the event loop.
+        await loop.finish(driver)  # `on_chain_end` would do this too, but would block the event loop.
     return ModelResponse(result, structured)
 
 
@@ -191,7 +198,9 @@ async def _record_raised_calls(loop: Loop, graph: Chain, driver: Driver, message
         index, call = graph.raised.popitem()
         replies = [each for each in messages if each.type == "tool" and each.tool_call_id == call["id"]]
         reply = store(replies[-1]) if replies else "The tool has failed."
-        await loop.tool(driver, index, call["name"], call["args"], Kind.STEP, functools.partial(Told, reply), repr)
+        # Record the call again, as a step that only returns this reply. That step cannot raise, so ``tell`` is unused.
+        return_reply = functools.partial(Told, reply)
+        await loop.tool(driver, index, call["name"], call["args"], Kind.STEP, return_reply, tell=repr)
 
 
 def _restore_first_message(response: list[Any]) -> Any:
@@ -218,7 +227,7 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
         try:
             result = await watch.call(handler, request.override(tool=watch.copy(request.tool)))
         except ToolException:
-            if watch.error is None:
+            if watch.error is None:  # Otherwise ``watch.error`` has the real error, which is raised below.
                 raise
         else:
             if watch.error is None:
@@ -255,24 +264,35 @@ def _restore_reply(call: Any, value: Any, messages: list[BaseMessage]) -> Any:
     first = result[0] if isinstance(result, list) and result else result
     if isinstance(first, ToolMessage | Command):
         return result
+    # Any other value, such as a plain text or a result that an operator has supplied, becomes the text of a reply.
     text = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False)
     return _reply(call, text, "error" if isinstance(value, Told) else "success")
 
 
 def _is_invalid_call(error: BaseException) -> bool:
-    """Return whether the arguments were invalid. LangChain says so too if the tool's own code fails to validate."""
-    frames = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
-    return "_parse_input" in frames and not frames & {"_run", "_arun"}
+    """Return whether LangChain has rejected the model's arguments before the tool ran.
+
+    The tool's own code can raise the same validation error, so only the traceback tells the two apart.
+    """
+    functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
+    has_tool_run = "_run" in functions or "_arun" in functions
+    return "_parse_input" in functions and not has_tool_run
 
 
 def _find_index(call: Any, messages: list[BaseMessage]) -> int | str:
-    """Return the position of a call in the last response. IDs may repeat, and an outer middleware may edit the call."""
+    """Return the position of a tool call in the model's last response, or its ID if that response lacks it."""
     calls: list[Any] = next((each.tool_calls for each in reversed(messages) if each.type == "ai"), [])
     with_same_id = [index for index, each in enumerate(calls) if each["id"] == call["id"]]
     if not with_same_id:
         return str(call["id"])
-    # Prefer the call itself, and then an equal one.
-    return min(with_same_id, key=lambda index: (calls[index] is not call, calls[index] != call))
+    # A model may repeat an ID, and an outer middleware may copy or edit the call. Take the closest match.
+    for index in with_same_id:
+        if calls[index] is call:
+            return index
+    for index in with_same_id:
+        if calls[index] == call:
+            return index
+    return with_same_id[0]
 
 
 def _reply(call: Any, text: str, status: str = "success") -> ToolMessage:

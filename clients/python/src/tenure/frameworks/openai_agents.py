@@ -88,6 +88,7 @@ class Runner:
     @classmethod
     def run_streamed(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResultStreaming:
         async def stream_events(loop: Loop, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            """Wrap the SDK's method of ``result`` (assigned below), to finish the loop at the end of the stream."""
             with _ending(loop):
                 async with aclosing(type(result).stream_events(result, *args, **kwargs)) as events:
                     async for event in events:
@@ -117,9 +118,9 @@ def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | Non
     if arguments.get("session") is not None:
         preview = functools.partial(preview_prompt, loop, agent, context, arguments["input"])
         arguments["session"] = RecordedSession(loop, arguments["session"], preview)
-    # This identifies inner loops. Tools may change the context before those start.
-    key = plain_values(context.context) if key is None else key
-    config = _Config(loop, agent, arguments.get("run_config") or {}, key)
+    # Agents behind ``as_tool()`` get this key. It is computed now, because tools may change the context later.
+    inner_key = plain_values(context.context) if key is None else key
+    config = _Config(loop, agent, arguments.get("run_config") or {}, inner_key)
     hooks = _reject_unrecorded_tools(config, arguments.get("hooks"))
     return loop, arguments | {"context": context, "run_config": config, "hooks": hooks}
 
@@ -133,7 +134,7 @@ def _list_messages(arguments: dict[str, Any]) -> list[Any]:
     """Return the texts, and the IDs of stored conversations, that identify a loop."""
     items = arguments["input"]
     messages: list[Any] = [items] if isinstance(items, str) else list_contents(items, "user")
-    # Two customers who both answer "yes" differ only in what they were asked, or in where that is kept.
+    # The user's texts are not enough: two customers may both answer "yes". Add the model's texts and the IDs too.
     for answer in list_contents(items, "assistant"):
         if isinstance(answer, str):
             messages.append(answer)
@@ -147,7 +148,10 @@ def _list_messages(arguments: dict[str, Any]) -> list[Any]:
 
 
 def _reject_unrecorded_tools(config: _Config, given: Any) -> Any:
-    """Return the user's hooks with one more check, because nothing obliges the SDK to call the recording copies."""
+    """Return the user's hooks, plus a check that stops the loop if the SDK calls a tool that is not recorded.
+
+    The adapter swaps recording copies into the SDK's list of tools, which another version of the SDK could ignore.
+    """
     given = RunHooksBase() if given is None else given
     if not isinstance(given, RunHooksBase):
         return given  # The SDK explains the mistake.
@@ -171,10 +175,12 @@ def _ending(loop: Loop | None) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        if loop is not None and not isinstance(error, GeneratorExit):  # A loop continues without its stream's reader.
-            loop.fail(error)
-            if isinstance(error, Exception):
-                loop.check()
+        # GeneratorExit only means that the caller has stopped reading a stream. The agent's loop continues.
+        if loop is None or isinstance(error, GeneratorExit):
+            raise
+        loop.fail(error)
+        if isinstance(error, Exception):  # The loop's error must not replace a cancellation.
+            loop.check()
         raise
     if loop is not None:
         loop.check()
@@ -199,21 +205,25 @@ class _Config(agents.RunConfig):
 
     @property
     def model(self) -> object:
-        """Leave a name to `get_model`, because the SDK derives the default settings from it."""
+        """The model that the SDK uses in place of the present agent's."""
         model = self.agent.model if self.given.model is None else self.given.model
-        return _Model(self, model) if isinstance(model, agents.Model) else self.given.model
+        if isinstance(model, agents.Model):
+            return _Model(self, model)
+        # A model's name must stay a name, from which the SDK derives default settings. `get_model` wraps that model.
+        return self.given.model
 
     def get_model(self, model_name: str | None) -> Any:
         return _Model(self, self.given.model_provider.get_model(model_name))
 
     async def turn(self, ask: Callable[[], Awaitable[dict[str, Any]]], request: dict[str, Any]) -> Any:
-        """Return the stored response, and make the SDK call the recording copies of the request's tools."""
+        """Run a model call as the loop's next turn, and return its response."""
         self.tools = [_record(self, each) for each in request["tools"]]
         prompt = read_prompt(self.loop, self.agent, request["system_instructions"], request["prompt"], request["input"])
         stored = await self.loop.turn(
             IN_LOOP, ask, prompt.text, _count_tokens, built=prompt.built, is_agent_new=prompt.is_agent_new
         )
         self.positions = {each.get("call_id"): at for at, each in enumerate(stored["output"])}
+        # The SDK looks up the response's calls in these two lists, so put the recording copies into them.
         request["tools"][:] = self.tools
         request["handoffs"][:] = map(self._follow, request["handoffs"])
         return responses.Response.model_construct(**stored)
@@ -230,8 +240,9 @@ class _Config(agents.RunConfig):
         return followed
 
     async def _hand_off(self, handoff: Any, *args: Any) -> Any:
-        """Return the next agent. What ``on_handoff`` puts into the context is stored, because it may vary."""
+        """Run a handoff, and return the next agent. The changes of its ``on_handoff`` to the context are stored."""
         target = internals.find_handoff_target(handoff)
+        # Only an entry that was made with ``handoff()`` can have an ``on_handoff``. A plain agent has none.
         has_hook = any(internals.find_handoff_target(each) is target for each in self.agent.handoffs)
         chosen = []  # the next agent, once the handoff's function has run in this attempt
 
@@ -240,10 +251,10 @@ class _Config(agents.RunConfig):
             return chosen[0] is target
 
         if target is not None and has_hook:
-            result = await self.loop.tool(IN_LOOP, "handoff", handoff.tool_name, {}, Kind.HOOK, invoke, reraise)
-            if result is True:  # A `Told` stands for a rejected effect, whose error the hook raises again below.
+            is_target = await self.loop.tool(IN_LOOP, "handoff", handoff.tool_name, {}, Kind.HOOK, invoke, reraise)
+            if is_target is True:  # It is a `Told` if an effect in the hook was rejected. `invoke` raises that again.
                 return target
-        # An agent cannot be stored, so only the handoff's function can name any other than the known target.
+        # An agent cannot be stored. To learn of any agent other than ``target``, the handoff's function must run.
         if not chosen:
             await invoke()
         return chosen[0]
@@ -281,7 +292,7 @@ class _Model:
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
         """Yield a turn's events, live or replayed. The turn runs in its own task, and passes them through a queue."""
         events = asyncio.Queue[Any]()
-        completed = list[Any]()
+        completed = list[Any]()  # the last event of a live stream
 
         async def ask() -> dict[str, Any]:
             items = []
@@ -298,7 +309,7 @@ class _Model:
             return _store(response.id, response.output or items, response.usage or agents.Usage())
 
         turn = asyncio.create_task(self._config.turn(ask, REQUEST.bind(self, *args, **kwargs).arguments))
-        turn.add_done_callback(lambda _: events.put_nowait(None))
+        turn.add_done_callback(lambda _: events.put_nowait(None))  # None ends the loop below.
         try:
             while (event := await events.get()) is not None:
                 yield event
@@ -350,12 +361,12 @@ def _record(config: _Config, tool: Any) -> Any:
 
     async def call(context: Any, text: str) -> Any:
         await config.guardrails.wait()
-        # The SDK repeats this check only for the originals.
+        # The SDK checks again before a call that the tool is enabled, but skips that check for a copy like this one.
         if callable(tool.is_enabled) and not await call_either(lambda: tool.is_enabled(context, context.agent)):
             raise agents.ModelBehaviorError(f"The tool {tool.name} was disabled while the model was answering")
         invoke = functools.partial(_invoke, config, tool, agent, context, text)
         arguments = text
-        with suppress(ValueError):
+        with suppress(ValueError):  # Invalid JSON stays text.
             arguments = json.loads(text)
         index = config.positions[context.tool_call_id]
         tell = functools.partial(_tell, tool, context)

@@ -96,7 +96,8 @@ class TenureDurability(BaseDurabilityCapability):
 
     @property
     def in_durable_context(self) -> bool:
-        # While the agent's own copy is inactive, pydantic-ai gives each event loop its own HTTP connections.
+        # Normally only the copy from `for_run` is active. While the agent's own instance is inactive, pydantic-ai gives
+        # each event loop its own HTTP connections.
         return self._is_active and find_run() is not None
 
     def get_durable_operation_backend(self) -> _Operations:
@@ -105,8 +106,10 @@ class TenureDurability(BaseDurabilityCapability):
 
     def for_agent(self, agent: ai.Agent) -> capabilities.AbstractCapability:
         bound = super().for_agent(_Unregistered(agent))
-        if isinstance(bound, capabilities.CombinedCapability):  # The agent has a workspace, which precedes `for_run`.
-            bound.capabilities[-1]._is_active = True
+        if isinstance(bound, capabilities.CombinedCapability):
+            # The agent has a workspace. pydantic-ai uses that before it calls `for_run`, so activate the adapter now.
+            adapter = bound.capabilities[-1]
+            adapter._is_active = True
         return capabilities.CombinedCapability([_Recorder(agent.name or "agent", self._key), bound])
 
     async def for_run(self, ctx: ai.RunContext) -> TenureDurability:
@@ -131,8 +134,9 @@ class _Operations(JournalCallableOperationBackend):
     """Passes the durable operations of other capabilities to the `_Recorder` of their run."""
 
     def bind(self, operation: Any) -> Any:
-        """Make an operation's parameters its cache key, through which they reach `execute`."""
-        return super().bind(replace(operation, cache_identity=SimpleNamespace(project=lambda params: (params,))))
+        """Bind an operation so that `execute` gets its parameters. The cache key is the only way to pass them."""
+        params_as_key = SimpleNamespace(project=lambda params: (params,))
+        return super().bind(replace(operation, cache_identity=params_as_key))
 
     async def execute(self, *, name: str, body: Callable[[], Awaitable[Any]], cache_key: Any, **_: Any) -> Any:
         params = cache_key[0]  # `bind` has put them there.
@@ -141,11 +145,12 @@ class _Operations(JournalCallableOperationBackend):
         recorder = ctx.capabilities.get(RECORDER_ID)
         if not recorder:
             return await body()
-        return await recorder.operate(ctx, name.rpartition("__")[2], arguments, body)
+        name_without_prefixes = name.rpartition("__")[2]
+        return await recorder.operate(ctx, name_without_prefixes, arguments, body)
 
 
 def _describe_framework() -> Framework:
-    # With ``tool_error_behavior="error"``, a ToolError stands for MCP's ``isError``.
+    # An MCP tool's error reply is an answer too. With ``tool_error_behavior="error"``, it is raised as a ToolError.
     mcp = sys.modules.get("fastmcp.exceptions")
     answers = (*ANSWERS, mcp.ToolError) if mcp else tuple(ANSWERS)
     return Framework(answers=answers, contexts=(ai.RunContext,))
@@ -188,11 +193,13 @@ class _Recorder(capabilities.AbstractCapability):
 
     def _is_agent_new(self, agent: ai.Agent, loop: Loop) -> bool:
         """Return whether the agent may have been built inside a run."""
-        own: list[object] = []
-        agent.root_capability.apply(own.append)
-        if any(each is self for each in own):
+        agents_capabilities: list[object] = []
+        agent.root_capability.apply(agents_capabilities.append)
+        was_built_with_adapter = any(each is self for each in agents_capabilities)
+        if was_built_with_adapter:
             return self._is_bound_in_run
-        return not loop.predates(agent)  # The adapter was added for this one call.
+        # The adapter was added for this one call, so the time of its binding says nothing about the agent.
+        return not loop.predates(agent)
 
     async def wrap_run(self, ctx: ai.RunContext, *, handler: Callable[[], Awaitable[Any]]) -> Any:
         if self._loop is None or self._setup is None:
@@ -203,9 +210,10 @@ class _Recorder(capabilities.AbstractCapability):
         return result
 
     async def wrap_tool_execute(self, ctx: ai.RunContext, *, args: Any, handler: Callable[[Any], Any], **_: Any) -> Any:
-        """Provide `_until_counted` for one tool call. `_Tools.call_tool` enters `Loop.counting` on it."""
+        """Give `_Tools.call_tool` an ExitStack that closes only after pydantic-ai has added the call to its usage."""
         with ExitStack() as stack:
-            stack.callback(_until_counted.reset, _until_counted.set(stack))
+            token = _until_counted.set(stack)
+            stack.callback(_until_counted.reset, token)
             return await handler(args)
 
     def get_wrapper_model(self, model: models.Model) -> models.Model | None:
@@ -216,7 +224,8 @@ class _Recorder(capabilities.AbstractCapability):
 
     async def operate(self, ctx: ai.RunContext, name: str, arguments: object, body: Callable[[], Any]) -> Any:
         """Record a capability's operation as a step."""
-        # The first model call must be the one that identifies the loop, because only it knows the system prompt.
+        # The main loop is identified by its system prompt, which is unknown before the first model call. Operations
+        # before that call therefore go to a separate loop.
         has_turn = any(isinstance(each, ai.ModelResponse) and each.run_id == ctx.run_id for each in ctx.messages)
         loop = self._loop if has_turn else self._setup
         if loop is None:
@@ -313,7 +322,8 @@ class _Model(_Watched):
                 await turn
                 raise
             response = live.get()
-            # A stream that its reader has left is asked again. Tool calls are stored in any case, because they may run.
+            # If the caller has stopped reading early, nothing is stored, and a replay asks again. A response with tool
+            # calls is stored even then, because those tools may run.
             if response.state != "incomplete" or response.tool_calls:
                 mode = live.model_request_parameters.output_mode
                 answer.set_result(RESPONSE.dump_python(response, mode="json") | {"output_mode": mode})
@@ -340,7 +350,7 @@ class _Model(_Watched):
                 if is_poll and stored["finish_reason"] == "error":
                     raise ai.ModelAPIError(self.model_name, "The background response has failed or was cancelled")
             except Exception as error:
-                # Even after a passing error, the response is lost, because pydantic-ai then cancels it.
+                # pydantic-ai cancels a background response after any failed poll, even if the error is temporary.
                 if is_poll and find_stop(error) is None:
                     await self._loop.discard_pending(IN_LOOP)
                 raise
@@ -356,9 +366,12 @@ class _Model(_Watched):
         )
 
     def _is_pending(self, message: ai.ModelMessage) -> bool:
-        """Return whether the provider is still working on a response. One that has only paused has no delay."""
-        is_suspended = isinstance(message, ai.ModelResponse) and message.state == "suspended"
-        return is_suspended and self.continuation_delay(message) is not None
+        """Return whether a message is a background response that must be polled."""
+        if not isinstance(message, ai.ModelResponse) or message.state != "suspended":
+            return False
+        # A turn that the model has paused, as with Anthropic's pause_turn, is suspended too, but has no poll interval.
+        poll_interval_s = self.continuation_delay(message)
+        return poll_interval_s is not None
 
 
 def _count_tokens(response: Any) -> int:
@@ -412,13 +425,15 @@ class _Tools(ai.WrapperToolset):
                 with durable_unit_scope():
                     return _attach_notes(noting, await self.wrapped.call_tool(name, tool_args, noting, tool))
             except ai.ModelRetry as retry:
-                if (cause := _find_hidden_failure(retry)) is not None:
+                cause = _find_hidden_failure(retry)
+                if cause is not None:  # The tool may have acted, so this must not pass for its answer.
                     raise _Unanswered(retry.message) from cause
                 raise
 
         async def tell(error: Exception) -> Any:
-            """Return the storable reply to an error. The agent's error hook first gets any that is no answer."""
+            """Return the reply that the model gets for an error, in storable form."""
             if not isinstance(error, (*ANSWERS, _Unanswered)):
+                # The agent's error hook may turn any other error into a result or an answer, or raise it again.
                 hook = ctx.root_capability.on_tool_execute_error
                 definition = tool.tool_def
                 try:
@@ -433,7 +448,7 @@ class _Tools(ai.WrapperToolset):
         result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), _kind(tool), invoke, tell, state=state)
         value = result.value if isinstance(result, Told) else result
         if isinstance(value, dict) and NOTES in value:
-            if not noting.notes:  # The tool has not made these calls in this attempt.
+            if not noting.notes:  # The result is replayed, so the tool has not emitted or enqueued anything yet.
                 await _replay_notes(ctx, value[NOTES])
             value = value["value"]
 
@@ -488,6 +503,7 @@ def _kind(tool: ai.ToolsetTool) -> Kind:
         return Kind.DECORATED  # Like a decorated tool, it runs in every attempt, and its result is not stored.
     while hasattr(tool, "source_tool"):  # A combined toolset hides the tool that knows the user's function.
         tool = tool.source_tool
+    # ``call_func`` is a bound method of the tool's schema, which has the user's function.
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
     return kind_of(getattr(schema, "function", None), read_only=_is_read_only(definition))
 
@@ -506,6 +522,9 @@ def _find_hidden_failure(retry: ai.ModelRetry) -> BaseException | None:
         return retry.__context__
     for cause in errors.flatten_group(retry if retry.__cause__ is None else retry.__cause__):
         is_mcp = any(each.__name__.lower() == "mcperror" for each in type(cause).__mro__)
-        if is_mcp and getattr(getattr(cause, "error", None), "code", None) not in INVALID_CALL:
+        if not is_mcp:
+            continue
+        code = getattr(getattr(cause, "error", None), "code", None)
+        if code not in INVALID_CALL:  # After one of those codes, the tool has not run.
             return cause
     return None

@@ -60,14 +60,15 @@ class Database:
             connection = (await self._pooled_connection()).driver_connection
         if hasattr(connection, "get_server_pid"):  # asyncpg
             return int(connection.get_server_pid())
-        return getattr(getattr(connection, "info", None), "backend_pid", None)
+        return getattr(getattr(connection, "info", None), "backend_pid", None)  # psycopg
 
     async def _pooled_connection(self) -> Any:
         """Return SQLAlchemy's wrapper around the driver's connection."""
         connection = self._connection
         if hasattr(connection, "get_bind"):  # a SQLAlchemy session
             connection = await await_if_needed(connection.connection())
-        return getattr(connection, "sync_connection", connection).connection
+        blocking_connection = getattr(connection, "sync_connection", connection)  # An asynchronous one wraps it.
+        return blocking_connection.connection
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:

@@ -72,7 +72,8 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
     # Failed messages stay in the table. The query skips them by their stopped lane, or by ID if they have no lane.
     while batch := await _execute_fenced(database, right, WAITING, highest_id, [*stopped], BATCH):
         # A message in a lane can have a lower ID than those of earlier batches.
-        highest_id = max(highest_id, batch[-1][0])
+        last_id = batch[-1][0]
+        highest_id = max(highest_id, last_id)
         for message_id, key, topic, body, headers, lane in batch:
             if lane in stopped:
                 continue

@@ -122,8 +122,11 @@ def watch(redis: Any) -> Iterator[set[str]]:
 
 
 def _until_probe(redis: Any, events: Any, probe: str) -> Iterator[tuple[str, str]]:
-    """Yield the kind and pattern of each new subscription and each SET of a lock, until the probe's event arrives."""
-    events.ping()  # the reply proves that the subscriptions are active
+    """Yield the kind and pattern of each new subscription and each SET of a lock, up to the present.
+
+    The reply to a ping proves that the subscriptions are active. The probe key is then set, and its event comes last.
+    """
+    events.ping()
     while event := events.get_message(timeout=ANSWER_S):
         kind = event["type"]
         is_set = event["data"] in ("set", b"set")

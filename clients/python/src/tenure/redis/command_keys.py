@@ -42,7 +42,8 @@ async def find_keys(redis: Any, fence: str, commands: Sequence[Sequence[object]]
     for command in commands:
         name = command[0].upper() if isinstance(command[0], (str, bytes)) else command[0]
         if name not in _positions:
-            if (found := await script(redis, POSITIONS, [fence], name)) is None:
+            found = await script(redis, POSITIONS, [fence], name)
+            if found is None:  # The server does not know the command, which will fail when it runs.
                 continue
             _positions[name] = found
         match _positions[name]:

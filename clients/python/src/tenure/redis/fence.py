@@ -123,7 +123,8 @@ async def _run_fenced(
     if text(outcome) == "failed":
         done, why = answer
         raise ResponseError(f"command {done + 1} failed, after {done} had taken effect: {text(why)}")
-    return correct(*answer)  # Restore the large integers that the script has rounded.
+    replies, corrections = answer
+    return correct(replies, corrections)  # Restore the large integers that the script has rounded.
 
 
 def _check_commands(commands: Sequence[Command]) -> None:

@@ -82,6 +82,7 @@ def correct(replies: list[Any], corrections: list[list[Any]]) -> list[Any]:
     uncorrected = _count_large(replies) - len(corrections)
     for number, position, high, low in corrections:
         value = int(high) * 2**32 + int(low)
+        # Lua counts from 1. Position 0 stands for a command's whole reply.
         if position:
             replies[number - 1][position - 1] = value
         else:

@@ -174,7 +174,10 @@ class _Lock(Generic[L]):
                 return False
 
     async def _complete_or_release(self, hold: _Hold, sleep: float, deadline: float) -> float | None:
-        """Add the Redis lock, if any, and return when it was taken. On failure, release the lease and return None."""
+        """Finish an acquisition that has its lease: during a migration, also take the Redis lock.
+
+        Return the time at which the lock's timeout starts. On failure, release the lease and return None.
+        """
         taken_at = None
         try:
             taken_at = time.monotonic() if self.redis is None else await self._take_old(hold, sleep, deadline)
@@ -238,7 +241,7 @@ class _Lock(Generic[L]):
         until = (time.monotonic() if replace else hold.until) + more
         if hold.valid and hold.old is not None:
             await await_if_needed(hold.old.extend(more, replace_ttl=replace))
-        if not hold.valid:
+        if not hold.valid:  # Check again, because the lock may have expired during the call to Redis.
             raise self._lost_error(hold)
         hold.expire_at(until)
         return True

@@ -39,22 +39,25 @@ class ApprovalRequest:
 
 
 async def list_approvals(connection: Connection, tenant: str, job: str, timeout: float) -> list[ApprovalRequest]:
-    """Return the pending requests. One that the list has shortened is fetched again, to get its exact arguments."""
+    """Return the pending approval requests, with their exact arguments."""
 
     async def fetch(**which: str) -> list[approval_pb2.Approval]:
         request = approval_pb2.ListApprovalsRequest(tenant=tenant, **which)  # type: ignore[arg-type]
         stub = approval_pb2_grpc.ApprovalServiceStub
         pages = [page async for page in iterate_pages(connection, stub, request, timeout)]
-        more = pages[0].total - len(pages[0].approvals)
-        cannot_page = len(pages) == 1 and more > 0
-        if cannot_page:
-            log.warning("%d more approvals are pending, which this sidecar is too old to list; upgrade it", more)
+        unlisted = pages[0].total - len(pages[0].approvals)
+        if len(pages) == 1 and unlisted > 0:
+            log.warning("%d more approvals are pending, which this sidecar is too old to list; upgrade it", unlisted)
         return [each for page in pages for each in page.approvals]
 
     found = []
     for each in await fetch(job=job):
+        if not each.shortened:
+            found.append(each)
+            continue
+        # The listing has cut this request's arguments short. Fetching the request by its ID returns them whole.
         with suppress(errors.NotFound):  # It was decided in the meantime.
-            found += await fetch(approval_id=each.approval_id) if each.shortened else [each]
+            found += await fetch(approval_id=each.approval_id)
     return list(map(_convert, found))
 
 

@@ -124,7 +124,7 @@ class JobCalls:
         is_defined = False
 
         async def apply() -> None:
-            """Define the job. A rejection is raised only the first time, so it cannot stop a running worker."""
+            """Define the job. If a sidecar rejects a repeated definition, only log that, so that work continues."""
             nonlocal is_defined
             try:
                 await self._define(own, spec, replace, define)
@@ -228,9 +228,9 @@ class JobCalls:
             raise ValueError(f"mode must be pause, drain or kill, not {mode!r}")
         scope = switch_pb2.SWITCH_SCOPE_JOB if job is not None else switch_pb2.SWITCH_SCOPE_TENANT
         tenant = self._connection.options.tenant
-        expires_ms = None
+        expires_ms = None  # A duration of LONGEST or more, such as infinity, means that the switch never expires.
         if expires_after is not None and seconds(expires_after, "expires_after") < LONGEST:
-            expires_ms = milliseconds(expires_after, "expires_after", most=0)
+            expires_ms = milliseconds(expires_after, "expires_after", most=0)  # ``most`` is unused below LONGEST.
         job = "" if job is None else job_name(job, tenant)
         if fleet:
             scope = switch_pb2.SWITCH_SCOPE_FLEET
@@ -345,12 +345,15 @@ class JobCalls:
         except errors.InvalidArgument as error:
             raise reword_rejection(error, name, spec, options) from None
         for warning in response.jobs[0].warnings:
-            # Jobs are defined one by one, so a job that this one refers to may simply be next.
-            missing = MISSING_JOB.search(warning)
-            is_defined_later = from_code and missing and self._worker.defines(missing[1])
-            if not is_defined_later:
-                log_warning_once(self._connection.options.tenant, name, warning)
+            if from_code and self._is_about_own_missing_job(warning):
+                continue  # The worker defines its jobs one by one, so the missing job will follow.
+            log_warning_once(self._connection.options.tenant, name, warning)
         return response
+
+    def _is_about_own_missing_job(self, warning: str) -> bool:
+        """Return whether a warning reads "there is no job NAME yet", for a job that this program defines."""
+        missing = MISSING_JOB.search(warning)
+        return missing is not None and self._worker.defines(missing[1])
 
     async def get_job(self, name: str, *, timeout: Seconds | None = None) -> JobInfo:
         """Return the current state of a job, with a linearizable read. Raises NotFound if there is no such job."""

@@ -65,8 +65,9 @@ def _name_error(job: str) -> errors.InvalidArgument:
 def _name_option(
     error: errors.InvalidArgument, job: str, message: str, options: Mapping[str, object]
 ) -> errors.InvalidArgument:
-    """Return the error with the new message and the job's name. Write ``timeout`` if the caller has used that name."""
+    """Return a copy of the error with the job's name and the new message."""
     option = option_of(error.field.removeprefix(FIELD_PREFIX))
+    # ``timeout`` is another name for ``run_timeout``. The message uses the name that the caller has passed.
     if option == "run_timeout" and options.get("timeout") is not None:
         message = message.replace("run_timeout", "timeout")
     return _mark_reworded(type(error)(f"job {job!r}: {message}", reason=error.reason, facts=dict(error.facts)))
@@ -138,12 +139,14 @@ def _check_schedule(schedule: job_pb2.Schedule) -> Iterator[Problem]:
 def _is_exclusion(text: str) -> bool:
     """Return whether a text is a yearly day ("12-25"), a date, or a period START/END without a time zone."""
     first, _, last = (part.strip() for part in text.partition("/"))
+    last = last or first  # A single date is a period that ends on the day on which it starts.
     try:
         if re.fullmatch(r"\d\d-\d\d", text):
-            return bool(date.fromisoformat(f"{LEAP_YEAR}-{text}"))
+            date.fromisoformat(f"{LEAP_YEAR}-{text}")  # raises ValueError if there is no such day
+            return True
         start = datetime.fromisoformat(first)
-        end = datetime.fromisoformat(last or first)
-        if re.fullmatch(r"\d{4}-\d\d-\d\d", last or first):  # A date without a time includes its whole day.
+        end = datetime.fromisoformat(last)
+        if re.fullmatch(r"\d{4}-\d\d-\d\d", last):  # A date without a time includes its whole day.
             end += timedelta(days=1)
         return start.tzinfo is None and end.tzinfo is None and start < end
     except (ValueError, OverflowError):
@@ -153,10 +156,11 @@ def _is_exclusion(text: str) -> bool:
 def _check_bounds(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     """Check each set field against ``RANGES``."""
     parts: dict[str, Any] = {"": spec, "schedule.": spec.schedule, "retry.": spec.retry, "approval.": spec.approval}
-    values = {path + field.name: value for path, part in parts.items() for field, value in part.ListFields()}
-    for field, value in values.items():
-        if field in RANGES and field not in _NAMES:
-            yield from _check_field_bounds(field, value)
+    for prefix, part in parts.items():
+        for descriptor, value in part.ListFields():
+            field = prefix + descriptor.name
+            if field in RANGES and field not in _NAMES:
+                yield from _check_field_bounds(field, value)
 
 
 def _check_field_bounds(field: str, value: Any) -> Iterator[Problem]:
@@ -183,13 +187,15 @@ def _check_names(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     if spec.expected_by and not re.fullmatch(r"([01]?\d|2[0-3]):[0-5]\d", spec.expected_by.strip()):
         yield _wrong("expected_by", spec.expected_by, "a time of day such as '06:00'")
     for index, name in enumerate(spec.limits):
-        if not 0 < _size(name) <= 256 or not name.isprintable() or name.strip(" /") != name:
+        is_valid = 0 < _size(name) <= 256 and name.isprintable() and name.strip(" /") == name
+        if not is_valid:
             allowed = "names of 1 to 256 bytes of printable text without a space or a slash at either end"
             yield _wrong(f"limits[{index}]", name, allowed, "NAME_INVALID")
     if spec.budget and not _is_job_name(spec.budget):
         yield _wrong("budget", spec.budget, _JOB_NAME, "NAME_INVALID")
     targets = {name: getattr(spec, name) for name in _TARGETS}
-    for field, target in (targets | {"approval.notify": spec.approval.notify}).items():
+    targets["approval.notify"] = spec.approval.notify
+    for field, target in targets.items():
         # Accept any target that looks like a URL, because only the sidecar validates URLs.
         if "://" not in target and not _is_job_name(target):
             yield _wrong(field, target, "an http or https URL, or the name of a job", "NAME_INVALID")

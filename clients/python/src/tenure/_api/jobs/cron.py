@@ -51,8 +51,10 @@ def minutes_of_day(expression: str) -> list[int]:
     if len(texts) != len(_FIELDS) or not expression.isascii():
         raise ValueError(f"five fields (minute hour day-of-month month day-of-week), or {', '.join(ALIASES)}")
     minutes, hours, days, months, _ = map(_parse_field, _FIELDS, texts)
+
+    # Reject a day that never comes, such as 30 February. If both day fields are restricted, cron fires when either
+    # one matches, so the day of the week still makes such an expression valid.
     _, _, day_of_month, _, day_of_week = texts
-    # If neither day field starts with "*", cron fires when either of them matches.
     both_must_match = day_of_month.startswith("*") or day_of_week.startswith("*")
     longest_month = max(calendar.monthrange(LEAP_YEAR, month)[1] for month in months)
     if both_must_match and min(days) > longest_month:
@@ -70,7 +72,7 @@ def _values(field: _Field, term: str) -> range:
         # A special term (see `_Field.special`) matches some day in every month. Validation does not need the exact day,
         # so return the field's first value.
         return range(field.first, field.first + 1)
-    found = re.fullmatch(r"(?:\*|(\w+)(?:-(\w+))?)(?:/(\d+))?", term)
+    found = re.fullmatch(r"(?:\*|(\w+)(?:-(\w+))?)(?:/(\d+))?", term)  # "*", START or START-END, then maybe /STEP
     if found is None:
         raise _invalid_term(field)
 

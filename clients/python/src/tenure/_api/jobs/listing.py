@@ -123,7 +123,9 @@ async def find_occurrence_to_retry(
     due_ms = None if due is None else wall_ms("due", due)
     at_due: OccurrenceInfo | None = None
     async for occurrence in iterate_occurrences(connection, OccurrenceFilter(job), page_size=100, timeout=timeout):
-        if occurrence.job != job or due_ms not in (None, occurrence.due_wall_ms):
+        if occurrence.job != job:
+            continue
+        if due_ms is not None and occurrence.due_wall_ms != due_ms:
             continue
         if occurrence.state in _UNSUCCESSFUL:
             return occurrence

@@ -29,29 +29,33 @@ _RENAMED = {
 
 def option_of(field: str) -> str:
     """Return the keyword for a field of JobSpec, such as "retry_max" for "retry.max_ms"."""
-    field = re.split(r"[\[ ]", field, maxsplit=1)[0]
+    field = re.split(r"[\[ ]", field, maxsplit=1)[0]  # "limits[2]" becomes "limits"
     name = _RENAMED.get(field, field).removeprefix("schedule.").replace("retry.", "retry_")
     return name.removesuffix("_ms").removesuffix("_wall")
 
 
 def reword(message: str, field: str, option: str) -> str:
-    """Replace the field path and the enum names in a sidecar's message."""
+    """Replace ``field`` by ``option`` in a sidecar's message, and names such as OVERLAP_POLICY_ALLOW by 'allow'."""
     message = message.replace(field, option)
     return re.sub(r"\b(?:[A-Z_]+_POLICY|DELIVERY|JOB_MODE)_([A-Z_]+)\b", lambda found: repr(found[1].lower()), message)
 
 
 @lru_cache(maxsize=WARNINGS_REMEMBERED)
 def log_warning_once(tenant: str, job: str, warning: str) -> None:
-    """Log a sidecar's warning about a job, with the keyword in place of the field that it starts with."""
-    log.warning("job %r: %s", job, re.sub(r"^[\w.]+(?=: )", lambda field: option_of(field[0]), warning))
+    """Log a sidecar's warning about a job. The cache suppresses repeats, and ``tenant`` is only part of its key."""
+    # A warning can start with a field, as in "retry.max_ms: ...". Show the keyword argument in its place.
+    reworded = re.sub(r"^[\w.]+(?=: )", lambda field: option_of(field[0]), warning)
+    log.warning("job %r: %s", job, reworded)
 
 
 def format_duration(milliseconds: int) -> str:
     """Format a duration in the syntax that the options accept, such as "31d"."""
+    if milliseconds == 0:
+        return "0s"
     for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
-        if milliseconds and milliseconds % size == 0:
+        if milliseconds % size == 0:
             return f"{milliseconds // size}{unit}"
-    return f"{milliseconds}ms" if milliseconds else "0s"
+    return f"{milliseconds}ms"
 
 
 class ShortTraceback:
@@ -74,6 +78,5 @@ class ShortTraceback:
         if self._only_rejections and not is_rejection:
             return
         if isinstance(error, (TypeError, ValueError)):
-            # setting the cause also hides the context
             error.__traceback__ = None
-            error.__cause__ = None
+            error.__cause__ = None  # Like ``raise ... from None``, this also hides the context.

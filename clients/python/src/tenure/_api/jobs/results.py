@@ -75,7 +75,8 @@ async def wait_for_outcome(
             why = response.explanation
         except errors.TenureError as error:
             # An error without a reason comes from gRPC, for example when a sidecar stops during the call.
-            if error.reason and not isinstance(error, (errors.Unavailable, errors.Overloaded)):
+            is_temporary = not error.reason or isinstance(error, (errors.Unavailable, errors.Overloaded))
+            if not is_temporary:
                 raise
             why = f"its state could not be read: {error.message}"
             # Another sidecar may be reachable.
@@ -102,11 +103,16 @@ def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
 
 
 def _decode_result(result: bytes, kind: int) -> Any:
-    value: Any = result
-    with suppress(ValueError):  # Invalid UTF-8 stays bytes, and invalid JSON stays text.
-        if kind != job_pb2.RESULT_TYPE_BYTES:
-            value = value.decode()
-        # A result without a stated type is JSON if it parses as JSON.
-        if kind == job_pb2.RESULT_TYPE_UNSPECIFIED:
-            value = json.loads(value) if value else None
-    return value
+    if kind == job_pb2.RESULT_TYPE_BYTES:
+        return result
+    try:
+        text = result.decode()
+    except UnicodeDecodeError:
+        return result
+    if kind != job_pb2.RESULT_TYPE_UNSPECIFIED:
+        return text
+
+    # A result without a stated type is JSON if it parses as JSON, and otherwise text.
+    with suppress(ValueError):
+        return json.loads(text) if text else None
+    return text

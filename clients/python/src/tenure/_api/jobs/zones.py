@@ -37,8 +37,11 @@ def is_surely_unknown_zone(name: str) -> bool:
     # Some distributions ship legacy zone names in a separate package. If that package is missing, an unknown name could
     # be a valid legacy name.
     has_old_names = "US/Eastern" in zone_names()
+    if not has_old_names:
+        return False
     # A name in a known area, such as "Europe/", may be newer than this machine's database.
-    return has_old_names and not name.startswith(tuple(f"{area}/" for area in _AREAS))
+    may_be_new = name.startswith(tuple(f"{area}/" for area in _AREAS))
+    return not may_be_new
 
 
 def describe_unknown_zone(name: str) -> str:

@@ -165,10 +165,11 @@ class GuardedChild:
 
     def abandon(self) -> None:
         """Stop waiting for processes that SIGKILL has not ended yet. The guard keeps trying."""
-        if not self._over.done():
-            if not self.stuck:
-                self.stuck = list(self.left) or ["processes that it started"]
-            self._wake_waiters()
+        if self._over.done():
+            return
+        if not self.stuck:
+            self.stuck = list(self.left) or ["processes that it started"]
+        self._wake_waiters()
 
     async def __aenter__(self) -> GuardedChild:
         return self
@@ -207,7 +208,7 @@ class GuardedChild:
     def _read_reports(self) -> None:
         """Apply the complete lines that the guard has written. guard.py lists the reports."""
         data = os.read(self._reports, 65_536)
-        if not data:
+        if not data:  # The guard has closed its pipe.
             self._loop.remove_reader(self._reports)
             self._ending = self._loop.create_task(self._clean_up_after_guard())
             return
@@ -256,8 +257,9 @@ class GuardedChild:
         if not self._all_ended:
             await self._kill_orphans()
         self._wake_waiters()
-        # Without a guard, nothing reports the exit of a stuck process, so that never counts as gone.
-        if self._all_ended or not self.stuck:
+        # If a stuck process has outlived the guard, nothing will report its exit, and `wait_until_gone` keeps waiting.
+        has_survivors = bool(self.stuck) and not self._all_ended
+        if not has_survivors:
             self._gone.set_result(None)
 
     def _kill_hung_guard(self) -> None:
@@ -272,8 +274,8 @@ class GuardedChild:
         give_up_at = time.monotonic() + guard.STUCK_S
         # Descendants outside that group can be found only if this process adopts orphans.
         while self._adopts and not self._keeps_background:
-            strays = guard.find_descendants(os.getpid(), self._guards)
-            guard.kill_processes(strays, os.getpgrp())
+            strays = guard.find_descendants(os.getpid(), skip=self._guards)
+            guard.kill_processes(strays, spared_group=os.getpgrp())
             running = {pid: each.command for pid, each in strays.items() if not each.ended}
             if not running:
                 return

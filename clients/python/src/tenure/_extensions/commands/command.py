@@ -89,8 +89,10 @@ class Command:
     async def run_in_loop(self) -> Completed:
         with self._tracked():
             work = asyncio.get_running_loop().run_in_executor(_DaemonThreads(), self._work)
-            if cancelled := await wait_uninterrupted(work, self._abandoned.set):
-                work.exception()  # Retrieve it, or asyncio would log it.
+            # A cancellation stops the command, and is raised only once the command is gone.
+            cancelled = await wait_uninterrupted(work, self._abandoned.set)
+            if cancelled:
+                work.exception()  # asyncio would log an exception that nobody has retrieved.
                 raise cancelled
             return work.result()
 
@@ -111,17 +113,12 @@ class Command:
         # The commands of the enclosing step or effect. Outside of one, this is a set that nothing reads.
         siblings = (current_call.get() or Call("")).commands
         siblings.add(self._gone)
-        self.run.running_commands.add(self._gone)
-        self._gone.add_done_callback(self.run.running_commands.discard)
-        # A new tracker passes the command on to its parents. The first reaches the caller's, such as a lease block. The
-        # second reaches the handler's, which is missing from the context of a plain thread.
-        for tracker in (SpawnTracker(), SpawnTracker(self.tracker)):
-            tracker.add_call(self._gone, f"the command {self.args[0]}")
+        self._register_as_running()
         try:
             yield
         except BaseException as error:
-            # Nothing has run. The mark lets an enclosing effect count as not done, like one with an unsent request.
             if not self._started:
+                # Nothing has run, so let an enclosing effect count as not done, as it does after an unsent request.
                 siblings.remove(self._gone)
                 Mark.STOPPED_A_REQUEST.put_on(error)
             has_run_stopped = isinstance(error, errors.RunEnded) or self.run.cancelled
@@ -132,6 +129,16 @@ class Command:
         finally:
             self._abandoned.set()
             self._gone.cancel()  # This ends the tracking above, also if the command's thread has never started.
+
+    def _register_as_running(self) -> None:
+        """Make the worker and any enclosing lease block wait until the command is gone."""
+        self.run.running_commands.add(self._gone)
+        self._gone.add_done_callback(self.run.running_commands.discard)
+        # A new tracker passes the command on to its parents.
+        under_caller = SpawnTracker()
+        under_handler = SpawnTracker(self.tracker)  # The context of a plain thread lacks the handler's tracker.
+        for tracker in (under_caller, under_handler):
+            tracker.add_call(self._gone, f"the command {self.args[0]}")
 
     def _validate(self) -> None:
         self.run.connection.owner.check()
@@ -202,15 +209,17 @@ class Command:
                 if child.errno:
                     raise NotStarted from OSError(child.errno, os.strerror(child.errno), os.fspath(self.args[0]))
                 status = await child.wait()
-                has_ended_by_itself = not (streams.cancelled() or child.overdue)
+                has_ended_by_itself = not streams.cancelled() and not child.overdue
                 if has_ended_by_itself:
                     return subprocess.CompletedProcess(self.args, status, *streams.result())
         except NotStarted as error:
             self._started = False
-            # Raise the system's error, as subprocess.run would. Without one, the guard has found the deadline passed.
+            # Raise the system's error, as subprocess.run would. There is none if the deadline had already passed.
             if error.__cause__ is not None:
                 raise error.__cause__ from None
-        # The guard acts slightly before the deadline. Let the deadline pass, so that the attempt counts as a timeout.
+
+        # The command was stopped. The guard kills it up to MARGIN_S before the run's deadline, so wait for that
+        # deadline. The attempt then counts as a timeout.
         if not run.cancelled and run.remaining() <= MARGIN_S:
             await asyncio.sleep(MARGIN_S)
         raise self._make_stop_error()

@@ -87,6 +87,19 @@ class ProcessInfo(NamedTuple):
 
 def find_descendants(root: int, skip: Collection[int] = ()) -> dict[int, ProcessInfo]:
     """Return the descendants of a process by pid, skipping the subtrees in ``skip``. Linux only."""
+    processes, children = read_processes()
+    found = {}
+    stack = [root]
+    while stack:
+        for pid in children.get(stack.pop(), ()):
+            if pid not in skip:
+                stack.append(pid)
+                found[pid] = processes[pid]
+    return found
+
+
+def read_processes() -> tuple[dict[int, ProcessInfo], dict[int, list[int]]]:
+    """Return all processes in /proc by pid, and the pids of each one's children."""
     children: dict[int, list[int]] = {}
     seen: dict[int, ProcessInfo] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
@@ -97,15 +110,7 @@ def find_descendants(root: int, skip: Collection[int] = ()) -> dict[int, Process
             children.setdefault(int(parent), []).append(int(name))
             command = head.partition(b"(")[2].decode(errors="replace")
             seen[int(name)] = ProcessInfo(command, int(group), ended=state in (b"Z", b"X"))
-
-    found = {}
-    stack = [root]
-    while stack:
-        for pid in children.get(stack.pop(), ()):
-            if pid not in skip:
-                stack.append(pid)
-                found[pid] = seen[pid]
-    return found
+    return seen, children
 
 
 def kill_processes(processes: dict[int, ProcessInfo], spared_group: int) -> None:
@@ -223,7 +228,7 @@ class Guard:
         while not self.ownerless and readable(0, self._commands):
             data = os.read(self._commands, 65_536)
             received += data
-            self.ownerless = not data
+            self.ownerless = not data  # The pipe closes when the owner dies.
         for line in received.splitlines():
             command, _, value = line.decode().partition(" ")
             if command == "until":
@@ -252,7 +257,8 @@ class Guard:
         must_kill_now = self.ownerless or moment >= self._until - MARGIN_S
         if must_kill_now:
             is_being_killed = moment >= self._kill_at
-            if self._status is None and not is_being_killed:
+            is_running = self._status is None
+            if is_running and not is_being_killed:
                 self._report("overdue")
             self._stopping = True
             self._kill_at = min(self._kill_at, moment)
@@ -266,17 +272,20 @@ class Guard:
         is_first_scan = not self._left_reported
         self._left_reported = True
         leftovers = self._find_running()
-        # The program has exited by itself. After a stop, the time for SIGKILL is already set.
-        if is_first_scan and not self._stopping:
+        # After a stop command, the time for SIGKILL is already set.
+        has_exited_by_itself = not self._stopping
+        if is_first_scan and has_exited_by_itself:
             self._kill_at = moment + LEFT_S
             self._report_processes("left", leftovers)
+
         targets = self._find_unsignalled(is_first_scan) if self._tracks_tree else leftovers.keys() - self._signalled
         self._signalled |= targets
         for pid in targets:
             send(pid, signal.SIGTERM)
+
+        # A suspended process cannot handle SIGTERM. The first scan also resumes those that `_stop` has signalled.
         to_resume = (targets | leftovers.keys()) if is_first_scan else targets
         for pid in to_resume:
-            # Resume the process in case it is suspended, because it cannot handle SIGTERM until it runs.
             send(pid, signal.SIGCONT)
 
     def _find_unsignalled(self, is_first_scan: bool) -> set[int]:
@@ -285,7 +294,7 @@ class Guard:
         A process that has received SIGTERM may start child processes to clean up. Those children get no SIGTERM while
         their parent is alive.
         """
-        found = set(find_descendants(os.getpid(), self._signalled))
+        found = set(find_descendants(os.getpid(), skip=self._signalled))
         # Before the first scan, SIGTERM has gone at most to the program's own process group. Every descendant outside
         # that group still needs it, even if its parent was signalled.
         if is_first_scan:
@@ -307,22 +316,23 @@ class Guard:
         """Return the running descendants by pid. Without ``tree``, one entry stands for the whole process group."""
         if self._tracks_tree:
             return {pid: each.command for pid, each in find_descendants(os.getpid()).items() if not each.ended}
-        # The call fails if the process group no longer exists or contains only zombies.
-        with contextlib.suppress(OSError):
-            if self._has_own_group:
-                os.killpg(self._program_pid, 0)  # Signal 0 only tests whether the group exists.
-                return {-self._program_pid: "its process group"}
-        return {}
+        if not self._has_own_group:
+            return {}
+        try:
+            os.killpg(self._program_pid, 0)  # Signal 0 only tests whether the group exists.
+        except OSError:  # The group no longer exists, or contains only zombies.
+            return {}
+        return {-self._program_pid: "its process group"}  # A negative pid addresses a group.
 
     def _signal(self, number: int) -> None:
-        """Signal the program, or its process group if it has its own.
-
-        Never signal the pid of a program that has exited, because another process may have reused the pid.
-        """
+        """Signal the program, or its process group if it has its own."""
         if not self._program_pid:
             return
+        is_running = self._status is None
         tracks_only_group = self._has_own_group and not self._tracks_tree
-        if self._status is None or tracks_only_group:
+        # Once the program has exited, another process may reuse its pid. The group is then signalled only if the guard
+        # has no other way to reach the descendants.
+        if is_running or tracks_only_group:
             send(-self._program_pid if self._has_own_group else self._program_pid, number)
 
     def _report_processes(self, report: str, processes: dict[int, str]) -> None:
@@ -397,7 +407,8 @@ def execute(program: str, arguments: list[str]) -> None:
     try:
         os.execvp(program, [program, *arguments])
     except OSError as error:
-        if error.errno != errno.ENOEXEC or "/" not in program:
+        is_path_of_script = error.errno == errno.ENOEXEC and "/" in program
+        if not is_path_of_script:
             raise
         os.execv("/bin/sh", ["/bin/sh", program, *arguments])  # Like a shell, run a script without #! through sh.
 

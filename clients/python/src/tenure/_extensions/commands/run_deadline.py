@@ -36,15 +36,22 @@ class RunDeadline:
     def kill_at(self) -> float:
         """Return the time until which no other agent can have the run, on the clock of ``tenure.now``."""
         run = self._run
+        # After an interrupt from the sidecar, ``run.own_until`` already includes the grace period.
         own_until = run.own_until if run.interrupted_by_sidecar else run.deadline + self._grace_s
         return min(own_until, run.session.validity.safe_until)
 
     def time_to_stop(self) -> float:
         """Return the seconds within which a command that is stopped now must be gone and its run reported."""
         run = self._run
-        own_s = OWN_GRACE_S if run.interrupt_cause in (*OWN_CAUSES, causes.TIMEOUT, None) else 0.0
-        grace_s = run.remaining() if run.interrupted_by_sidecar else own_s
-        return max(0.0, min(grace_s, run.session.validity.safe_until - run.session.clock()))
+        is_stopped_by_worker = run.interrupt_cause in (*OWN_CAUSES, causes.TIMEOUT, None)
+        if run.interrupted_by_sidecar:
+            grace_s = run.remaining()
+        elif is_stopped_by_worker:
+            grace_s = OWN_GRACE_S
+        else:  # The cluster has already ended the run, and the next attempt may have started.
+            grace_s = 0.0
+        session_left_s = run.session.validity.safe_until - run.session.clock()
+        return max(0.0, min(grace_s, session_left_s))
 
     async def __aenter__(self) -> RunDeadline:
         self._reading = asyncio.create_task(self._read_grace())

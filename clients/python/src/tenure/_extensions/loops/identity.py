@@ -14,5 +14,5 @@ __all__ = ["digest_texts"]
 
 
 def digest_texts(messages: Iterable[object]) -> list[str]:
-    """Hash each message. A repeated one counts once, because a framework's memory may have stored it."""
+    """Hash each message, and drop duplicates: a framework's memory may add a message of an earlier attempt again."""
     return list(dict.fromkeys(map(digest, messages)))

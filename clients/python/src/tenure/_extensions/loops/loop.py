@@ -77,10 +77,10 @@ class Loop:
         """Return a loop, or None outside a run. Call this in the context from which the agent was started.
 
         ``messages`` has the user's and the model's messages so far, as plain data without times or generated IDs.
-        ``data`` is what the application passes to the tools. ``key`` stands for both.
+        ``data`` is what the application passes to the tools. Together they identify the loop, unless it has a ``key``.
 
-        ``state`` has the live objects whose changes are part of a tool's result, by stable names. So has ``counters``,
-        whose numbers a replay adds up, and which never cause a hold.
+        ``state`` maps stable names to the live objects whose changes are stored with a tool's result. ``counters`` does
+        the same for objects such as the model usage: a replay adds up their numbers, and they never cause a hold.
         """
         if (run := find_run()) is None:
             return None
@@ -94,7 +94,8 @@ class Loop:
         # A handler with a loop is written for replays, so a stopping replica may hand it over.
         run.stopping.has_loop = True
         if key is not None:
-            # Only note the data's first values, because they identify a sub-agent that has no key.
+            # This loop does not need the result. The call remembers the data's initial values, which identify a later
+            # sub-agent that has no key.
             with suppress(Exception):
                 identify_data(run, data)
         loop = cls(run, framework, agent or "agent", subject, key)
@@ -137,7 +138,8 @@ class Loop:
         return predates(self._run, value)
 
     def _with_roots(self, state: Mapping[str, object] | None, *, is_counter: bool = False) -> tuple[Root, ...]:
-        """Return the loop's roots and further ones. Their names have the number of enclosing tools."""
+        """Return the loop's roots, plus a new root for each object in ``state`` that is not among them."""
+        # A root's name includes the number of enclosing tools, because a sub-agent uses the same names as its parent.
         depth = sum(each.is_tool for each in self._call.with_parents())
         roots = list(self._roots)
         for name, value in (state or {}).items():
@@ -161,8 +163,8 @@ class Loop:
 
     def fail(self, error: BaseException) -> None:
         """Note an error of the loop. An adapter calls this if the framework itself raises."""
-        # A framework may cancel one call, for example after a timeout, and continue.
         stop = find_stop(error)
+        # A cancellation does not stop the loop, because a framework may cancel one call after a timeout and continue.
         if isinstance(stop, Exception | Suspension):
             self._stop = first_error(self._stop, stop)
             self._link_stop_to_calls(stop, error)
@@ -170,7 +172,10 @@ class Loop:
             self._place.is_taken = False  # If the handler tries the loop again, it replays this one.
 
     def _link_stop_to_calls(self, stop: BaseException, error: BaseException) -> None:
-        """Attribute ``stop`` to the calls that have raised ``error``, because the handler gets only the stop."""
+        """Record that the calls which have raised ``error`` have also raised ``stop``, which ``error`` wraps.
+
+        The handler receives only ``stop``, and the journal must still find the calls behind that error.
+        """
         with self._run.replay.lock:
             entries_by_error = self._run.replay.raised
             stop_id = identify_error(stop)
@@ -179,7 +184,7 @@ class Loop:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Enclose code of the framework. Raise the error that stops the loop, whatever that code has made of it."""
+        """Enclose framework code. If the loop stops, raise that error, even if the code has caught or wrapped it."""
         self.check()
         try:
             yield
@@ -204,17 +209,19 @@ class Loop:
         is_agent_new: bool = False,
         is_pending: Callable[[Any], bool] = lambda _: False,
     ) -> Any:
-        """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's.
+        """Return the next turn's stored response, or call ``ask`` and store its result.
 
+        ``prompt`` is the system prompt. `Prompt` describes ``built`` and ``is_agent_new``.
         ``tokens`` reads the model tokens of a response. They are shown if no meter has counted the turn.
-        ``is_pending`` is True for a background response that later turns poll. `Prompt` describes the other options.
+        ``is_pending`` returns True for a background response that later turns poll.
         """
         run = self._run
 
         async def ask_model() -> list[Any]:
             """Return the turn's result: the fencing token that names its branch, and the model's response."""
-            # An earlier try in this attempt has paid for the turn, but its result could not be stored.
+            # ``call`` and ``step`` are those of the current pass through the loop below.
             if call.key in run.unstored_results:
+                # An earlier try in this attempt has paid for the turn, but its result could not be stored.
                 return run.unstored_results[call.key]
             await self._hold_if_lost(driver, call, step.lost_ms)
             response = await call_either(ask)
@@ -238,7 +245,7 @@ class Loop:
                     break
                 # The recorded background response has failed, so ask again on a new branch.
                 self._branch = int(call_id(call.key), 16)  # Any number that no run has as its token will do.
-        if step.is_dropped:  # The handler may try the loop again in this attempt.
+        if step.is_dropped:  # The result was not stored. Keep it, in case this attempt tries the loop again.
             run.unstored_results[call.key] = recorded
         self._turn += 1
         return response
@@ -267,10 +274,11 @@ class Loop:
     async def _make_step(self, driver: Driver, call: Call, ask_model: Callable[[], Any]) -> Step:
         """Return the step of a model turn, once it has entered the journal."""
         call.is_model = True
-        self._call.ended_tools = {}
+        self._call.ended_tools = {}  # Forget the tools of the previous turn.
         step = Step(self._run, call, bind_work(driver, ask_model))
         step.kind = job_pb2.CALL_KIND_MODEL
         step.arguments = None
+        # A `Turn` is the call's entry in the journal, and not a turn of the model.
         step.turn = await Turn(self._run, call.key).enter(driver)
         step.turn.records_errors = True
         step.turn.timed_since = self._started_at
@@ -286,11 +294,17 @@ class Loop:
         failed_turn = await self._discard_step(turn).load(driver)
         if failed_turn is MISSING:
             return False
-        with self._run.replay.lock:  # If an effect rests on the failure, the replay has to come to it again.
-            return not any(each.has_failed for each in self._run.replay.journal.list_unclaimed(failed_turn))
+        # The journal keeps the failure if an effect has followed it. The replay must then fail in the same way, and
+        # must not request a new response.
+        with self._run.replay.lock:
+            must_replay_failure = any(each.has_failed for each in self._run.replay.journal.list_unclaimed(failed_turn))
+        return not must_replay_failure
 
     def _discard_step(self, turn: Call) -> Step:
-        """Return the step that says which later turn has found that a pending response has failed."""
+        """Return the hidden step that marks the background response of ``turn`` as failed.
+
+        The step's result is the id of the later turn whose poll has found the failure.
+        """
         call = Call(f"{turn.key}-failed", turn.name, turn.detail)
         step = Step(self._run, call, functools.partial(call_id, self._next_turn().key))
         step.kind = None
@@ -306,7 +320,9 @@ class Loop:
         run = self._run
         # The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
         call = Call(f"{call.key}-lost", call.name, call.detail)
-        admission = None if self._has_asked else await run.path.find_lost_turn(driver, call, self._call, lost_ms)
+        if self._has_asked:  # An earlier turn has gone to the model, so this turn is new and cannot be lost.
+            return
+        admission = await run.path.find_lost_turn(driver, call, self._call, lost_ms)
         if admission:
             await driver.io(
                 run.connection.io_thread,
@@ -344,8 +360,8 @@ class Loop:
                 call = ToolCall(self._run, which, name, arguments, invoke, tell, self._with_roots(state))
                 return await call.run(driver, kind, self.fail, self._started_at)
         except (Exception, Suspension):
-            self._tools.discard(done)
-            # On this error, the framework would cancel the other tools and leave them in doubt.
+            # On this error, the framework would cancel the other tools and leave them in doubt. Let them finish first.
+            self._tools.discard(done)  # This call must not wait for itself.
             await self._wait_for_tools(driver)
             raise
         finally:
@@ -361,11 +377,14 @@ class Loop:
 
     @contextmanager
     def counting(self) -> Iterator[None]:
-        """Enclose code in which the framework counts a tool's end. That is no change of the tools that still run."""
+        """Enclose code in which the framework adds a finished tool call to its counters, such as its usage.
+
+        Without this block, that change would be attributed to the other tools that are still running.
+        """
         tracker = self._run.changes
         parent = next((each.watch for each in self._call.with_parents() if each.watch is not None), None)
         counters = [each for each in self._roots if each.is_counter]
-        # This watch takes the block's changes on itself, and is never stored.
+        # The block's changes are attributed to this watch, which is then dropped without being stored.
         watch = Watch(self._call.key, counters, parent, is_wrapper=False, ended_tools={}, stored_as=self._call.key)
         with tracker.lock:
             tracker.open(watch)
@@ -381,14 +400,15 @@ class Loop:
 
     async def enter(self, driver: Driver, prompt: Prompt) -> None:
         """Identify the loop by its first turn's prompt. An adapter calls this if another call precedes that turn."""
-        # Release 0.4.0 has recorded such a loop without a prompt.
+        # Release 0.4.0 recorded such loops with an empty prompt. Use an empty prompt again to continue one of them.
         is_older = await self.is_recorded_without_input(driver, Prompt())
         await self._enter(driver, Prompt() if is_older else prompt)
 
     async def _enter(self, driver: Driver, prompt: Prompt) -> None:
         """Give the loop its place among the loops of its identity (numbering.py), unless it has one."""
         self.check()
-        # Parallel tools can come first, if the loop continues a conversation. Only one of them may take a place.
+        # A loop that continues a conversation can start with parallel tools. The first caller takes the place, and the
+        # others wait for that caller.
         while self._place is None:
             mine = Future[None]()
             first = self._entering.setdefault(None, mine)
@@ -406,10 +426,13 @@ class Loop:
                 mine.set_result(None)
 
     async def is_recorded_without_input(self, driver: Driver, prompt: Prompt) -> bool:
-        """Return whether a loop with this prompt is left to continue, and none of its identity has recorded input."""
+        """Return whether a free place has this prompt, and no free place has stored the input of its prompt.
+
+        Callers use this to recognize a loop of release 0.4.0, which stored no input.
+        """
         with self._inside(self._call.parent):
             free = await self._numbering.list_free(self._run, driver)
-        has_recorded_input = any(each.token for each in free)
+        has_recorded_input = any(each.has_stored_input for each in free)
         if has_recorded_input:
             return False
         return any(each.prompt == prompt.digest_for_key() for each in free)
@@ -427,7 +450,10 @@ class Loop:
         return place
 
     async def _resume(self, driver: Driver) -> Place | None:
-        """Return the recorded loop whose first turns the conversation already has, and skip those turns."""
+        """Continue a conversation that the framework has restored from a checkpoint, and return its place.
+
+        Each free place is tried until the conversation has that place's first turn. Return None if no place matches.
+        """
         if self.restored is None:
             return None
         run = self._run
@@ -453,7 +479,7 @@ class Loop:
                 return
             branch, response = recorded
             calls = self.restored(response)
-            if calls is None:
+            if calls is None:  # The conversation lacks this turn.
                 return
             self._branch = branch
             self._turn += 1

@@ -45,17 +45,23 @@ class Place:
     is_finished: bool = False
     is_withdrawn: bool = False
 
+    @property
+    def has_stored_input(self) -> bool:
+        return bool(self.token)
+
     def has_same_input(self, prompt: Prompt) -> bool:
-        """Return whether a prompt differs from the recorded one only in times, or in the part that is code."""
+        """Return whether a prompt differs from the recorded one only in times, or in the agent's constant text."""
         present = prompt.digest_parts()
-        if present.whole and present.whole == self.digests.whole:
+        differs_only_in_times = bool(present.whole) and present.whole == self.digests.whole
+        if differs_only_in_times:
             return True
-        return not prompt.is_agent_new and present.built == self.digests.built
+        if prompt.is_agent_new:  # The agent was built inside the run, so its constant text is input too.
+            return False
+        return present.built == self.digests.built
 
     def has_changed(self, prompt: Prompt) -> bool:
         """Return whether a loop that continues here has another date or other input than was recorded."""
-        has_stored_digests = bool(self.token)
-        if has_stored_digests and prompt.digest_parts().dates != self.digests.dates:
+        if self.has_stored_input and prompt.digest_parts().dates != self.digests.dates:
             return True
         return prompt.digest_for_key() != self.prompt and not self.has_same_input(prompt)
 
@@ -78,7 +84,10 @@ class Numbering:
         return digest([self._identity, place.number, place.prompt])[:32]
 
     async def take(self, run: RunState, driver: Driver, prompt: Prompt | None, *, is_alone: bool) -> Place:
-        """Take a place. A loop with a key has no ``prompt``. ``is_alone`` is False after loops of other identities."""
+        """Return the recorded place that a starting loop continues, or store and return a new place.
+
+        ``prompt`` is None for a loop with a key. ``is_alone`` is False if the caller has run loops of other identities.
+        """
         await self._load(run, driver)
         own_digest = "" if prompt is None else prompt.digest_for_key()
         prompt = prompt or Prompt()
@@ -89,13 +98,14 @@ class Numbering:
         # Take a free place that has the matched prompt, or add one.
         digests = prompt.digest_parts()
         with self._lock:
-            free = [each for each in self._list_free() if each.prompt == self._prompts[own_digest]]
-            # Prefer a place with the same dates.
-            recorded = min(free, key=lambda each: each.digests.dates != digests.dates, default=None)
-            place = recorded or self._add(self._prompts[own_digest])
+            matched_prompt = self._prompts[own_digest]
+            free = [each for each in self._list_free() if each.prompt == matched_prompt]
+            with_same_dates = [each for each in free if each.digests.dates == digests.dates]
+            candidates = with_same_dates or free
+            place = candidates[0] if candidates else self._add(matched_prompt)
             place.is_taken = True
         try:
-            if recorded is None:
+            if not candidates:
                 await self._save(run, driver, place, prompt)
         except BaseException:
             place.is_taken = False
@@ -105,11 +115,11 @@ class Numbering:
         return place
 
     async def finish(self, run: RunState, driver: Driver, place: Place) -> None:
-        """Record that the handler gets the loop's result.
-
-        The end is stored only for number 0: just a sole loop may continue with other input, and only until it ends.
-        """
-        if place.number == 0 and place.token and not place.is_finished:
+        """Record that the handler gets the loop's result."""
+        # The stored end keeps a later attempt from continuing this loop with other input. Only a sole loop could be
+        # continued in that way, and a sole loop always has number 0.
+        needs_stored_end = place.number == 0 and place.has_stored_input
+        if needs_stored_end and not place.is_finished:
             await self._fact(run, place, "end", value=True).run(driver)
         place.is_finished = True
 
@@ -131,13 +141,13 @@ class Numbering:
     # ---- changed prompts -----------------------------------------------------------------------------------------
 
     async def _match(self, run: RunState, driver: Driver, own_digest: str, prompt: Prompt, is_alone: bool) -> None:
-        """Decide which recorded prompt a prompt of this attempt stands for."""
+        """Map this attempt's prompt, in ``_prompts``, to the recorded prompt whose loops it continues, or to itself."""
         is_claimed_by_other_prompt = own_digest in self._prompts.values()
         if is_claimed_by_other_prompt:
             message = f"two loops of agent {self._agent!r} differ only in their system prompts, so one may have the"
             raise run.reject(errors.InvalidArgument(f"{message} other's turns. Pass key= to the adapter"))
         if self._find_continued(own_digest, prompt, is_alone):
-            # A concurrent loop that starts a little later may have exactly the recorded prompt.
+            # The match is not exact. Wait briefly, in case a concurrent loop starts with exactly the recorded prompt.
             self._waiting.add(own_digest)
             short_quiet_s, _ = run.connection.replay_quiet_s
             await driver.wait(Future(), short_quiet_s)  # a sleep, since the future never ends
@@ -151,12 +161,14 @@ class Numbering:
         return [each for each in self._list_free() if each.prompt not in claimed]
 
     def _find_continued(self, own_digest: str, prompt: Prompt, is_alone: bool) -> Place | None:
-        """Return the recorded loop that a loop continues although its prompt differs."""
+        """Return the place that a starting loop continues although it was recorded with another prompt, or None."""
         unclaimed = self._list_unclaimed()
-        if not unclaimed or any(each.prompt == own_digest for each in unclaimed):
+        has_exact_match = any(each.prompt == own_digest for each in unclaimed)
+        if not unclaimed or has_exact_match:
             return None
 
-        is_only_prompt = {own_digest, *self._prompts, *self._waiting} == {own_digest}
+        other_prompts = {*self._prompts, *self._waiting} - {own_digest}
+        is_only_prompt = not other_prompts
         if same_input := _find_same_input(prompt, unclaimed, is_only_prompt=is_only_prompt):
             return same_input
 
@@ -182,8 +194,9 @@ class Numbering:
     # ---- storage -------------------------------------------------------------------------------------------------
 
     async def _save(self, run: RunState, driver: Driver, place: Place, prompt: Prompt) -> None:
-        """Store a new place. A constant prompt needs no digests, which saves most loops two commits."""
+        """Store a new place: first its input, if it needs that, and then the step that marks its start."""
         digests = prompt.digest_parts()
+        # Most loops have a constant prompt. They store neither an input nor an end, which saves two commits.
         if prompt.has_input or digests.dates or place.replaces is not None:
             place.digests = digests
             place.token = run.token
@@ -191,7 +204,7 @@ class Numbering:
         await self._step(run, self._start_key(run, place.number), place.prompt).run(driver)
 
     async def _load(self, run: RunState, driver: Driver) -> None:
-        """Load the recorded places once. Concurrent loops continue in the order in which they have started."""
+        """Load the recorded places into ``_places``, unless another caller has done so."""
         # The first caller loads, and the others wait for it. If it fails, the next one takes over.
         while True:
             mine = Future[None]()
@@ -221,7 +234,7 @@ class Numbering:
         if prompt is MISSING:
             return None
         place = Place(number, prompt)
-        if not prompt:  # The loop has a key.
+        if not prompt:  # A loop with a key stores an empty prompt, and nothing else.
             return place
         stored = await self._fact(run, place, "input").load(driver)
         if stored is not MISSING:
@@ -263,8 +276,11 @@ def _find_same_input(prompt: Prompt, places: list[Place], *, is_only_prompt: boo
         if timeless_digest and place.digests.whole == timeless_digest:
             return place
 
-    # If the constant part alone tells two agents apart, neither can be recognized.
+    # The constant part has changed, as after a deployment. Accept a place only if no other agent can be meant: the
+    # candidates share one prompt, and this attempt has no other prompt or the built part identifies the loop.
     is_unambiguous = len({each.prompt for each in alike}) == 1
-    if is_unambiguous and (is_only_prompt or prompt.built):
+    if not is_unambiguous:
+        return None
+    if is_only_prompt or prompt.built:
         return alike[0]
     return None

@@ -68,4 +68,6 @@ def _without_times(text: str) -> str:
 
 def _omit_if_now(number: re.Match[str]) -> str:
     """Drop a Unix time within a day of now. Keep any other number, which may be an account or a phone number."""
-    return "" if abs(int(number[1]) - time.time()) < DAY_S else number[0]
+    unix_seconds = int(number[1])
+    is_recent = abs(unix_seconds - time.time()) < DAY_S
+    return "" if is_recent else number.group()

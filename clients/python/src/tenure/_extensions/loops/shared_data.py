@@ -13,8 +13,9 @@ __all__ = ["identify_data"]
 def identify_data(run: RunState, data: object) -> object:
     """Return the plain values by which a new loop's data identifies it.
 
-    A sub-agent may get the state of its enclosing loop, which parallel tools change in another order in a replay. That
-    state counts as it was at first, except for the fields that the sub-agent's own callers have assigned.
+    A sub-agent may share its data with the enclosing loop, whose parallel tools change that data in another order in a
+    replay. Shared data therefore counts with its initial values. Only the fields that the sub-agent's own callers have
+    assigned count with their present values.
     """
     values = plain_values(data)
     parent = current_call.get()
@@ -33,7 +34,7 @@ def _merge_assigned(first: object, present: object, assigned: set[str]) -> objec
     if isinstance(first, dict | None) and isinstance(present, dict | None):
         kept = {name: each for name, each in (first or {}).items() if name not in assigned}
         own = {name: each for name, each in (present or {}).items() if name in assigned}
-        return (kept | own) or None
+        return (kept | own) or None  # `plain_values` also returns None for data without any values.
     # Data without named fields counts as a whole.
     return present if assigned else first
 

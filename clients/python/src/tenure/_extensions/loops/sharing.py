@@ -22,19 +22,19 @@ _HUBS = {"tenure", "asyncio", "_asyncio", "logging", "threading", "typing", "pyd
 
 
 def predates(run: RunState, value: object) -> bool:
-    """Return whether an object is known to have existed before the attempt. Only a replay knows any."""
+    """Return whether an object is known to have existed before the attempt. This is always False outside a replay."""
     return id(value) in run.changes.older
 
 
 def note_older_objects(run: RunState, handler: object) -> None:
-    """Note what a handler can reach before it starts, nearest first. A process without an adapter is spared this."""
+    """Before a replay starts, collect the objects that its handler can reach, breadth first, for `predates`."""
     is_replay = run.message.may_have_steps or run.message.has_effects
     has_adapter = "tenure._extensions.loops.loop" in sys.modules
     if not is_replay or not has_adapter:
         return
     older = run.changes.older
     pending = deque([[handler, *contextvars.copy_context().values()]])
-    texts = {}  # They show whether a prompt is new, and do not count against the limit.
+    texts = {}  # Strings show whether a prompt is new. They are kept apart, so that OBJECTS_MAX does not count them.
     while pending and len(older) < OBJECTS_MAX:
         for value in pending.popleft():
             if type(value) is str:
@@ -51,22 +51,29 @@ def _list_reachable(value: Any) -> list[Any]:
     if cls is FunctionType:
         return _list_used(value)
     if issubclass(cls, type):
-        members = [each for name, each in list(vars(value).items()) if name[:2] != "__" or type(each) is FunctionType]
-        return [] if _is_library(value.__module__) else [*members, *value.__bases__]
+        return _list_members(value)
     if issubclass(cls, ModuleType | FrameType | CodeType):
         return []
-    if str(cls.__module__).partition(".")[0] in _HUBS and not callable(value):
+    package = str(cls.__module__).partition(".")[0]
+    if package in _HUBS and not callable(value):
         return []
     return inspection.list_referents(value)
+
+
+def _list_members(cls: type) -> list[Any]:
+    """Return the attributes, methods and bases of an application's class, and nothing for a library's class."""
+    members = [each for name, each in list(vars(cls).items()) if name[:2] != "__" or type(each) is FunctionType]
+    return [] if _is_library(cls.__module__) else [*members, *cls.__bases__]
 
 
 def _list_used(function: FunctionType) -> list[Any]:
     """Return a function's closure, its defaults, and the globals that it names, also in other modules."""
     used: list[Any] = [function.__closure__, function.__defaults__, function.__kwdefaults__]
-    if str(function.__globals__.get("__name__")).partition(".")[0] in _HUBS:
+    package = str(function.__globals__.get("__name__")).partition(".")[0]
+    if package in _HUBS:
         return used
     names = list(_list_names(function.__code__))
-    modules = [sys.modules[name] for name in names if name in sys.modules]  # It may import them itself.
+    modules = [sys.modules[name] for name in names if name in sys.modules]  # for imports inside the function
     found = [*map(function.__globals__.get, names), *modules]
     searched: set[int] = set()
     for each in found:  # The list grows while it is read, so that a chain such as ``app.db.client`` is followed.

@@ -60,7 +60,7 @@ class Kind(Enum):
 
     @property
     def is_wrapper(self) -> bool:
-        """True if the call's step leaves the result to the effect or the decorated function inside that step."""
+        """True if an inner effect or decorated function stores the result, and the tool's own step only wraps it."""
         return self in (Kind.EFFECT, Kind.REPEATABLE, Kind.DECORATED)
 
 
@@ -87,7 +87,8 @@ def find_stop(error: BaseException) -> BaseException | None:
         if _is_refusal(each):
             continue
         found = unwrap(each)
-        if isinstance(found, (errors.TenureError, Retry, Permanent)) or not isinstance(found, Exception):
+        is_interruption = not isinstance(found, Exception)  # such as a cancellation
+        if is_interruption or isinstance(found, (errors.TenureError, Retry, Permanent)):
             return found
     return None
 
@@ -165,7 +166,8 @@ class ToolCall:
                 value = _pack(await call_either(self._invoke))
         except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
             value = await self._explain(error)
-        finally:  # A framework may cancel a tool after a timeout, and continue.
+        finally:
+            # Report a stop even if this call was cancelled: a framework may cancel a tool after a timeout and continue.
             stop = self._find_stop()
             if stop is not None:
                 on_stop(stop)
@@ -173,11 +175,11 @@ class ToolCall:
         if stop is not None:
             raise stop
         if kind.is_wrapper and self._call.has_settled_effect and _is_empty(value):
-            return SETTLED
+            return SETTLED  # A person has settled the effect as done. An empty result would make the model try again.
         return value
 
     async def _was_effect(self, driver: Driver) -> bool:
-        """Return whether an earlier attempt, whose release did not know the tool as a step, has begun its effect."""
+        """Return whether an earlier attempt has begun this call as an effect, before the tool counted as a step."""
         run = self._state
         if not run.message.has_effects:
             return False
@@ -198,7 +200,7 @@ class ToolCall:
                 return _pack(await call_either(self._invoke))
             except Exception as error:
                 self._has_only_read = effect.requests.has_only_reads  # for the hint in `_find_stop`
-                # An answer cannot vouch for a request whose outcome is unknown.
+                # One of the tool's requests may have acted, so the effect is in doubt even if the error is an answer.
                 if effect.requests.has_unconfirmed_write:
                     raise
                 is_answer = isinstance(error, effect.loop.answers) or _is_refusal(error)
@@ -217,16 +219,20 @@ class ToolCall:
             raise stop
         # After a timeout, the tool's thread may still run. Its effects must not happen next to the model's next try.
         self._call.is_abandoned = True
-        if running := self._state.path.find_open_effect(self._call, current_call.get()):
+        running = self._state.path.find_open_effect(self._call, current_call.get())
+        if running:
             message = f"the tool {self._call} has failed while {running.name} still runs, so its loop stops"
             raise self._state.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN")) from error
-        if isinstance(error, errors.TenureError) and error.message:  # Only a refusal gets this far.
+
+        # Every error of Tenure except a refusal has stopped the loop above. The model gets a refusal's own message.
+        if isinstance(error, errors.TenureError) and error.message:
             return {TOLD: error.message}
         return {TOLD: await call_either(functools.partial(self._tell, error))}
 
     def _find_stop(self) -> BaseException | None:
-        """Return the error for a call inside this one that Tenure has rejected, or whose outcome is unknown."""
-        if (error := self._call.rejection) is None:
+        """Return the error that stops the loop if a call inside this tool was rejected or is in doubt, or else None."""
+        error = self._call.rejection
+        if error is None:
             return None
         stop = find_stop(error)
         if isinstance(stop, Exception | Suspension):

@@ -142,8 +142,12 @@ class Account:
 
     @contextmanager
     def around_call(self, key: str) -> Iterator[None]:
-        """Enclose a step or an effect. The next attempt repeats only its last try, and only if that try failed."""
-        self._save(self._failed_tries.pop(key, Cost()))
+        """Enclose a step or an effect, to track which of its costs the next attempt would have to pay again.
+
+        After a success, the next attempt replays the call for free. After failures, it repeats only the last try.
+        """
+        cost_of_previous_try = self._failed_tries.pop(key, Cost())
+        self._save(cost_of_previous_try)
         before = self._answered
         try:
             yield
@@ -153,13 +157,17 @@ class Account:
         self._save(self._answered_since(before))
 
     def _answered_since(self, before: Cost) -> Cost:
-        return Cost(*(now - then for now, then in zip(self._answered, before, strict=True)))
+        now = self._answered
+        return Cost(now.usd_micros - before.usd_micros, now.tokens - before.tokens)
 
     def _save(self, cost: Cost) -> None:
         """Add a cost to the part that the next attempt need not spend again."""
         # Concurrent blocks see each other's costs, so the sum is limited to the total.
-        amounts = zip(self._saved, cost, self._answered, strict=True)
-        self._saved = Cost(*(min(saved + more, total) for saved, more, total in amounts))
+        saved = self._saved
+        total = self._answered
+        self._saved = Cost(
+            min(saved.usd_micros + cost.usd_micros, total.usd_micros), min(saved.tokens + cost.tokens, total.tokens)
+        )
 
     def take(self, usd: int | None, tokens: int | None) -> bool:
         """Reserve the amount if it fits into the allowance, and return whether it did."""
@@ -220,8 +228,9 @@ class Account:
         self.charge(usd, tokens)
         total = self._total()
         rejected = self._rejected_total
-        # A reservation that has since ended below its amount may have left enough of the budget.
-        if rejection is not None and total.usd_micros >= rejected.usd_micros and total.tokens >= rejected.tokens:
+        # The rejection no longer applies if the total has fallen since, because a reservation ended below its amount.
+        has_total_fallen = total.usd_micros < rejected.usd_micros or total.tokens < rejected.tokens
+        if rejection is not None and not has_total_fallen:
             raise self._over_budget(rejection, total)
 
     def apply_share(self, share: job_pb2.Share) -> None:
@@ -240,8 +249,9 @@ class Account:
         return self._confirmed_version < self._granted.version and not self._closed
 
     def _confirm_allowance(self, request: budget_pb2.ExtendShareRequest) -> None:
-        """State the allowance's version and the amount in use. A unit that was never reported keeps its estimate."""
+        """If the cluster has changed the allowance, add its version and the amount in use to a report."""
         if self._granted.version:
+            # For a unit that the handler has never reported, the amount that the cluster has reserved counts as in use.
             kept = self._granted.reserved
             usd = self._usd + self._open_usd if self._has_stated_usd else kept.usd_micros
             tokens = self._tokens + self._open_tokens if self._has_stated_tokens else kept.tokens
@@ -287,9 +297,12 @@ class Account:
         Its facts state the amount that the next attempt needs: the unspent part of ``needed``, plus the cost of the
         calls that it must repeat.
         """
-        amounts = zip(needed, self.spent, self._answered, self._saved, strict=True)
-        # A call may have ended since the request, below its reservation.
-        usd, tokens = (max(total - spent, 0) + answered - saved for total, spent, answered, saved in amounts)
+        next_attempt: list[int] = []
+        for total, spent, answered, saved in zip(needed, self.spent, self._answered, self._saved, strict=True):
+            unspent = max(total - spent, 0)  # The spending may have grown since ``needed`` was computed.
+            to_repeat = answered - saved
+            next_attempt.append(unspent + to_repeat)
+        usd, tokens = next_attempt
         facts = {
             "budget": answer.refused_by,
             "new_window_wall_ms": str(answer.new_window_wall_ms),
@@ -393,12 +406,7 @@ class Account:
         log.warning(text, self._run.run_id, self._run.job, error)
 
     async def _report_once(self) -> None:
-        """Send one report.
-
-        A run that has exceeded its allowance asks for 1 more in each unit in which it has a cost. A rejection then
-        shows that the budget is exhausted. Any other run states only its open reservations, which a later budget must
-        set aside.
-        """
+        """Send one report, and remember for `spend` if the answer shows an exhausted budget."""
         async with self._asking:
             if not self._needs_report():
                 return
@@ -406,6 +414,7 @@ class Account:
             total = self._total()
             needed = total
             if overdrawn:
+                # Ask for 1 more in each unit that has a cost. A rejection then shows that the budget has nothing left.
                 needed = Cost(*(amount + 1 if amount else 0 for amount in total))
             answer = await self._ask(needed, extend=overdrawn)
         if answer.refused_by:
@@ -425,7 +434,8 @@ class Account:
 
     def fall_back(self, request: Any, error: errors.TenureError) -> bool:
         """Simplify a report if the session has moved to an older sidecar. Return True to send the report again."""
-        if dropped := drop_new_fields(request, error):
+        dropped = drop_new_fields(request, error)
+        if dropped:
             self._sends_doubt = False
         return dropped
 
@@ -477,9 +487,11 @@ class Account:
         log.warning(text, self._run.job, unit, remedy)
 
     def _is_free_replay(self, final_report: object) -> bool:
-        """Return whether the run has only replayed, without success. After a success, the cluster decides the cost."""
+        """Return whether the run reports a cost of zero, because it has only replayed stored results."""
         has_only_replayed = self.has_replayed and not self.has_performed
-        return has_only_replayed and not isinstance(final_report, job_pb2.CompleteRunRequest)
+        # After a success, the cluster decides the cost, because only it knows what earlier attempts have reported.
+        has_succeeded = isinstance(final_report, job_pb2.CompleteRunRequest)
+        return has_only_replayed and not has_succeeded
 
     def _estimate_unreported(self) -> tuple[float, float]:
         """Return the dollars and the model tokens that stand in for a unit that the handler has not reported."""
@@ -491,11 +503,13 @@ class Account:
     def settle_lost(self) -> None:
         """Report the real cost of a lost run in the background. Otherwise its whole allowance counts as spent."""
         run = self._run
-        if self.has_replayed and not (self._has_stated_usd or self._has_stated_tokens):
-            # Like a hand-over, the loss only splits the work, and must not add another estimate.
+        has_stated_cost = self._has_stated_usd or self._has_stated_tokens
+        if self.has_replayed and not has_stated_cost:
+            # This run has only continued an earlier one. State a cost of 0, or the cluster would add another estimate.
             self.charge(usd_micros=0, tokens=0)
         request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
-        if not self.close(request):
+        is_cost_known = self.close(request)
+        if not is_cost_known:
             return
         has_allowance = run.HasField("share") or self._granted.ListFields()
         if has_allowance:

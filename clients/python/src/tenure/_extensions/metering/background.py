@@ -51,7 +51,7 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
         if known is State.COUNTED:
             return
         if known is None and not meter.may_be_background(answer):
-            return
+            return  # An ordinary response is counted by the request that has created it.
         if run is None or run.ended:
             warn_once("a background response was fetched outside a run, so its cost counts toward no budget")
             return

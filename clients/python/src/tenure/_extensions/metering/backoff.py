@@ -49,6 +49,7 @@ class Try:
             return False
         if not self._model.follows_replicas(self._request):
             return True
+        # A replica that pauses holds the model's shared limit, so taking from that limit shows whether any does.
         try:
             await driver.io(self._run.connection.io_thread, lambda: self._limit.take(wait=0))
         except errors.TenureError as error:
@@ -75,7 +76,7 @@ class Try:
     def skip(self) -> None:
         """End a try that has cost nothing, so that the next request can probe in its place."""
         for backoff in self._probed or ():
-            backoff.until = 0.0
+            backoff.until = 0.0  # Cancel the pause that began when this try was admitted.
         self._probed = None
 
     def succeed(self) -> None:
@@ -86,15 +87,17 @@ class Try:
             self._model.note_answer(self._request)
 
     def cancel(self) -> None:
-        """Take a cancellation for a timeout, unless the run was stopped or has got its answer from another request."""
+        """End a cancelled try. It counts as a failure if the caller's timeout may have cancelled it."""
         may_be_timeout = self._run.interrupt_cause in (None, causes.TIMEOUT)
-        if may_be_timeout and self._requests.answers == self._run_answers_before:
+        # A handler that races several requests cancels the others once one has answered.
+        has_other_answer = self._requests.answers != self._run_answers_before
+        if may_be_timeout and not has_other_answer:
             self.fail(is_free=False)
         self.skip()
 
     def fail(self, *, is_free: bool) -> None:
-        """Count a failure. One that may have been billed can start a pause, which other replicas then share."""
-        if self._probed is None:
+        """Count a failure. If it may have been billed, it can start a pause, which other replicas then share."""
+        if self._probed is None:  # The try was withheld, or already has an outcome.
             return
         is_at_fault = self._model.note_failure(self._request, self._run.run_id)
         self._requests.failed[self._request] = is_at_fault

@@ -40,14 +40,19 @@ class EventStream:
                 return
 
             # The prelude has the sizes of the whole frame and of its headers.
-            size, headers, _ = PRELUDE.unpack_from(self._buffer)
-            self._broken = size < PRELUDE.size + headers + CHECKSUM_BYTES
-            needs_more_bytes = len(self._buffer) < size <= FRAME_BYTES_MAX
-            if self._broken or needs_more_bytes:
+            size, headers_size, _ = PRELUDE.unpack_from(self._buffer)
+            payload_start = PRELUDE.size + headers_size
+            payload_end = size - CHECKSUM_BYTES
+            if payload_end < payload_start:
+                self._broken = True
+                return
+            if size > FRAME_BYTES_MAX:
+                self._skip = size
+                continue
+            if len(self._buffer) < size:  # The rest of the frame comes with a later chunk.
                 return
             self._skip = size
-            if size <= FRAME_BYTES_MAX:
-                yield _parse(self._buffer[PRELUDE.size + headers : size - CHECKSUM_BYTES])
+            yield _parse(self._buffer[payload_start:payload_end])
 
 
 def _parse(payload: bytearray) -> dict[str, Any]:

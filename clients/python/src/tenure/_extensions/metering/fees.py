@@ -64,10 +64,11 @@ def unpriced_in_request(path: str, body: dict[str, Any]) -> Iterator[str]:
     if variant and variant[2] not in (":free", ":latest"):
         yield f"the model variant {variant[2]}"
     is_completion = path.endswith("/completions")
+    # A search model charges for searches even without ``web_search_options``. With it, the fee is reported above.
     if is_completion and "web_search_options" not in body and "-search" in model:
         yield f"the search of model {model}"
     for name in _tool_names(body):
-        is_priced = PRICED_TOOLS.fullmatch(name) and not is_completion
+        is_priced = PRICED_TOOLS.fullmatch(name) and not is_completion  # Chat completions do not report a tool's use.
         if not is_priced and not FREE_TOOLS.fullmatch(name):
             yield f"the tool {name}"
 
@@ -86,16 +87,24 @@ def _tool_names(body: dict[str, Any]) -> Iterator[str]:
             names = [_snake(key) for key, value in tool.items() if value is not None]
         # Gemini runs code for the price of its tokens. Anthropic's tool has a version in its name, and a fee.
         yield from (VERSION.sub("", name) for name in names if name != "code_execution")
-    for config in _objects([body.get("toolConfig")]):  # Bedrock
-        for tool in _objects([each.get("systemTool") for each in _objects(config.get("tools"))]):
-            yield str(tool.get("name"))
+    yield from _bedrock_tool_names(body.get("toolConfig"))
+
+
+def _bedrock_tool_names(config: object) -> Iterator[str]:
+    """Yield the names of the tools that Bedrock runs itself."""
+    if not isinstance(config, dict):
+        return
+    for tool in _objects(config.get("tools")):
+        system_tool = tool.get("systemTool")
+        if isinstance(system_tool, dict):
+            yield str(system_tool.get("name"))
 
 
 def unpriced_item(kind: object, name: object, environment: object) -> str | None:
     """Return the unpriced tool that an item of a response's output has called, if any."""
-    if kind == "server_tool_use" and isinstance(name, str):
+    if kind == "server_tool_use" and isinstance(name, str):  # Anthropic
         tool = "code_execution" if name.endswith("code_execution") else name
-    elif isinstance(kind, str) and kind.endswith("_call") and kind != "server_tool_call":
+    elif isinstance(kind, str) and kind.endswith("_call") and kind != "server_tool_call":  # OpenAI
         tool = kind.removesuffix("_call")
     else:
         return None
@@ -108,7 +117,7 @@ def unpriced_item(kind: object, name: object, environment: object) -> str | None
 def unpriced_counters(counters: object, path: str) -> Iterator[str]:
     """Yield the fields of a provider's usage that are not known, and that hold a number above zero."""
     for name, value in _items(counters):
-        if name == "server_tool_use" and path == "usage":
+        if name == "server_tool_use" and path == "usage":  # Anthropic nests one counter for each tool here.
             yield from unpriced_counters(value, f"{path}.{name}")
         elif value and not _is_known_counter(name) and _has_positive_number(value, DEPTH_MAX):
             yield f"the counter {path}.{name}"
@@ -123,7 +132,7 @@ def _has_positive_number(value: object, depth: int) -> bool:
 
 
 def _items(value: object) -> Iterable[tuple[object, object]]:
-    """Return the fields of JSON or of an SDK's model. The frameworks' own classes hold only what they know."""
+    """Return the fields of a mapping or a pydantic model. Other objects cannot hold unknown counters, and give none."""
     if hasattr(value, "__pydantic_extra__"):
         return {**vars(value), **(value.__pydantic_extra__ or {})}.items()
     return value.items() if isinstance(value, Mapping) else ()

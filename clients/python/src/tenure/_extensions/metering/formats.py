@@ -100,9 +100,8 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
         return _pydantic_ai_result(get, depth)
     if (inner := _find_inner_usage(get)) is not None:
         calls = read_calls(inner, depth + 1)
-        hidden = getattr(value, "_hidden_params", None) if type(value).__name__ == "ModelResponse" else None
-        if isinstance(hidden, dict):
-            _fill_missing(calls, provider=hidden.get("custom_llm_provider"))  # LiteLLM strips it from the model's name
+        if type(value).__name__ == "ModelResponse":
+            _add_litellm_provider(calls, value)
         return _add_response(calls, get, depth)
 
     # A usage that has only a total, or only a cost.
@@ -117,15 +116,22 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
 # ---- responses and events ----------------------------------------------------------------------------------------
 
 
+def _add_litellm_provider(calls: list[Call], response: object) -> None:
+    """Add the provider, which LiteLLM strips from the model's name and keeps in a private attribute."""
+    hidden = getattr(response, "_hidden_params", None)
+    if isinstance(hidden, dict):
+        _fill_missing(calls, provider=hidden.get("custom_llm_provider"))
+
+
 def _find_inner_usage(get: Fields) -> object:
     """Return the part of a response, event or result that holds the usage."""
     for name in ("usage", "usage_metadata", "usageMetadata", "amazon-bedrock-invocationMetrics", "context_wrapper"):
         if (inner := get(name)) is not None:
             return inner
     kind = get("type")
-    if isinstance(kind, str) and kind.startswith("response."):
+    if isinstance(kind, str) and kind.startswith("response."):  # an event of OpenAI's stream
         return get("response")
-    if kind == "message_stop":
+    if kind == "message_stop":  # the last event of Anthropic's stream
         return get("message")
     return _find_bedrock_usage(get)
 
@@ -154,15 +160,9 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     """Add what a response reports outside of its usage: the model, the provider, the service tier and hosted tools."""
     metadata = _fields(get("response_metadata") or get("provider_details"))  # LangChain, pydantic-ai
     calls = _prefer_original_usage(calls, metadata, depth)
-    model = get("model") or get("model_name") or get("modelVersion") or get("model_version")
-    tier = get("service_tier") or metadata("service_tier") or get("serviceTier") or metadata("serviceTier")
-    _fill_missing(
-        calls,
-        model=model or metadata("model_name") or metadata("model") or metadata("model_id"),
-        provider=get("pricing_provider") or get("provider_name") or metadata("model_provider"),
-        tier=_tier(tier),
-        speed=metadata("speed"),
-    )
+    _add_model_and_tier(calls, get, metadata)
+
+    # The first call carries what applies once to the whole response.
     first = calls[0]
     if not any(call.units.get("web_searches") for call in calls):
         _add_searches(first, get, metadata)
@@ -177,10 +177,26 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     return calls
 
 
+def _add_model_and_tier(calls: list[Call], get: Fields, metadata: Fields) -> None:
+    """Fill in the facts that select a price. Providers and frameworks name them differently, so all names are tried."""
+    model = get("model") or get("model_name") or get("modelVersion") or get("model_version")
+    tier = get("service_tier") or metadata("service_tier") or get("serviceTier") or metadata("serviceTier")
+    _fill_missing(
+        calls,
+        model=model or metadata("model_name") or metadata("model") or metadata("model_id"),
+        provider=get("pricing_provider") or get("provider_name") or metadata("model_provider"),
+        tier=_tier(tier),
+        speed=metadata("speed"),
+    )
+
+
 def _prefer_original_usage(calls: list[Call], metadata: Fields, depth: int) -> list[Call]:
     """Return the provider's own usage if it has fields that LangChain drops, and covers as many tokens."""
     original = metadata("usage") or metadata("token_usage")
-    has_dropped_fields = original and any(map(_fields(original), LANGCHAIN_DROPS))
+    if not original:
+        return calls
+    get = _fields(original)
+    has_dropped_fields = any(get(name) for name in LANGCHAIN_DROPS)
     if not has_dropped_fields or not _has_input(original):
         return calls
     detailed = read_calls(original, depth + 1)
@@ -231,7 +247,11 @@ def _read_image_tool(call: Call, get: Fields, items: list[Fields]) -> list[Call]
 
 
 def _add_grok_reasoning(call: Call, usage: Fields) -> None:
-    """Add reasoning to the output. Behind a proxy, pydantic-ai reads xAI by OpenAI's rules and drops the total."""
+    """Add Grok's reasoning tokens to the output, unless that has already been done.
+
+    xAI reports them beside the output, and OpenAI inside it. Behind a proxy, pydantic-ai takes xAI for OpenAI, and
+    drops the total that would show the difference.
+    """
     if call.reasoning and call.output == usage("output_tokens"):
         call.output += call.reasoning
         warn_once("pydantic-ai does not show whether the output of %s includes reasoning, so both count", call.model)
@@ -368,16 +388,14 @@ def _iteration(get: Fields) -> Call:
 
 
 def _split(whole: Call, parts: list[Call]) -> list[Call]:
-    """Return the parts of a sum if they cover it, because long prompts are priced by the size of each request."""
+    """Return ``parts`` if they account for all tokens of ``whole``, and otherwise only ``whole``.
+
+    The parts give a more exact cost, because long prompts are priced by the size of each request.
+    """
     tokens = sum(part.tokens for part in parts)
     if len(parts) < 2 or tokens < whole.tokens:
         return [whole]
-    # Only the sum may state the long cache writes. Spread them over the parts that have written.
-    missing = whole.long_write - sum(part.long_write for part in parts)
-    for part in parts:
-        moved = max(0, min(missing, part.cache_write - part.long_write))
-        part.long_write = part.long_write + moved
-        missing = missing - moved
+    _spread_long_writes(whole, parts)
 
     # The first part carries what applies once to the whole response.
     _add_unit(parts[0], "web_searches", whole.units.get("web_searches"))
@@ -387,6 +405,16 @@ def _split(whole: Call, parts: list[Call]) -> list[Call]:
     return parts
 
 
+def _spread_long_writes(whole: Call, parts: list[Call]) -> None:
+    """Assign the long cache writes that only ``whole`` states to the parts that have written to the cache."""
+    missing = whole.long_write - sum(part.long_write for part in parts)
+    for part in parts:
+        short_writes = part.cache_write - part.long_write
+        moved = max(0, min(missing, short_writes))
+        part.long_write += moved
+        missing -= moved
+
+
 def _add_details(call: Call, get: Fields, input_details: object, output_details: object) -> None:
     """Add all but the two main counts to ``call``: cache use, reasoning, modalities, searches, tier and cost.
 
@@ -394,12 +422,12 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     """
     call.cache_read = _count(get("cache_read_input_tokens"))
     call.cache_write = _count(get("cache_creation_input_tokens"))
-    retention = get("cache_creation")
+    retention = get("cache_creation")  # the cache writes, grouped by how long they are kept
     searches = _get_nested(get, "server_tool_use", "web_search_requests")
     call.tier = _tier(get("service_tier"))
 
     # The input side: cache use and modalities.
-    prefix = ""
+    prefix = ""  # LangChain starts the names of its fields with the service tier, as in "flex_cache_read".
     if input_details is None:
         call.input += call.cache_read + call.cache_write  # Anthropic's input count leaves the cache out
         if not call.cache_read:
@@ -462,8 +490,9 @@ def _reported_micros(get: Fields) -> float | None:
     # With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
     upstream = _get_nested(get, "cost_details", "upstream_inference_cost") or get("upstream_inference_cost")
     if get("is_byok") is False:  # "bring your own key"
-        return 0.0 if cost == 0 else charged_micros
-    if (upstream_micros := _to_micros(upstream, MICROS_PER_USD)) is None:
+        return 0.0 if cost == 0 else charged_micros  # Here, 0 means a free model and not an unknown price.
+    upstream_micros = _to_micros(upstream, MICROS_PER_USD)
+    if upstream_micros is None:
         return charged_micros
     fee_micros = charged_micros or 0
     # Even without the flag, a cost below the upstream cost can only be the fee.
@@ -518,7 +547,7 @@ def _gemini(fields: Fields) -> list[Call]:
 
     call = Call(
         input=_sum(get, "prompt_token_count", "tool_use_prompt_token_count"),
-        # The last name is that of Llama on Bedrock, which has the same name for the prompt.
+        # Llama on Bedrock is read here too: it reports prompt_token_count and generation_token_count.
         output=_sum(get, "candidates_token_count", "response_token_count", "generation_token_count"),
         cache_read=_count(get("cached_content_token_count")),
         reasoning=_count(get("thoughts_token_count")),
@@ -600,17 +629,18 @@ _FORMATS: tuple[tuple[str, Callable[[Fields], list[Call]]], ...] = (
 
 
 def _reconcile(call: Call, reported_total: object) -> Call:
-    """Add the tokens that turn out to be beside the input and output counts, so that none is left out."""
+    """Correct a call so that its input includes the cached tokens, and its output includes reasoning.
+
+    Some providers count those tokens separately, which shows as a gap between the counts and the reported total.
+    """
     total = _count(reported_total)
     cached = call.cache_read + call.cache_write
-    missing = total - call.tokens
-    # Reasoning is beside the output if it cannot fit into it, or if it explains the gap to the total.
-    may_be_among_missing = call.reasoning < missing and missing != cached  # unless the cache explains them all
-    if call.reasoning > call.output or call.reasoning == missing or may_be_among_missing:
+    if _is_reasoning_separate(call, missing=total - call.tokens, cached=cached):
         call.output += call.reasoning
+
     missing = total - call.tokens
-    # Cached tokens are beside the input if they explain the remaining gap, or if they cannot fit into it.
-    if missing > 0 and missing in (cached, call.cache_write) and cached <= call.input + missing:
+    cache_explains_gap = missing > 0 and missing in (cached, call.cache_write)
+    if cache_explains_gap and cached <= call.input + missing:
         call.input += missing
     elif cached > call.input:
         call.input += cached
@@ -619,6 +649,17 @@ def _reconcile(call: Call, reported_total: object) -> Call:
         call.unexplained = total - call.tokens
         warn_once("the total of a usage exceeds its input and output. The difference counts at the highest price")
     return call
+
+
+def _is_reasoning_separate(call: Call, *, missing: int, cached: int) -> bool:
+    """Return whether the output count leaves reasoning out. ``missing`` tokens appear only in the reported total."""
+    if call.reasoning > call.output:
+        return True
+    if call.reasoning == missing:
+        return True
+    if cached == missing:  # The cache alone explains the gap.
+        return False
+    return call.reasoning < missing
 
 
 # ---- fields ------------------------------------------------------------------------------------------------------
@@ -714,5 +755,6 @@ def _tier(value: object) -> str | None:
     if isinstance(value, dict):
         value = value.get("type")
     name = _name(value) or ""
+    # Google's names have a prefix, as in ON_DEMAND_PRIORITY and SERVICE_TIER_FLEX.
     name = name.removeprefix("on_demand").removeprefix("service_tier").lstrip("_")
     return None if name in ("", "default", "standard", "auto") or name.endswith("unspecified") else name

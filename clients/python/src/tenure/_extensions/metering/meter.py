@@ -129,7 +129,10 @@ class Meter:
                     self._fees.popitem(last=False)
 
     def provider_of(self, url: str, mapped: str | None) -> str | None:
-        """Return the provider whose prices apply. A mapping may use the maker's name for a resold model."""
+        """Return the provider whose prices apply, or None to let the model's name select the provider.
+
+        ``mapped`` is the model that the user's ``models=`` gives for an alias. A reseller may not list that name.
+        """
         provider = self._provider or url
         if mapped and prices.find(answered=None, requested=mapped, provider=provider, hint=None) is None:
             return None
@@ -142,7 +145,7 @@ class Meter:
         answered = answer.get("model")
         unpriced = list[str]()
         # ``mapped`` is the model behind an alias. It replaces the response's model only if that is the alias itself.
-        if request is None:
+        if request is None:  # The response was fetched by its ID.
             model = self._models.get(str(answered))
             mapped = model
             names_alias = True
@@ -172,12 +175,14 @@ class Meter:
         return usd_micros, min(tokens, AMOUNT_MAX)
 
     def may_be_background(self, answer: dict[str, Any]) -> bool:
-        """Return whether a fetched response may have run in the background. Gemini does not say so."""
+        """Return whether a fetched response may have run in the background, and so may not have been counted."""
         if str(answer.get("id")) in self._sizes:  # This client has counted it.
             return False
         if "background" in answer:
             return bool(answer["background"])
-        return answer.get("object") != "response"
+        # OpenAI sets that field on every background response. Gemini never does, so its responses cannot be ruled out.
+        is_from_openai = answer.get("object") == "response"
+        return not is_from_openai
 
     def charge(self, run: RunState, answer: dict[str, Any], url: str) -> None:
         """Charge a response that has no reservation."""
@@ -223,7 +228,7 @@ class Call:
 
         with self._entry.entered():
             self._reservation = Reservation(
-                run, _dollars(self._reserved_micros), self._reserved_tokens, None, meter.wait
+                run, _dollars(self._reserved_micros), self._reserved_tokens, price=None, wait=meter.wait
             )
         account_of(run).has_metered = True
         self._ended = threading.Lock()  # acquired by the call that ends the request, and never released
@@ -261,7 +266,10 @@ class Call:
                 raise
 
     def _require_price(self) -> None:
-        """Reject a request that a cap in dollars could not bound. Only an admitted run knows which units are capped."""
+        """Reject a request for a model without a known price, if the run has a cap in dollars.
+
+        Call this after opening the reservation, because only then does the run know which units are capped.
+        """
         if self._reserved_micros is None and account_of(self.run).caps_dollars:
             self.free()
             raise errors.InvalidArgument(
@@ -279,13 +287,14 @@ class Call:
     # ---- after the request ---------------------------------------------------------------------------------------
 
     def report(self, error: BaseException | str | None = None) -> None:
-        """Show that the request has ended. A turn has its own outcome, because its SDK may try again."""
+        """End the request's entry in the run's call log, and remember the cause of an error."""
         if error is not None:
             self.cause = cause_of(error)
-        if not self._is_turn:
-            if error is not None:
-                self._entry.fail(error)
-            self._entry.end()
+        if self._is_turn:  # The entry belongs to a loop's turn, which continues if the SDK retries the request.
+            return
+        if error is not None:
+            self._entry.fail(error)
+        self._entry.end()
 
     async def hold_limit(self, status: int, headers: Mapping[str, str], body: dict[str, Any] | None) -> None:
         """Hold the shared limit on all replicas, if the provider's error response asks for a pause."""
@@ -299,7 +308,10 @@ class Call:
             self._reservation.free()
 
     def finish(self, answer: dict[str, Any] | None = None, *, complete: bool = False) -> None:
-        """Charge the usage in ``answer``. Unless it is ``complete``, at least the reservation counts, unconfirmed."""
+        """Charge the usage in ``answer``.
+
+        If that usage is missing or not ``complete``, at least the reserved amount counts, as an unconfirmed cost.
+        """
         # Only the first call ends the request.
         if not self._ended.acquire(blocking=False):
             return
@@ -330,7 +342,10 @@ class Call:
             self._entry.charge(excess_micros, excess_tokens)
 
     def abandon(self, answer: dict[str, Any] | None, *, complete: bool) -> None:
-        """Finish the call on the I/O thread. A finalizer can run while its own thread holds the account's lock."""
+        """Finish the call from ``__del__``, by passing it to the I/O thread.
+
+        ``__del__`` can run while its thread holds the account's lock, so calling `finish` here could deadlock.
+        """
         if self.is_open:
             with suppress(RuntimeError):  # the process is exiting
                 self.io_thread.loop.call_soon_threadsafe(lambda: self.finish(answer, complete=complete))

@@ -35,7 +35,8 @@ def not_now(error: BaseException) -> NotNow | None:
     is_permanent = verdict is not None and verdict.permanent
     if is_request_at_fault or rejection_in(error) or is_permanent:
         return None
-    # If each try may be billed, only the backoff of a metered client makes it safe to keep trying.
+    # The run has paid for a failure that no metered client has seen. Without a metered client's backoff, every
+    # deferred try could be billed again.
     if not failed and run is not None and account_of(run).has_paid_for_failure:
         return None
 

@@ -105,14 +105,17 @@ def search_fees(call: Call, listing: Listing | None) -> float:
     """Return the cost of a call's searches. An unknown fee counts as 0."""
     micros = 0.0
     for key in SEARCHES:
-        if count := call.units.get(key):
-            fee = None if listing is None else getattr(listing.model.get_prices(datetime.now(UTC)), f"{key}_kcount")
-            if fee is None and call.reported is None:
-                text = "the fee for searches by model %s is unknown and not counted. Add it with run.spend(usd=...)"
-                warn_once(text, listing.model.id if listing else call.model)
-            elif call.is_grounded and listing and listing.model.id.startswith(("gemini-1", "gemini-2")):
-                count = 1  # before Gemini 3, Google bills each grounded prompt instead of each query
-            micros += count * _rate(fee, call.input) * KCOUNT_TO_MICROS
+        count = call.units.get(key)
+        if not count:
+            continue
+        fee = None if listing is None else getattr(listing.model.get_prices(datetime.now(UTC)), f"{key}_kcount")
+        # A cost that the provider reports includes the searches, so an unknown fee then needs no warning.
+        if fee is None and call.reported is None:
+            text = "the fee for searches by model %s is unknown and not counted. Add it with run.spend(usd=...)"
+            warn_once(text, listing.model.id if listing else call.model)
+        elif call.is_grounded and listing and listing.model.id.startswith(("gemini-1", "gemini-2")):
+            count = 1  # before Gemini 3, Google bills each grounded prompt instead of each query
+        micros += count * _rate(fee, call.input) * KCOUNT_TO_MICROS
     return micros
 
 
@@ -149,6 +152,7 @@ def _prices_for(call: Call, listing: Listing) -> Any:
     if call.speed not in (None, "standard"):
         context["speed"] = str(call.speed)
     variants = listing.variants() if context else []
+    # Warn about a tier that is not listed, unless the provider has reported the cost itself.
     for key, value in context.items():
         if call.reported is None and not any(variant.when.get(key) == value for variant in variants):
             text = (
@@ -159,7 +163,7 @@ def _prices_for(call: Call, listing: Listing) -> Any:
 
 
 def _rate(price: Any, input_tokens: int) -> float:
-    """Return a price as a number. A tier for long prompts applies to all tokens of a request."""
+    """Return a listed price as a number, or 0 for None. If it has tiers, the size of the prompt selects one."""
     if not hasattr(price, "tiers"):
         return float(price or 0)
     for tier in reversed(price.tiers):
@@ -235,7 +239,7 @@ def _find(
 def _list_model_names(answered: str | None, requested: str | None) -> list[str]:
     """Return the names under which a model may be listed, the most likely first."""
     names = [name.lower() for name in (answered, requested) if name]
-    # Bedrock relays Anthropic's name for a model, but bills by its own ID.
+    # Put Bedrock's IDs first. Its responses carry Anthropic's name for a model, but it bills by its own ID.
     names.sort(key=lambda name: BEDROCK_ID.search(name) is None)
     # A variant, which has a suffix after a colon, falls back to its base model's price unless it is free.
     for name in list(names):
@@ -254,12 +258,16 @@ def _candidates(names: list[str], seller: Any) -> Iterator[tuple[Any, str]]:
             prefix, rest = match.groups()
             prefixed.append((_provider(prefix), rest))
     bare = [*names, *(rest for _, rest in prefixed), *(name.rpartition("/")[2] for name in names)]
-    # The clients of OpenAI and Anthropic are also used for other providers, so their names prove nothing.
+
+    # First try the provider that the request names. "openai" and "anthropic" prove nothing, because their clients are
+    # also used for other providers.
     is_reseller = seller is not None and seller.id not in ("openai", "anthropic")
     if is_reseller:
         yield from ((seller, name) for name in bare)
     yield from prefixed
-    # The maker's price does not stand in for a reseller's, except on Bedrock.
+
+    # Then guess the provider from the model's name. A reseller other than Bedrock has prices of its own, so the guess
+    # would be wrong.
     if is_reseller and seller.id != "aws":
         return
     for name in bare:

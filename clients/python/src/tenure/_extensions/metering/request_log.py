@@ -69,6 +69,7 @@ def _is_rejection(sent: SentRequest, result: object) -> bool:
     """Return whether a request's response or exception shows that the request was not billed."""
     if isinstance(result, BaseException):
         return outcome_of(result, retries_known=True) == NOT_DONE or bool(rejection_in(result))
+    # A model provider does not bill its own 500. Behind a gateway's 500, the model may have worked.
     if status_of(result) == 500 and is_model_request(sent.url.partition("?")[0]):
         return is_own_error(500, headers_of(result) or {})
     return outcome_of_response(result, strict=False) == NOT_DONE
@@ -77,8 +78,11 @@ def _is_rejection(sent: SentRequest, result: object) -> bool:
 def cause_of(error: BaseException | str | None) -> str:
     """Return the code of `CostCause` for a call that ended with an error, or with a text such as "HTTP 500"."""
     if isinstance(error, str):
-        return f"http_{error[5:8]}" if error.startswith("HTTP ") else "error"
-    if not isinstance(error, Exception):
+        if not error.startswith("HTTP "):
+            return "error"
+        status_digits = error.removeprefix("HTTP ")[:3]
+        return f"http_{status_digits}"
+    if not isinstance(error, Exception):  # no error, or an interruption such as a cancellation
         return "unsettled"
     status = status_of(error) or 0
     if status >= 400:
@@ -89,13 +93,17 @@ def cause_of(error: BaseException | str | None) -> str:
 
 
 def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
-    """Return whether the call that raised ``error`` never reached the provider, or was rejected by it."""
+    """Return whether the call that raised ``error`` never reached the provider, or was rejected by it.
+
+    ``retries_known`` means that all requests were observed, so an SDK cannot have hidden an earlier, billed try.
+    """
     if isinstance(error, Suspension | errors.ApprovalRejected):
         return True
-    # A provider's own 500 is not billed. That helps only if no hidden retry can have preceded it.
-    verdict = classify(error) if retries_known else None
-    if verdict is not None and verdict.failed:
-        return True
+    if retries_known:
+        verdict = classify(error)
+        is_providers_own_500 = verdict is not None and verdict.failed
+        if is_providers_own_500:  # Providers do not bill these.
+            return True
     outcome = outcome_of(error, retries_known=retries_known)
     if outcome is not None:
         return outcome != IN_DOUBT

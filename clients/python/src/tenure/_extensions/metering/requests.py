@@ -255,8 +255,9 @@ def _number(holder: dict[str, Any], *names: str) -> int:
 def _count_prompts(body: dict[str, Any]) -> int:
     """Return the number of prompts of a text completion. A list of numbers is one prompt, given as tokens."""
     prompt = body.get("prompt")
-    has_several = isinstance(prompt, list) and prompt and not isinstance(prompt[0], int)
-    return len(body["prompt"]) if has_several else 1
+    if not isinstance(prompt, list) or not prompt:
+        return 1
+    return 1 if isinstance(prompt[0], int) else len(prompt)
 
 
 def _has_unseen_context(body: dict[str, Any]) -> bool:
@@ -297,7 +298,7 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
             media = _object(value, *MEDIA_KEYS)
             bedrock_media = _object(value, *BEDROCK_MEDIA_KEYS)
             is_text = _object(value, "source").get("type") in ("text", "content")
-            if media:
+            if media:  # Gemini
                 mime = str(media.get("mimeType") or media.get("mime_type"))
                 # Inline text is already bounded by the size of the body.
                 is_inline_text = mime.startswith("text/") and "data" in media
@@ -306,7 +307,7 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
             elif "source" in bedrock_media:
                 yield ("image" if "image" in value else "file"), bedrock_media
             elif kind == "item_reference" or (kind == "reasoning" and not value.get("encrypted_content")):
-                yield "item", value
+                yield "item", value  # The provider has stored the content, and the request has only its ID.
             elif kind in IMAGE_TYPES:
                 yield "image", value
             elif kind in FILE_TYPES and not is_text:
@@ -322,8 +323,10 @@ def _strings(value: object) -> Iterator[str]:
         value = pending.pop()
         if isinstance(value, str):
             yield value
-        elif isinstance(value, (dict, list)):
-            pending += value.values() if isinstance(value, dict) else value
+        elif isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, list):
+            pending += value
 
 
 def _ask_for_usage(path: str, body: dict[str, Any]) -> bytes | None:

@@ -58,6 +58,7 @@ class Document:
             if len(self._text) + len(data) <= DOCUMENT_BYTES_MAX:
                 self._text += data
                 return
+            # The document has just become too large, so prune the part that was already collected too.
             earlier = bytes(self._text)
             self._text = bytearray()
             self._is_pruning = True
@@ -165,7 +166,8 @@ class ResponseReader:
 
     def feed(self, chunk: bytes) -> bytes:
         """Read a chunk of the body. Return the bytes for the caller, which include every event that has ended."""
-        if self._has_events is None and chunk.startswith(b"\0"):  # the size of a frame
+        # Only Bedrock's binary frames start with a zero byte, which is the highest byte of the frame's size.
+        if self._has_events is None and chunk.startswith(b"\0"):
             self._has_events = True
             self._frames = EventStream()
         if self._frames is not None:
@@ -179,7 +181,8 @@ class ResponseReader:
             if not rest:
                 return chunk
             self._has_events = not rest.startswith((b"{", b"["))
-            return chunk[: -len(rest)] + self.feed(rest)
+            padding = chunk[: -len(rest)]
+            return padding + self.feed(rest)
         if not self._has_events:
             self._document.add(chunk)
             return chunk
@@ -202,13 +205,17 @@ class ResponseReader:
             self._withheld += line
             # The late "\n" of an event's blank line is passed or dropped like that event.
             completes_blank_line = is_rest_of_break and len(self._withheld) == 1 and not self._is_oversized
-            is_between_events = ends_event or completes_blank_line
-            if is_between_events or self._is_oversized or len(self._withheld) > WITHHELD_BYTES_MAX:
-                is_dropped = is_between_events and self._is_usage_only and not self._is_oversized
+            if ends_event or completes_blank_line:
+                is_dropped = self._is_usage_only and not self._is_oversized
                 if not is_dropped:
                     passed += self._withheld
                 self._withheld.clear()
-                self._is_oversized = not is_between_events
+                self._is_oversized = False
+            elif self._is_oversized or len(self._withheld) > WITHHELD_BYTES_MAX:
+                # This event is too large to be a usage report, so its lines pass at once.
+                passed += self._withheld
+                self._withheld.clear()
+                self._is_oversized = True
         return bytes(passed) if self._hide_usage else chunk
 
     def end(self) -> bytes:
@@ -224,14 +231,19 @@ class ResponseReader:
             for event in value:
                 self._read_event(event)
         elif isinstance(value, dict):
-            self._note_id_and_status(value, waiting=UNFINISHED)
-            self._note_failed_choice(value.get("choices"))
-            self.failed = bool(value.get("error"))
-            self.ended = True
-            self.complete = self._keep_if_usage(value) and value.get("status") not in UNFINISHED
+            self._read_whole_response(value)
         self._document = Document()
         # The last event may lack its blank line, and then it is still withheld.
         return b"" if self._is_usage_only else bytes(self._withheld)
+
+    def _read_whole_response(self, response: dict[str, Any]) -> None:
+        """Read a response that was not streamed."""
+        self._note_id_and_status(response, waiting=UNFINISHED)
+        self._note_failed_choice(response.get("choices"))
+        self.failed = bool(response.get("error"))
+        self.ended = True
+        has_usage = self._keep_if_usage(response)
+        self.complete = has_usage and response.get("status") not in UNFINISHED
 
     def _read_line(self, line: bytes) -> bool:
         """Read a line or a part of one. Return whether it ends an event."""
@@ -241,7 +253,8 @@ class ResponseReader:
         self._line_start += text[:missing]
         if self._line_start == DATA:
             self._document.add(line[missing:])
-        if len(text) == len(line):  # The line continues in the next chunk.
+        has_line_break = len(text) < len(line)
+        if not has_line_break:  # The line continues in the next chunk.
             return False
         is_blank = not self._line_start
         self._line_start = b""
@@ -258,7 +271,7 @@ class ResponseReader:
             self.final = True
             return
         self._read_event(event)
-        # The model's own usage is preferred, because only that shows the retention of cache writes.
+        # Use Bedrock's metrics only if the model has reported no complete usage. They omit the retention of the cache.
         if not self.complete and self._keep_if_usage({"usage": event.get(BEDROCK_METRICS)}):
             self.complete = True
             self.final = True
@@ -324,7 +337,8 @@ class ResponseReader:
         if self._keep_if_usage(event):
             self._is_usage_only = "usage" in event and not choices and not event.get("error")
             # OpenAI sends the final usage in a chunk with an empty list of choices.
-            self.complete = self._unfinished_choices <= 0 or (self._is_usage_only and "choices" in event)
+            is_final_usage = self._is_usage_only and "choices" in event
+            self.complete = self._unfinished_choices <= 0 or is_final_usage
 
     def _note_failed_choice(self, choices: object) -> None:
         if isinstance(choices, list) and any(as_object(each).get("finish_reason") == "error" for each in choices):
@@ -344,6 +358,7 @@ class ResponseReader:
         if not any(isinstance(answer.get(key), dict) and answer[key] for key in USAGE_KEYS):
             return False
         usage = answer.get("usage")
+        # LiteLLM's proxy reports the cost in a header. Add it to a usage that states no cost of its own.
         if self._cost and isinstance(usage, dict) and not usage.get("cost"):
             answer = {**answer, "usage": {**usage, "cost": self._cost}}
         self.answer = answer

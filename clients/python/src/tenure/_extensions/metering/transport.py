@@ -147,12 +147,12 @@ class Exchange:
         self._background_key = (self._request.url.netloc.decode(), stored_id)
 
     def must_resend(self, status: int, body: bytes) -> bool:
-        """Return whether the server has rejected only the field that was added to the caller's request."""
+        """Return whether to send the request again without ``stream_options``, which `outgoing` has added."""
         is_option_rejected = self._may_reject_usage_option(status) and REJECTS_USAGE.search(body)
         if not is_option_rejected:
             return False
         self._meter.stop_asking_for_usage(self._url)
-        # The set is bounded. If the URL did not fit, the next try would add the field again.
+        # The meter remembers a limited number of URLs. For any further one, a resend would fail in the same way.
         return self._url in self._meter.without_stream_options
 
     def wrap(self, response: Any, body: Body) -> Any:
@@ -184,8 +184,10 @@ class Exchange:
         self._notice_background()
         if reader.answer is None and self._background_key is None:
             self._meter.warn_once(f"a response of {self._url} reported no usage, so its cost is unconfirmed")
-        is_cut = not (reader.complete or reader.ended or reader.failed)
-        self.finish(ConnectionResetError("the response was cut off") if is_cut else None)
+        if reader.complete or reader.ended or reader.failed:
+            self.finish()
+        else:
+            self.finish(ConnectionResetError("the response was cut off"))
         return rest
 
     def _notice_background(self) -> None:
@@ -200,16 +202,12 @@ class Exchange:
             background.expect(self._background_key, call)
 
     def finish(self, error: BaseException | None = None) -> None:
-        """Report the outcome, and charge the usage that has been read.
-
-        Repeating this charges nothing twice. There is no reader after an error status, which `receive` has handled.
-        There is no call if the request only fetches a stored response.
-        """
+        """Report the outcome, and charge the usage that has been read. Repeating this charges nothing twice."""
         call = self._call
         reader = self._reader
-        if reader is None:
+        if reader is None:  # The response had an error status, which `receive` has handled.
             return
-        if call is not None:
+        if call is not None:  # A request that only fetches a stored response has no call.
             self._update_backoff(reader, error)
             self._report_end(call, reader, error)
 
@@ -386,7 +384,9 @@ class BaseTransport:
 
     def _exchange(self, request: Any) -> Exchange | None:
         """Return the exchange for a request that must be metered, or None."""
-        kind = "free" if request.extensions.get(METERED) else kind_of(request.method, request.url.path)
+        if request.extensions.get(METERED):  # An outer metered transport already counts this request.
+            return None
+        kind = kind_of(request.method, request.url.path)
         if kind == "unknown":
             path = IDENTIFIER.sub("/ID", request.url.path)
             self._meter.warn_once(f"POST {path} is not metered. If it costs money, record that with run.spend(usd=...)")

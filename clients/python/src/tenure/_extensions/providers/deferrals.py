@@ -36,9 +36,11 @@ def delay_source(deferral: Retry) -> job_pb2.DelaySource.ValueType:
     verdict = _verdict(deferral)
     if verdict is None:
         return job_pb2.DELAY_SOURCE_HANDLER
-    # A delay that is longer than the guess did not come from it.
-    guessed = verdict.guessed and deferral.after <= (verdict.after or 0) + CLOCK_TOLERANCE_S
-    return job_pb2.DELAY_SOURCE_GUESS if guessed else job_pb2.DELAY_SOURCE_PROVIDER
+    if not verdict.guessed:
+        return job_pb2.DELAY_SOURCE_PROVIDER
+    # Tenure has guessed a delay from a rate limit's reset time. A longer delay cannot have come from that guess.
+    is_within_guess = deferral.after <= (verdict.after or 0) + CLOCK_TOLERANCE_S
+    return job_pb2.DELAY_SOURCE_GUESS if is_within_guess else job_pb2.DELAY_SOURCE_PROVIDER
 
 
 def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | None:
@@ -48,8 +50,10 @@ def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | Non
     if isinstance(deferral.limit, str):
         return deferral.limit, deferral.after
 
-    # The handler has named no limit (``...``), so rules 2 and 3 apply.
-    verdict = None if belongs_to_block(deferral) else _verdict(deferral)
+    # The handler has not passed ``limit=``. Look for a limit that is named after the provider.
+    if belongs_to_block(deferral):  # That block holds its own limit.
+        return None
+    verdict = _verdict(deferral)
     if verdict is None:
         return None
     name = verdict.provider.find_limit(limits)
@@ -60,7 +64,10 @@ def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | Non
 
 
 def _handled_error(deferral: Retry) -> BaseException | None:
-    """Return the error that the handler was handling, unless it has passed a provider's answer as ``after``."""
+    """Return the exception during whose handling the deferral was raised.
+
+    Return None if the deferral names its own origin, as in ``NotNow(after=error)``.
+    """
     if verdict_of(deferral) is not None:
         return None
     return first_error(deferral.__cause__, deferral.__context__)

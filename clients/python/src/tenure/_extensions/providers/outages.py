@@ -75,7 +75,10 @@ class Model:
         return self._backoff is not None or request in self._unanswered
 
     def admit(self, request: int, now: float) -> list[_Backoff] | None:
-        """Return the backoffs that the request probes, or None if it must wait."""
+        """Return None if a pause withholds the request. Otherwise return the backoffs for which it is the probe.
+
+        That list is empty if neither the model nor the request is backing off.
+        """
         with _lock:
             failed = self._failed.get(request)
             own_backoff = failed.backoff if failed else None
@@ -87,12 +90,14 @@ class Model:
             return backoffs
 
     def join_backoff(self, request: int, now: float) -> None:
-        """Back off because another replica does."""
+        """Follow another replica's pause: with the whole model if that is backing off, or else with this request."""
         with _lock:
             if self._backoff is not None:
                 self._backoff.until = now + PAUSE_MIN_S
-            elif (failed := self._failed.get(request)) is not None:
-                failed.backoff = failed.backoff or _Backoff(now)
+                return
+            failed = self._failed.get(request)
+            if failed is not None and failed.backoff is None:
+                failed.backoff = _Backoff(now)
 
     def note_answer(self, request: int) -> None:
         with _lock:
@@ -106,6 +111,7 @@ class Model:
         """Count a failure of any kind. Return whether the request is at fault."""
         with _lock:
             failed = _remember(self._failed, request, _FailedRequest(self._balance, run_id))
+            # The balance has risen if the model had more answers than failures since this request last failed.
             has_mostly_answered_since = self._balance > failed.balance
             # An SDK's retries within one run count only once.
             if failed.run_id != run_id and has_mostly_answered_since:
@@ -116,18 +122,25 @@ class Model:
             return failed.faults >= FAILURES_MAX
 
     def note_unconfirmed(self, request: int, answers_before: int, now: float) -> float:
-        """Note that a counted failure may have been billed. Return the pause to share with other replicas, or 0."""
-        with _lock:
-            own_pause_s = self._back_off_request(request, now)
+        """Back off after a failure that may have been billed.
 
-            # Next comes the backoff of the whole model. A request can time out long after the model has recovered.
-            if self.answers > answers_before:
+        Return the seconds of the pause to share with other replicas, or 0 if there is none to share.
+        ``answers_before`` is the model's number of answers at the time when the request was sent.
+        """
+        with _lock:
+            request_pause_s = self._back_off_request(request, now)
+
+            has_answered_meanwhile = self.answers > answers_before
+            if has_answered_meanwhile:  # The model works, so other requests and other replicas need no pause.
                 return 0.0
-            if self._backoff is None:
-                self._unanswered.add(request)
-                if len(self._unanswered) < FAILURES_MAX:
-                    return own_pause_s
-                self._backoff = _Backoff(now)
+            if self._backoff is not None:
+                return self._backoff.pause(now)
+
+            # The whole model starts to back off once enough different requests have failed.
+            self._unanswered.add(request)
+            if len(self._unanswered) < FAILURES_MAX:
+                return request_pause_s
+            self._backoff = _Backoff(now)
             return self._backoff.pause(now)
 
     def _back_off_request(self, request: int, now: float) -> float:

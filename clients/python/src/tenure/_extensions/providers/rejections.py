@@ -25,7 +25,7 @@ def carried(*, through_anthropic: bool, is_retry: bool = False) -> Iterator[None
         Mark.STOPPED_A_REQUEST.put_on(error)
         if is_retry:
             Mark.STOPPED_A_RETRY.put_on(error)
-        # Anthropic's SDK wraps every other exception in APIConnectionError, and retries the request.
+        # Anthropic's SDK lets only an AnthropicError pass. It would wrap any other error, and retry the request.
         base = getattr(sys.modules.get("anthropic"), "AnthropicError", None)
         if through_anthropic and base is not None:
             add_base(error, base)

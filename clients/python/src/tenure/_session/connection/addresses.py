@@ -219,15 +219,16 @@ async def probe(address: Address, timeout: float) -> ProbeResult:
 
 
 def _probe_socket(path: str) -> ProbeResult:
-    """Connect to a Unix socket and disconnect without blocking. A full backlog counts as success."""
+    """Connect to a Unix socket and disconnect. BlockingIOError means a full backlog, which also shows a listener."""
     bound_as = ""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock, suppress(BlockingIOError):
         sock.setblocking(False)
         sock.connect(path)
         bound_as = sock.getpeername()
         forks.close_in_child(bound_as)
-    # Every release of the sidecar binds its socket as PATH.new and then renames it.
-    return ProbeResult(listening=True, gone=False, socket_id=read_socket_id(path), direct=bound_as.endswith(".new"))
+    # Every release of the sidecar binds its socket as PATH.new and then renames it. A forwarder does not.
+    is_sidecar = bound_as.endswith(".new")
+    return ProbeResult(listening=True, gone=False, socket_id=read_socket_id(path), direct=is_sidecar)
 
 
 # The results of getaddrinfo: family, type, protocol, canonical name and socket address.

@@ -191,13 +191,14 @@ class Connection:
 
     def not_reached(self, timeout: float) -> errors.ConnectError:
         error = self.last_error
-        why = "no answer" if error is None else error.message
-        reason = "" if error is None else error.reason
-        return errors.ConnectError(f"no sidecar within {timeout:g} s: {why}", reason=reason or "NO_SIDECAR")
+        message = f"no sidecar within {timeout:g} s"
+        if error is None:
+            return errors.ConnectError(f"{message}: no answer", reason="NO_SIDECAR")
+        return errors.ConnectError(f"{message}: {error.message}", reason=error.reason or "NO_SIDECAR")
 
     async def close(self) -> None:
         """Close the session, which releases everything that it holds. Then stop all tasks and close all sockets."""
-        if self._finished or not self.owner.is_current:
+        if self._finished or not self.owner.is_current:  # A forked child must not close its parent's session.
             return
         is_attached = self._carried is self.session and bool(self.session.id)
         if self.releases_at_close and is_attached and not self._closed:
@@ -244,13 +245,13 @@ class Connection:
         self._background.discard(task)
         if task.cancelled() or task.exception() is None or not self.owner.is_current:
             return
-        is_unexpected = not isinstance(task.exception(), errors.TenureError)
-        if is_unexpected:
-            if task is self._supervisor:
-                self._failed = True
-                self.session.end(causes.CLIENT_FAILED)
-            context = {"message": "a tenure task failed", "exception": task.exception(), "task": task}
-            task.get_loop().call_exception_handler(context)
+        if isinstance(task.exception(), errors.TenureError):  # an expected outcome, such as a rejection
+            return
+        if task is self._supervisor:
+            self._failed = True
+            self.session.end(causes.CLIENT_FAILED)
+        context = {"message": "a tenure task failed", "exception": task.exception(), "task": task}
+        task.get_loop().call_exception_handler(context)
 
     @property
     def closed(self) -> bool:
@@ -342,7 +343,7 @@ class Connection:
         return now if now - self._tick_due_at > PAUSE_THRESHOLD else self._woke_at
 
     def _schedule_tick(self, delay: float) -> None:
-        # Save the end of a pause before replacing the overdue timer that shows it.
+        # `woke_at` detects a pause by an overdue `_tick_due_at`. Save its answer before that time is overwritten.
         self._woke_at = self.woke_at
         if self._timer is not None:
             self._timer.cancel()
@@ -399,18 +400,17 @@ class Connection:
     async def _keep_attached(self) -> None:
         """Keep the current session on a working stream until the client closes. This is the supervisor task."""
         while True:
-            # The stream has ended, or belongs to a session that has.
+            # Drop a stream that has ended, or whose session has ended.
             if self._stream is not None and self._carried is not self.session:
                 await self._drop_stream()
             if self._stream is None:
-                stream = await self._establish()
+                await self._adopt(await self._establish())
+                continue
+            replacement = await self._watch(self._stream)
+            if replacement is None:
+                await self._drop_stream()
             else:
-                replacement = await self._watch(self._stream)
-                if replacement is None:
-                    await self._drop_stream()
-                    continue
-                stream = replacement
-            await self._adopt(stream)
+                await self._adopt(replacement)
 
     async def _adopt(self, stream: Stream) -> None:
         """Switch to a stream that has attached the current session, and then close the previous stream."""
@@ -461,7 +461,7 @@ class Connection:
                     # Dial the next address, which is more likely to answer than the address of the stalled stream.
                     self._dials += 1
                     must_leave_address = False
-                # The timeout only serves to move on to another address.
+                # With only one address, giving up on a slow dial would gain nothing.
                 timeout = None if has_one_address else self._dial_timeout()
                 replacement = await self._attempt_replacement(stream, session, timeout)
                 if replacement is not None:
@@ -515,8 +515,9 @@ class Connection:
         if isinstance(stream.error, errors.SessionLost):
             session.end(causes.SESSION_ENDED)
         elif stream.error is not None and stream.error.reason == TAKEN_OVER:
+            # A takeover is expected while this client dials a replacement. Otherwise an abandoned dial has attached
+            # late, and the end of that dial's stream may start the grace period.
             if not self._replacing:
-                # An abandoned dial has taken the session, and the end of that dial may start the grace period.
                 self._mark_disconnected(address=None, session=session)
         elif stream.keeps_ttl:
             session.on_disconnect(self.options.clock(), shortened=False)
@@ -524,7 +525,11 @@ class Connection:
             self._mark_disconnected(stream.address if stream.direct else None, session)
 
     def _mark_disconnected(self, address: addresses.Address | None, session: Session) -> None:
-        """Start the disconnect grace period. Pass ``address`` only if a refusal there would explain the disconnect."""
+        """Start the disconnect grace period.
+
+        Pass the ``address`` of a direct stream. If a dial there is refused soon afterwards, the sidecar has exited, and
+        `_note_death` lifts the grace period again.
+        """
         now = self.options.clock()
         self._broken = None if address is None else (address, now)
         session.on_disconnect(now)
@@ -628,6 +633,7 @@ class Connection:
         *,
         direct: bool,
     ) -> tuple[Stream, session_pb2.Attached]:
+        """Dial and send the attach request. If that fails after the request was sent, start the grace period."""
         options = self.options
         sent = False
 
@@ -640,10 +646,11 @@ class Connection:
         except (errors.ConnectError, asyncio.CancelledError) as error:
             if sent and session.id and session.ended is None:
                 # The attach request was sent, so the sidecar may have moved the session to this failed stream. The
-                # sidecar would then treat the session as disconnected, so the client must assume that too. If the
-                # client itself gave up, a sidecar that exits afterwards may already have done so.
+                # sidecar would then treat the session as disconnected, so the client must assume that too.
                 broke = isinstance(error, errors.ConnectError) and error.reason == "DISCONNECTED"
-                self._mark_disconnected(address if direct and broke else None, session)
+                # If the client itself gave up, the sidecar may have started the grace period before any later exit.
+                may_be_sidecar_exit = direct and broke
+                self._mark_disconnected(address if may_be_sidecar_exit else None, session)
             raise
 
     def _open_request(self) -> session_pb2.OpenSessionRequest:
@@ -761,7 +768,7 @@ class Connection:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         rejections = 0
-        doubt: errors.Indefinite | None = None
+        doubt: errors.Indefinite | None = None  # set once any try has ended with an unknown outcome
         while True:
             dials = self._unary_dials
             try:
@@ -791,6 +798,7 @@ class Connection:
 
     async def _try_unary(self, call: Callable[[grpc.aio.Channel], Awaitable[T]], read_only: bool) -> T:
         needs_lookup = self._unary is None and self._unary_address.named
+        # A write is always probed first, so that an absent sidecar gives a definite error and no unknown outcome.
         if needs_lookup or not read_only:
             await self._probe_unary_address()
         channel = self.channel()
@@ -812,8 +820,8 @@ class Connection:
     async def _probe_unary_address(self) -> None:
         """Resolve the address for unary calls, and raise ConnectError if nothing listens there.
 
-        gRPC would resolve the host name again for each connection. Also, only the text of its error would show whether
-        the connection failed to open or broke later.
+        gRPC could do both, but it resolves the name again for each connection, and its error code does not tell a
+        connection that never opened from one that broke.
         """
         dials = self._unary_dials
         found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
@@ -824,7 +832,7 @@ class Connection:
 
     async def _explain(self, error: errors.TenureError) -> errors.TenureError:
         """Return a ConnectError with advice if no sidecar is listening. Otherwise return ``error``."""
-        if error.reason:
+        if error.reason:  # Only an error from gRPC's transport has no reason.
             return error
         found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
         return error if found.listening else errors.ConnectError(found.problem, reason="NO_SIDECAR")
@@ -852,11 +860,12 @@ class Connection:
             self._leave_address(self._unary_dials)
 
     def _leave_address(self, dials: int) -> None:
-        """Leave the address that ``dials`` selected. Calls that fail together move on only once, and so skip none."""
-        if dials != self._unary_dials:
+        """Move to the next address after a failed call. ``dials`` is the value of `_unary_dials` before that call."""
+        if dials != self._unary_dials:  # A concurrent call has already moved on. Moving again would skip an address.
             return
-        may_have_other_target = len(self.options.addresses) > 1 or self._unary_found_at
-        if may_have_other_target:
+        has_several_addresses = len(self.options.addresses) > 1
+        may_resolve_differently = bool(self._unary_found_at)
+        if has_several_addresses or may_resolve_differently:
             self._unary = None
             self._unary_found_at = ""
             self._unary_dials += 1
@@ -897,7 +906,7 @@ class _Try(Operation[Response]):
         except asyncio.CancelledError:
             self.given_up = True
             io_thread.post(self.target.abandon, self)
-            io_thread.post(io_thread.deadlines.discard, self)  # A lease's deadline can be a day away.
+            io_thread.post(io_thread.deadlines.discard, self)  # The timer could otherwise stay for a day.
             raise
 
     def _submit(self) -> None:
@@ -910,16 +919,20 @@ class _Try(Operation[Response]):
             self._check_at(started_at + self._wait)
 
     def refresh(self) -> None:
-        if self._wait < math.inf:  # The request states how much of the wait is left.
+        """Build an unsent request again if it states the remaining wait, which has become shorter."""
+        if self._wait < math.inf:
             self.request = self._build_request()
 
     def _check_at(self, at: float) -> None:
         """Schedule the next check that a sidecar is reachable, or the call's timeout if that comes first."""
-        check = self._on_wait_over if at < self.expires_at else self._on_timeout
-        self._connection.io_thread.deadlines.add(self, min(at, self.expires_at), check)
+        deadlines = self._connection.io_thread.deadlines
+        if at < self.expires_at:
+            deadlines.add(self, at, self._on_wait_over)
+        else:
+            deadlines.add(self, self.expires_at, self._on_timeout)
 
     def _on_wait_over(self) -> None:
-        """Give up if no sidecar is reachable. Otherwise its answer is due soon, so check again shortly."""
+        """Handle the end of the caller's ``wait``: give up, unless a reachable sidecar is about to answer."""
         connection = self._connection
         if not connection.is_unreachable:
             self._check_at(time.monotonic() + REACHABLE_POLL_S)

@@ -18,8 +18,10 @@ _logged_at: dict[str, float] = {}
 
 
 def log_if_exhausted(error: errors.TenureError) -> None:
-    """Log a rejection for lack of capacity. Waiting for a shared rate limit is ordinary, and is not logged."""
-    if not isinstance(error, errors.Overloaded | errors.LimitReached) or error.reason == "LIMIT_REACHED":
+    """Log a rejection for lack of capacity."""
+    if not isinstance(error, errors.Overloaded | errors.LimitReached):
+        return
+    if error.reason == "LIMIT_REACHED":  # Waiting for a shared rate limit is ordinary.
         return
     now = time.monotonic()
     if error.reason not in _logged_at or now - _logged_at[error.reason] >= INTERVAL_S:

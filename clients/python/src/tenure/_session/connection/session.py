@@ -118,7 +118,8 @@ class Timing:
             raise ValueError(f"cancel_margin_ms must be 0 to half of ttl_ms ({ttl_ms // 2}), not {cancel_margin_ms}")
         # Keep the keepalive timeout at 200 ms or more. The leader batches renewals for about 100 ms, so a shorter
         # timeout would make healthy streams look stalled.
-        return cls(ttl_ms, keep_alive_ms, min(max(ttl_ms // 5, 200), 3_000), cancel_margin_ms)
+        keep_alive_timeout_ms = min(max(ttl_ms // 5, 200), 3_000)
+        return cls(ttl_ms, keep_alive_ms, keep_alive_timeout_ms, cancel_margin_ms)
 
 
 class HeldLease(Protocol):
@@ -275,7 +276,7 @@ class Session:
         """Record that the caller has stopped waiting. If the operation takes effect, its ``undo`` reverts it."""
         if operation.abandoned:
             return
-        operation.abandoned = True
+        operation.abandoned = True  # From here on, `settle` calls ``undo`` and delivers nothing.
         if operation.answered:  # the response arrived just as the caller stopped waiting
             operation.settle(operation.value)
         elif not operation.sent:
@@ -289,7 +290,7 @@ class Session:
     def resend_pending(self) -> None:
         """Queue all pending operations for resending on a new stream, in order and with the same ids."""
         for operation in list(self._pending.values()):
-            if operation.abandoned and operation.undo is None:
+            if operation.abandoned and operation.undo is None:  # Nobody needs its outcome.
                 del self._pending[operation.id]
             elif not operation.sent:
                 operation.refresh()
@@ -376,10 +377,10 @@ class Session:
                 self.hooks.granted(self, lease.name, lease.token)
 
     def on_disconnect(self, at: float, *, shortened: bool = True) -> None:
-        """Record that a stream that may have carried the session has broken. If ``shortened``, start the grace period.
+        """Record that a stream has broken, and make the next keepalive due at once.
 
-        If the session is in fact still attached through another stream, the next confirmed keepalive cancels the grace
-        period long before it ends.
+        ``shortened`` starts the grace period. That is harmless if another stream in fact still carries the session,
+        because the next confirmed keepalive cancels the grace period long before it ends.
         """
         if shortened:
             self.validity.disconnected(at)
@@ -388,13 +389,13 @@ class Session:
         self.hooks.rearm()
 
     def sidecar_gone(self, at: float) -> None:
-        """Record that the stream broke at ``at`` because the sidecar process died."""
+        """Lift the grace period, because the stream that broke at ``at`` did so when its sidecar died."""
         was_shortened = self.validity.cut
         if not was_shortened:
             return
         self.validity.sidecar_gone(at)
         has_full_ttl_again = not self.validity.cut
-        # A tick ends the backoff of a stalled session, so a tick for every refused dial would cause a busy loop.
+        # Request a tick only after a change. Each refused dial calls this method, and a tick can start the next dial.
         if has_full_ttl_again:
             self.hooks.rearm()
 
@@ -565,8 +566,9 @@ class Session:
                 period = min(period, max(self.timing.keep_alive_timeout_ms // 2, 50) / 1000)
             keep_alives.due_at = now + period
             self.hooks.wake()
-        # A time that has already passed would make the timer fire again at once.
-        return keep_alives.due_at if now >= overdue_at else min(keep_alives.due_at, overdue_at)
+        if now >= overdue_at:  # Returning a time that has passed would make the timer fire again at once.
+            return keep_alives.due_at
+        return min(keep_alives.due_at, overdue_at)
 
     def _keep_alive_period(self) -> float:
         return min(self.timing.keep_alive_ms / 1000, self.keep_alive_within)
@@ -652,6 +654,7 @@ def _convert_rejection(operation: Operation[Any], rejection: error_pb2.Operation
     is_mutating = operation.kind.mutating
     error = errors.from_detail(rejection.code, rejection.message, rejection.detail, read_only=not is_mutating)
     log_if_exhausted(error)
+    # These two rejections prove only that the latest try had no effect. An earlier try leaves the outcome unknown.
     has_earlier_try = operation.sent > 1
     if has_earlier_try and is_mutating and isinstance(error, errors.Unavailable | errors.Overloaded):
         message = f"{error.message}; an earlier try may have happened"

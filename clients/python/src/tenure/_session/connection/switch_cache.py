@@ -75,6 +75,7 @@ class Switches:
         """Return the time at which guarded work must stop unless the cache is refreshed."""
         if self._session is None or not self._lasts_with_session:
             return self.stale_at()
+        # Unless the user has set ``switch_staleness``, work continues for as long as the session is certainly alive.
         return max(self.stale_at(), self._session.validity.safe_until)
 
     def stops(self) -> bool:
@@ -121,8 +122,9 @@ class Switches:
         """Return the error that forbids work, for an unknown switch state or for ``switch``. None allows the work."""
         what = f"job {job}" if job else "this tenant"
         if self.stops():
-            # By default, work stops some time after the cache became stale, and the message includes that time.
-            unknown_s = self.staleness + max(self.stops_at() - self.stale_at(), 0)
+            # The cache became stale after ``staleness``. By default, work has continued for some time beyond that.
+            continued_s = max(self.stops_at() - self.stale_at(), 0)
+            unknown_s = self.staleness + continued_s
             message = f"the switch state of {what} has been unknown for {round(unknown_s, 1):g} s"
             return errors.SwitchStateUnknown(message, reason="SWITCH_STATE_UNKNOWN")
         if switch is None:

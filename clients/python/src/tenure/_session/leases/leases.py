@@ -79,10 +79,10 @@ class Leases:
             return self._new_lease(session, name, response.token, response.already_held, stop_block)
 
         def undo(leave: Callable[[], None], lease: LeaseState | None) -> None:
-            """Free the name in the local queue after a failed call, by a release if the lease was granted."""
+            """Clean up after a call that has raised or was cancelled."""
             if lease is None:
                 leave()
-            else:
+            else:  # The lease was granted anyway. Its release also leaves the local queue.
                 lease.give_up()
 
         while True:
@@ -105,7 +105,7 @@ class Leases:
                 )
                 return lease
             except errors.Definite as error:
-                # `undo` runs later, on the I/O thread. Leave now, or the caller's next acquire could find its own turn.
+                # `undo` also leaves the local queue, but later. The caller's next acquire could find the name taken.
                 leave()
                 is_temporary = isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)
                 should_repeat = waits_longer and is_temporary
@@ -120,7 +120,7 @@ class Leases:
     ) -> LeaseState:
         self._unclaimed.claim(name, token)
         lease = LeaseState(self._connection, session, name, token, already_held, self._forget_lease, stop_block)
-        # A lease that was lost on arrival stays here too, until its block has ended.
+        # A shutdown waits for every ``with`` block, even for one whose lease was already lost when it arrived.
         if stop_block is not None:
             self._block_leases.add(lease)
         return lease
@@ -144,7 +144,8 @@ class Leases:
         if is_already_held:
             return
         if not self._queue.try_enter(name):
-            self._unclaimed.add(session, name, token)  # A pending acquire of this name usually receives the grant.
+            # Another task of this client is acquiring the name, and usually receives this grant. If not, release it.
+            self._unclaimed.add(session, name, token)
             return
         lease = self._new_lease(session, name, token, already_held=True)
         # Without a callback, no code would ever release the lease, so release it now (requirement 9 of

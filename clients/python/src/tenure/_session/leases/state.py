@@ -165,10 +165,11 @@ class LeaseState:
             self.lose(lost.cause, UNKNOWN_TOKEN)
 
     def _end(self, phase: str) -> None:
-        """Enter a final phase. A running block keeps the name in this client until `_mark_block_done`."""
+        """Enter ENDED or LOST."""
         self.phase = phase
         self.cancel_event.set()
         self.session.drop(self)
+        # While a ``with`` block runs, no other task of this client may get the name. See `_mark_block_done`.
         if self.block_done is None:
             self._free_name()
 
@@ -221,12 +222,13 @@ class LeaseState:
         self._release_after_block(reply=lambda _: None, tracker=None)
 
     def _mark_block_done(self) -> None:
-        """Record that the block has ended, and free the slot and the name if they were kept only for it."""
+        """Record that the ``with`` block has ended. If the lease is over too, let the next holder have it."""
         block_done = self.block_done
         self.block_done = None
         self._stop_block = None
         if block_done is not None:
             block_done.set()
+        # `lose` and `_end` have skipped these two steps while the block was running.
         if self._lost is not None:
             self._free_slot(self._lost.cause)
         if self.phase in (ENDED, LOST):
@@ -235,13 +237,16 @@ class LeaseState:
     def give_up(self) -> None:
         """Release a lease that no code uses, without waiting for the confirmation."""
         self.start_release()
-        self._mark_block_done()
+        self._mark_block_done()  # Its ``with`` block will never start, so a shutdown must not wait for one.
 
     def leave_to_expire(self) -> None:
-        """Let the client close without a release, which would start a successor beside code that is still running."""
+        """Let the lease expire instead of releasing it when the client closes.
+
+        Use this if the holder's code does not stop. After a release, a successor would at once run beside that code.
+        """
         self.connection.releases_at_close = False
         if self.block_done is not None:
-            self.block_done.set()
+            self.block_done.set()  # The shutdown must not wait for the block.
 
     def _free_slot(self, cause: str) -> None:
         """Release a lease that a kill switch has invalidated.
@@ -269,7 +274,8 @@ class LeaseState:
         if io_thread.is_current:
             act(functools.partial(_set_result, answer), argument)
         else:
-            io_thread.post(act, functools.partial(io_thread.mailbox().post, _set_result, answer), argument)
+            reply_in_callers_loop = functools.partial(io_thread.mailbox().post, _set_result, answer)
+            io_thread.post(act, reply_in_callers_loop, argument)
         return await answer
 
     def _release(self, reply: Callable[[bool | None], object], seconds: float) -> None:
@@ -278,7 +284,7 @@ class LeaseState:
         If the release is not confirmed within ``seconds``, call ``reply`` with None.
         """
         self.start_release()
-        if self._was_held is not None:
+        if self._was_held is not None:  # The release has already finished.
             reply(self._was_held)
             return
         self._waiting += (reply,)
@@ -353,19 +359,21 @@ class LeaseState:
         return await asyncio.shield(self.connection.spawn(self._transfer(to_session, timeout)))
 
     async def _transfer(self, to_session: str, timeout: Seconds | None) -> int:
-        """Return the receiver's fencing token. Keep the lease after a rejection, and release it after a doubt."""
+        """Send the transfer, and return the receiver's fencing token."""
         request = lease_pb2.TransferLeaseRequest(name=self.name, token=self.token, to_session_id=to_session)
         connection = self.connection
         seconds = resolve_timeout(timeout, connection.options.timeout)
         try:
             response = await connection.call(TRANSFER, lambda: request, timeout=seconds, session=self.session)
         except errors.Definite:
+            # The transfer has not happened, so the lease is held again, unless it has ended in the meantime.
             if self.phase == ENDING:
                 self.phase = HELD
                 if self.session.ended is not None:
                     self.lose(self.session.ended, UNKNOWN_TOKEN)
             raise
         except errors.Indefinite:
+            # The transfer may have happened, so this handle cannot be used. Release the lease in case it is still here.
             self.start_release()
             raise
         if self.phase == ENDING:

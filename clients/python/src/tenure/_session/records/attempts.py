@@ -115,7 +115,8 @@ class AttemptState:
         if failure.in_doubt:
             await self._report_doubt(failure)
             return
-        # The record may only state that nothing has happened if no earlier try can have happened either.
+        # ``rejected`` states that nothing has happened. It is sent only if the cluster records the run's path, and if
+        # no earlier try can have happened either.
         rejected = failure.rejected and self.on_path and not self.may_repeat
         await self._send(FAIL, self._failure(failure.text, retryable=failure.retryable, rejected=rejected))
 
@@ -158,7 +159,8 @@ class AttemptState:
     def give_up(self) -> None:
         """Free the key, because the caller will not do the work."""
         self.connection.attempts.discard(self)
-        failure = Failure("the caller gave up before it began", retryable=True, rejected=self.number == 1)
+        has_no_earlier_try = self.number == 1  # Only then is it certain that the work has never happened.
+        failure = Failure("the caller gave up before it began", retryable=True, rejected=has_no_earlier_try)
         self.connection.spawn(self.report(failure))
 
     def _failure(self, text: str, **flags: Any) -> dedup_pb2.FailRecordRequest:
@@ -166,7 +168,11 @@ class AttemptState:
         return dedup_pb2.FailRecordRequest(key=self.key, attempt=self.number, error=error, **flags)
 
     async def _send(self, kind: Kind[Any, Any], request: Any, timeout: Seconds | None = None) -> None:
-        """Send an outcome, and forget the attempt once it has ended. See ``persistent`` and ``reports_late``."""
+        """Send an outcome, and remove the attempt from the connection's open attempts.
+
+        With ``persistent``, an unanswered request is repeated. With ``reports_late``, a later session sends the outcome
+        if this session is lost.
+        """
         connection = self.connection
         response_timeout = resolve_timeout(timeout, connection.options.timeout)
         while True:
@@ -174,7 +180,7 @@ class AttemptState:
                 await connection.call(kind, lambda: request, timeout=response_timeout, session=self._session)
                 break
             except (errors.AttemptStale, errors.StaleToken, errors.SessionLost) as error:
-                # A later session can still report a definite outcome. A doubt adds nothing to the loss of the session.
+                # A doubt is not sent late, because the cluster already knows that a lost session's outcome is unknown.
                 is_known = kind is COMPLETE or not request.in_doubt
                 if isinstance(error, errors.SessionLost) and self.reports_late and is_known:
                     report_late(connection, self.key, self._send_late(kind, request))

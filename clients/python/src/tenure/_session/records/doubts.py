@@ -60,5 +60,13 @@ def _belongs_to(record: dedup_pb2.Record, job: str | None) -> bool:
 
 def _effect(record: dedup_pb2.Record) -> EffectInDoubt:
     due = datetime.fromtimestamp(record.due_wall_ms / 1000, UTC) if record.job else None
-    described = (record.name, record.detail, record.error, record.placement.stands_for)
-    return EffectInDoubt(record.key, record.attempt, record.job, due, *described)
+    return EffectInDoubt(
+        key=record.key,
+        attempt=record.attempt,
+        job=record.job,
+        due=due,
+        name=record.name,
+        detail=record.detail,
+        error=record.error,
+        stands_for=record.placement.stands_for,
+    )

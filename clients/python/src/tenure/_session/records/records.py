@@ -68,6 +68,7 @@ def begin_result(
         case dedup_pb2.BEGIN_OUTCOME_COMPLETED:
             return Completed(key, record.attempt, record.result, record.expires_ms)
         case dedup_pb2.BEGIN_OUTCOME_FAILED:
+            # Work that has succeeded without a storable result has this outcome too, but a completed record.
             took_effect = record.state == dedup_pb2.RECORD_STATE_COMPLETED
             return Failed(key, record.attempt, record.error, record.expires_ms, took_effect)
     # Report an outcome value that this client does not know as unknown too, so that the caller never takes it as
@@ -156,11 +157,11 @@ async def begin_record(
     def undo(result: BeginResult | None) -> None:
         """Clean up after a call that has raised or was cancelled. ``result`` is set if it was answered anyway."""
         is_session_lost = session is not None and session.ended and not connection.closed
-        # A hold must not become retryable, because later attempts would take that for an operator's permission.
         if admitted.hold and isinstance(result, Attempt):
+            # Finish the hold. `give_up` would free the key, which later attempts would take for a person's permission.
             connection.spawn(state_of(result).hold(admitted.hold))
         elif result is None and is_session_lost and on_unanswered:
-            on_unanswered(key)
+            on_unanswered(key)  # The record may have been begun, although the work has not started.
         else:
             give_up(result)
 

@@ -25,6 +25,7 @@ def list_loop_state(runtime: Any, config: Mapping[str, Any]) -> dict[str, object
     """Return the objects that all tools of a loop can change: the context, configured values and a memory store."""
     state = {f"config.{name}": each for name, each in list_configured(config).items()}
     if isinstance(runtime.store, InMemoryStore):
+        # Such a store dies with its process, so a replay must restore its contents, which are in private attributes.
         state["store"] = getattr(runtime.store, "_data", None)
         state["store.vectors"] = getattr(runtime.store, "_vectors", None)
     return {"context": runtime.context, **state}
@@ -46,7 +47,11 @@ class Channels:
 
     @property
     def state(self) -> dict[str, object]:
-        """The writes, and the channels' values, because LangGraph keeps a change that a tool makes in place."""
+        """The objects whose changes are stored with the tool's result, by name.
+
+        A tool can change the graph's state in two ways: by writing to a channel, or by editing a value in place, as in
+        ``state["files"][path] = text``. The messages are left out, because replayed turns and tools rebuild them.
+        """
         values = {f"state.{name}": each for name, each in self._values.items() if name != "messages"}
         return {"writes": self._writes, **values}
 
@@ -54,6 +59,7 @@ class Channels:
     def recording(self) -> Iterator[None]:
         """Route the tool's reads and writes of channels through this object for the block."""
         configurable = self._original | {SEND: self._send, READ: self._read}
+        # A tool finds its configuration in its runtime or in a context variable, so both get the replacement.
         self._config["configurable"] = configurable
         token = var_child_runnable_config.set({**get_config(), "configurable": configurable})
         try:
@@ -66,16 +72,17 @@ class Channels:
     def _send(self, writes: Iterable[tuple[str, Any]]) -> None:
         """Pass writes on to the graph, and keep them for a replay."""
         with self._lock:
-            self._send_restored()
+            self._send_restored()  # Replayed writes are older, so the graph must get them first.
             for channel, value in writes:
                 self._original[SEND]([(channel, value)])
-                if not channel.startswith("__"):  # LangGraph's own, such as the answer to an interrupt
-                    write = (channel, _pack(store(value, self._values["messages"])))
-                    self._sent.add(id(write))  # Keep `_send_restored` from sending it again.
-                    self._writes.append(write)
+                if channel.startswith("__"):  # LangGraph's own write, such as the answer to an interrupt
+                    continue
+                write = (channel, _pack(store(value, self._values["messages"])))
+                self._sent.add(id(write))  # Keep `_send_restored` from sending it again.
+                self._writes.append(write)
 
     def _read(self, *args: Any, **kwargs: Any) -> Any:
-        self._send_restored()
+        self._send_restored()  # The read must see the replayed writes too.
         return self._original[READ](*args, **kwargs)
 
     def _send_restored(self) -> None:
@@ -83,17 +90,23 @@ class Channels:
         with self._lock:
             for write in [each for each in self._writes if id(each) not in self._sent]:
                 self._sent.add(id(write))
-                channel, value = write
-                self._original[SEND]([(channel, restore(_unpack(value), self._values["messages"]))])
+                channel, packed = write
+                value = restore(_unpack(packed), self._values["messages"])
+                self._original[SEND]([(channel, value)])
 
 
 def _pack(value: object) -> object:
-    """Encode a write in full, as a returned command is. As state, a file named "secret" would be left out."""
+    """Return a written value as encoded text or, if it cannot be encoded, in a list of one item.
+
+    Writes are stored as a loop's state, which omits fields that look like credentials, such as a file named "secret".
+    Text has no fields, so it is stored whole.
+    """
     try:
         return codec.encode(value).decode(errors="surrogatepass")
     except (TypeError, ValueError):
-        return [value]  # The rules for state decide what to omit, and what to report as lost.
+        return [value]
 
 
 def _unpack(packed: Any) -> object:
+    """Undo `_pack`."""
     return codec.decode(packed.encode(errors="surrogatepass")) if isinstance(packed, str) else packed[0]

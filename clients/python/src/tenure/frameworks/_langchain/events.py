@@ -71,14 +71,17 @@ def is_delegated() -> bool:
 
 
 def _find_starting_graph() -> Any:
-    """Return the graph that calls the present callback, which gets only its name."""
+    """Return the compiled graph that is starting, or None.
+
+    A callback gets only the graph's name, so search the stack for the graph's ``stream`` or ``astream`` method.
+    """
     frames = (frame for frame, _ in itertools.islice(traceback.walk_stack(inspect.currentframe()), FRAMES_MAX))
     owners = (each.f_locals.get("self") for each in frames if each.f_code.co_name.endswith("stream"))
     return next((each for each in owners if isinstance(each, Pregel)), None)
 
 
 def let_stop_pass(error: BaseException) -> None:
-    """Give an error that stops the loop the only class that LangChain's retries and error handlers let pass."""
+    """If an error stops the loop, make it a GraphBubbleUp too. LangChain neither retries nor handles that class."""
     if isinstance(find_stop(error), Exception):
         add_base(error, GraphBubbleUp)
 
@@ -124,9 +127,10 @@ class Watch:
             _watch.reset(token)
 
     def owns(self, event: dict[str, Any]) -> bool:
-        """Return whether an event is about this tool, and not one that it calls. Older versions give no call ID."""
+        """Return whether an event is about this tool, and not about another tool that this one calls."""
         if "tool_call_id" in event:
             return bool(event["tool_call_id"] == self.call_id)
+        # Older versions give no call ID. The first event is this tool's, and so are later ones with the same parent.
         return not self.has_started or event.get("parent_run_id") == self.node
 
     def start_tool(self, node: UUID | None) -> None:
@@ -144,7 +148,10 @@ class Watch:
         self.node = node
 
     def copy(self, tool: BaseTool | None) -> BaseTool | None:
-        """Return the tool with error handlers that note what they get, because no callback sees that."""
+        """Return a copy of the tool whose error handlers also set ``self.error``, or the tool itself if it has none.
+
+        LangChain calls no callback for an error that such a handler has turned into text.
+        """
         settings = {name: getattr(tool, name, None) for name in HANDLERS}
         handlers = {name: self._make_error_handler(name, setting) for name, setting in settings.items() if setting}
         return tool.model_copy(update=handlers) if tool and handlers else tool
@@ -154,9 +161,12 @@ class Watch:
 
         def handle(error: Exception) -> Any:
             self.error = _unwrap(error)
-            if setting is True:  # LangChain's default reply
-                return error.args[0] if isinstance(error, ToolException) and error.args else HANDLERS[name]
-            return setting(error) if callable(setting) else setting
+            if setting is not True:
+                return setting(error) if callable(setting) else setting
+            # True selects LangChain's default reply.
+            if isinstance(error, ToolException) and error.args:
+                return error.args[0]
+            return HANDLERS[name]
 
         return handle
 
@@ -183,9 +193,12 @@ class _Observer(BaseCallbackHandler):
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         """Pass the error of a graph, or the interrupt of one of its nodes, to the graph's loop."""
         chain = _chains.pop(run_id, None)
-        if chain and not chain.loop and isinstance(error, GraphInterrupt):  # The graph will end without an error.
+        if chain is None:
+            return
+        if chain.loop is None and isinstance(error, GraphInterrupt):
+            # Only the node reports an interrupt. Its graph, which has the loop, will end without an error.
             chain = _chains.get(chain.parent)
-        if not (chain and chain.loop):
+        if chain is None or chain.loop is None:
             return
         if isinstance(error, ParentCommand):  # A handoff is a normal end.
             run_blocking(chain.loop.finish(IN_THREAD))
@@ -194,9 +207,12 @@ class _Observer(BaseCallbackHandler):
             chain.loop.fail(error)
 
     def on_llm_error(self, error: BaseException, **_: Any) -> None:
-        """Stop the loop if Tenure has rejected a turn's request. Only the watch of a tool has a call ID."""
+        """Stop the loop if Tenure has rejected a turn's request."""
         watch = _watch.get()
-        if watch and watch.call_id is None and find_stop(error) is not None:
+        if watch is None:
+            return
+        is_model_turn = watch.call_id is None  # Otherwise a tool has made the request.
+        if is_model_turn and find_stop(error) is not None:
             let_stop_pass(error)
             watch.loop.fail(error)
 

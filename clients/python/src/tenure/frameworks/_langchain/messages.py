@@ -15,9 +15,13 @@ MESSAGE = "$message"
 
 
 def list_user_contents(messages: Sequence[BaseMessage]) -> list[object]:
-    """Return what the user has written. Omit summaries and the IDs of blocks, which are new in every attempt."""
-    written = (each for each in messages if each.type == "human" and "lc_source" not in each.additional_kwargs)
-    return [[block | {"id": None} for block in each.content_blocks] for each in written]
+    """Return the content of the user's messages, without the parts that are new in every attempt."""
+    contents: list[object] = []
+    for message in messages:
+        # "lc_source" marks a message that LangChain has added, such as a summary.
+        if message.type == "human" and "lc_source" not in message.additional_kwargs:
+            contents.append([block | {"id": None} for block in message.content_blocks])
+    return contents
 
 
 def store(value: Any, conversation: Sequence[BaseMessage] = ()) -> Any:
@@ -30,9 +34,9 @@ def restore(value: Any, conversation: Sequence[BaseMessage] = ()) -> Any:
 
 
 def _store_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
-    """Return a message's position in the conversation, if it has one, and its fields unless they are unchanged."""
+    """Return a message as data: its position in the conversation or None, and its fields if it is new or changed."""
     if not isinstance(value, BaseMessage):
-        return DESCEND
+        return DESCEND  # `replace_parts` then looks for messages inside the value.
     at = _find_position(value, conversation)
     if at is not None and conversation[at] == value:
         return {MESSAGE: at, "fields": None}

@@ -29,9 +29,9 @@ async def describe_prompt(loop: Loop, driver: Driver, request: Any, agent: Any, 
     config = get_config()
     system = str(request.system_prompt or "")
     thread = str(config["configurable"].get("thread_id", ""))
-    # A checkpointer may have stored the same message in an earlier attempt.
+    # Drop duplicates, because a checkpointer may have stored the same message in an earlier attempt.
     instructions = "\n".join(dict.fromkeys(each.text for each in request.messages if _is_instruction(each)))
-    # Release 0.4.0 has ignored system messages.
+    # Release 0.4.0 left system messages out of the prompt. Do the same to continue a loop that it has recorded.
     if instructions and await loop.is_recorded_without_input(driver, Prompt(f"{system} {thread}")):
         instructions = ""
 
@@ -54,7 +54,7 @@ def _is_instruction(message: Any) -> bool:
 
 
 def _find_constant(agent: Any) -> str:
-    """Return the prompt that `create_agent` got, which no public interface has.
+    """Return the system prompt that was passed to `create_agent`. Only the closure of the model's node has it.
 
     Return "" if the prompt cannot be found. A model call's whole prompt then counts as input.
     """

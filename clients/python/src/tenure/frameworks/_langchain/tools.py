@@ -63,9 +63,13 @@ def _is_known_safe(tool: Any, function: Any, arguments: dict[str, Any]) -> bool:
 
 
 def _has_middleware(agent: object) -> bool:
+    """Return whether a compiled graph has TenureMiddleware, which adds this channel."""
     return "tenure_marker" in getattr(agent, "channels", ())
 
 
 def _module_of(function: object) -> str:
-    """Return the module of a function's code. A user's wrapper copies ``__module__``, but may act."""
+    """Return the name of the module that defines a function's code.
+
+    ``__module__`` would not do: a user's wrapper copies it from a safe built-in tool, but may have effects of its own.
+    """
     return str(getattr(function, "__globals__", {}).get("__name__"))

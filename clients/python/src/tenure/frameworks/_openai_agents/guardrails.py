@@ -29,7 +29,7 @@ class Guardrails(list[Any]):
         self._failure: Exception | None = None
 
     def __bool__(self) -> bool:
-        return True  # The SDK replaces an empty list.
+        return True  # The SDK would replace a falsy list with a plain one, and `__radd__` would not be called.
 
     def __radd__(self, of_agent: list[Any]) -> list[Any]:
         return [self._watch(each) for each in (*of_agent, *self)]
@@ -39,6 +39,7 @@ class Guardrails(list[Any]):
         for end in self._ends:
             await end.wait()
         if self._failure is not None:
+            # The SDK normally cancels this task during the wait, and raises its own error.
             await asyncio.sleep(CANCEL_WAIT_S)
             raise self._failure
 

@@ -16,6 +16,7 @@ def find_inner_agent(tool: Any) -> Any:
     agent = getattr(tool, "_agent_instance", None)
     if agent is None:
         return None
+    # Find the ``run_config`` that was passed to ``as_tool()``. Versions of the SDK keep it in different places.
     try:
         if hasattr(tool, "_resolve_agent_tool_run_config"):
             own_config = tool._resolve_agent_tool_run_config(None)
@@ -42,10 +43,13 @@ def list_mcp_servers(tool: Any, agent: Any) -> list[Any]:
         return []
     if (server := _dereference(tool, "_mcp_server_ref")) is not None:
         return [server]
+    # The tool has no reference to its server. Go by the server's name, and if none matches, it may be any of them.
     name = get_function_tool_origin(tool).mcp_server_name
-    return [each for each in agent.mcp_servers if each.name == name] or list(agent.mcp_servers)
+    with_same_name = [each for each in agent.mcp_servers if each.name == name]
+    return with_same_name or list(agent.mcp_servers)
 
 
 def _dereference(owner: object, name: str) -> Any:
+    """Return the target of the weak reference in an attribute, or None."""
     reference = getattr(owner, name, None)
     return reference() if callable(reference) else None

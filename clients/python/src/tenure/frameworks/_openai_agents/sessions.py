@@ -26,9 +26,11 @@ __all__ = ["RecordedSession"]
 
 
 def _can_be_recorded(session: Any) -> bool:
+    """Return whether the SDK would use a session only through the plain methods that `RecordedSession` has."""
     if isinstance(session, agents.OpenAIConversationsSession) or hasattr(session, "run_compaction"):
         return False
-    return "wrapper" not in inspect.signature(session.get_items).parameters
+    needs_run_context = "wrapper" in inspect.signature(session.get_items).parameters
+    return not needs_run_context
 
 
 class RecordedSession:
@@ -61,7 +63,8 @@ class RecordedSession:
         return items
 
     async def add_items(self, items: list[Any]) -> None:
-        await self._write("add_items", [each.get("role") or each.get("type") for each in items], items)
+        roles = [each.get("role") or each.get("type") for each in items]
+        await self._write("add_items", roles, items)
         if self._history is not None:
             self._history += items
 
@@ -99,7 +102,7 @@ class RecordedSession:
 
         ``shown`` stands for its arguments. Equal calls are numbered.
         """
-        if not self._calls:
+        if not self._calls:  # This is the loop's first call, so the loop needs its prompt now.
             await self._loop.enter(IN_LOOP, await self._preview())
         which = f"{method} {shown}"
         self._calls[which] += 1

@@ -24,18 +24,22 @@ def read_prompt(agent: ai.Agent, is_agent_new: bool, messages: list[ai.ModelMess
     """Return a turn's prompt. Its built part is the text that remains after removing the agent's constant texts."""
     texts = [*list_contents(messages, ai.SystemPromptPart), getattr(messages[-1], "instructions", None)]
     text = "\n".join(filter(None, texts))
+
+    # Remove the longest constants first, and only as whole lines, so that none is cut out of another text.
     built = f"\n{text}\n"
     for constant in sorted(_find_constants(agent), key=len, reverse=True):
         # Instructions are stripped, and system prompts are not.
         lines = f"\n{constant}\n" if constant in texts else f"\n{constant.strip()}\n"
         built = built.replace(lines, "\n", 1)
-    return Prompt(text, "\n".join(filter(None, built.splitlines())), is_agent_new)
+    built_lines = [line for line in built.splitlines() if line]
+    return Prompt(text, "\n".join(built_lines), is_agent_new)
 
 
 def _find_constants(agent: ai.Agent) -> Iterator[str]:
     """Yield the system prompts and instructions that the agent has as plain text, and not as functions."""
     for name in CONSTANTS:
         for each in getattr(agent, name, None) or ():
+            # An entry is a text or a function, which pydantic-ai may have wrapped in up to two objects.
             instruction = getattr(each, "instruction", each)
             text = getattr(instruction, "content", instruction)
             if isinstance(text, str):

@@ -12,7 +12,8 @@ __all__ = ["find_capability_state"]
 
 
 def find_capability_state(ctx: ai.RunContext) -> dict[str, object]:
-    """Return the present call's copies, by names that are equal in every attempt."""
+    """Return this tool call's copies of the capabilities' state, by names that are equal in every attempt."""
+    # A capability declares its state in class attributes of this type. In versions without it, () matches nothing.
     declaration = getattr(capabilities, "CapabilityState", ())
     found = {}
     for capability in ctx.capabilities.values():

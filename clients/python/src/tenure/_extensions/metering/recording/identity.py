@@ -64,9 +64,9 @@ def _objects(value: object) -> Iterator[dict[str, Any]]:
 
 
 def _number_ids(parts: list[dict[str, Any]], numbers: dict[str, int]) -> None:
-    """Replace each ID by its rank, which still shows which result belongs to which tool call."""
+    """Replace generated IDs by 0, 1, 2 and so on, in place. A tool call and its result still share one number."""
     for part in parts:
-        # In a part without content, the ID refers to stored content, so it must still count.
+        # A part without content keeps its ID, because only the ID identifies what the provider has stored for it.
         has_content = part.get("type") != "reasoning" and any(key in part for key in CONTENT_KEYS)
         for key in ID_KEYS:
             if has_content and isinstance(part.get(key), str):

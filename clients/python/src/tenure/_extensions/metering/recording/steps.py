@@ -76,7 +76,10 @@ class RequestStep:
         self._is_reached = False
 
     async def begin(self, driver: Driver, send: Callable[[], Coroutine[Any, Any, Stored | None]]) -> Stored | None:
-        """Return the stored response, or what ``send`` returns. That is None if `save` or `fail` will follow."""
+        """Replay the request's stored response, or call ``send`` and store its result.
+
+        Return None for a stream or a background response that has only begun. The caller later calls `save` or `fail`.
+        """
         run = self.run
         self._group = await self._choose_group(driver)
         self._turn = await Turn(run, self._group, is_decorated=True).enter(driver)
@@ -87,11 +90,12 @@ class RequestStep:
 
         async def perform() -> Stored | None:
             nonlocal was_sent
-            # A framework may have caught a tool's hold, and would pay the model to look for a way around it.
+            # An effect is in doubt, but a framework has caught that error. Do not pay the model to work around it.
             stop = run.root.rejection
             if isinstance(stop, errors.RecordUnknown):
                 raise stop
-            await run.replay.save(driver)  # After a crash, only the journal shows that a request has changed.
+            # Save the journal first. After a crash, the next attempt needs it to notice that a request has changed.
+            await run.replay.save(driver)
             was_sent = True
             result = await send()
             entry.answered = True
@@ -101,7 +105,7 @@ class RequestStep:
         step = Step(run, call, bind_work(driver, perform), keeps=lambda result: result is not None)
         step.kind = job_pb2.CALL_KIND_MODEL
         step.turn = self._turn
-        # A stream outlasts its step, so the step only borrows the entry that people see.
+        # The entry in the call log is started here and not by the step, because a stream continues after its step.
         self.shown = run.calls.start(step.kind, NAME, self._detail)
         self.shown.is_wrapper = True
         try:
@@ -151,7 +155,10 @@ class RequestStep:
     # ---- dates -----------------------------------------------------------------------------------------------------
 
     async def _choose_group(self, driver: Driver) -> str:
-        """Return the start of the key. A date counts only where it tells two requests of the handler apart."""
+        """Return the request's group, with or without the dates of its system prompt.
+
+        The dates are included only if the handler makes the same request with several dates.
+        """
         digest = self.identity.digest
         dates = self.identity.dates
         undated = self.run.key(f"request-{digest}")
@@ -164,7 +171,8 @@ class RequestStep:
 
         # Requests may arrive in another order in a replay, so the stored steps overrule which one is first.
         dated_step = await self._peek(driver, dated)
-        if dated_step.saved_ms:
+        was_stored_with_dates = bool(dated_step.saved_ms)
+        if was_stored_with_dates:
             return dated
         if is_first:
             return undated
@@ -186,7 +194,10 @@ class RequestStep:
         await self._fact(self.key, self._detail, stored).run(driver)
 
     async def end_stream(self, driver: Driver, stored: Stored | None) -> None:
-        """Save a stream unless it is a replay, and wait until the caller may see its end."""
+        """Journal the end of a stream, so that concurrent streams end in the same order in every attempt.
+
+        ``stored`` is the live stream to save, or None for a replayed stream.
+        """
 
         async def save() -> None:
             if stored is not None:
@@ -198,7 +209,7 @@ class RequestStep:
             await turn.run(driver, call, save)
 
     def fail(self, error: BaseException | str) -> None:
-        """Let the caller's next try take the place of a response that has failed after it began."""
+        """Record that a stream or a background response has failed. A retry of the request then gets the same key."""
         with self.run.replay.lock:
             self._turn.entry.outcome = Outcome.ERROR
             self.run.replay.journal.amend(self._turn.entry)

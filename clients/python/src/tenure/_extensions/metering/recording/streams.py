@@ -56,13 +56,15 @@ class LiveStream:
         passed = b""
         with account_of(step.run).around_call(step.key):  # The cost arrives with the last chunk.
             while not tape.is_over:
-                if passed:
+                if passed:  # More events will follow, so the caller can have these bytes now.
                     return passed
                 chunk = await self._receive()
                 if not chunk:
                     tape.reader.end()
                     break
                 passed = tape.feed(chunk)
+
+        # The stream has ended.
         self._stop_recording()
         if tape.is_success:
             await step.end_stream(self._driver, tape.pack(step.identity.dates))
@@ -92,7 +94,7 @@ class StoredStream:
         while self._parts:
             part = self._parts.popleft()
             if not self._parts:
-                await self._step.end_stream(self._driver, None)
+                await self._step.end_stream(self._driver, stored=None)
             if part:
                 return part
         return b""

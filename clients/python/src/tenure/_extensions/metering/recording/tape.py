@@ -42,7 +42,10 @@ class Tape:
         return tape
 
     def feed(self, chunk: bytes) -> bytes:
-        """Return the bytes that may pass. The end of the answer is withheld, because the caller acts on it at once."""
+        """Record a chunk, and return the bytes that the caller may have now.
+
+        The end of the answer is withheld until the response is stored, because the caller acts on that end at once.
+        """
         self.reader.feed(chunk)
         self._compressed += self._compressor.compress(chunk)
         if self._has_ended:

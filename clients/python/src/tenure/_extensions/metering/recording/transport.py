@@ -63,7 +63,7 @@ class Recording:
                 known = memory_of(run).background.get(self._url) if is_fetch else None
                 if isinstance(known, RequestStep):  # The response is still pending.
                     return await self._poll(known)
-                if known:
+                if known:  # The response has ended, and is stored.
                     return self._rebuild(known)
         return await await_if_needed(self._send(request))
 
@@ -115,6 +115,8 @@ class Recording:
         can_be_polled = tape.is_pending and bool(response_id)
         if not can_be_polled:
             raise RequestFailed("the response is an error" if tape.has_failed else "the response is incomplete")
+
+        # The provider works in the background. Keep the response's ID, so that `_poll` stores the result.
         if resumed is None:
             await step.save_ticket(self._driver, response_id)
         step.memory.background[f"{self._url}/{response_id}"] = step
@@ -144,22 +146,26 @@ class Recording:
 
     async def _poll(self, step: RequestStep) -> Any:
         """Fetch a pending background response. If it has ended, store it or fail the step that has started it."""
-        # Polls can overlap. Only the one that pops the step from this dict fails it.
-        background = step.memory.background
         try:
             with account_of(step.run).around_call(step.key):
                 tape = await self._fetch(self._request)
         except RequestFailed as error:
-            if self._response.status_code in EXPIRED and background.pop(self._url, False):
-                step.fail(str(error))
+            if self._response.status_code in EXPIRED:
+                self._fail_once(step, str(error))
             return self._response
         if tape.is_success:
-            stored = tape.pack(step.identity.dates, self._url.rpartition("/")[2])
+            response_id = self._url.rpartition("/")[2]
+            stored = tape.pack(step.identity.dates, response_id)
             await step.save(self._driver, stored)
-            background[self._url] = stored
-        elif tape.has_failed and background.pop(self._url, False):
-            step.fail("the background response has failed")
+            step.memory.background[self._url] = stored
+        elif tape.has_failed:
+            self._fail_once(step, "the background response has failed")
         return self._response
+
+    def _fail_once(self, step: RequestStep, why: str) -> None:
+        """Forget a background response and fail its step, unless an overlapping poll has already done so."""
+        if step.memory.background.pop(self._url, None) is not None:
+            step.fail(why)
 
     # ---- the HTTP library --------------------------------------------------------------------------------------------
 
@@ -176,7 +182,7 @@ class Recording:
             body = await self._read(self._response)
         finally:
             await close_response(self._driver, self._response)
-        # The client measures `elapsed` only for a response that it reads itself.
+        # Return an unread copy to httpx, which sets `elapsed` only on a response that it reads itself.
         self._response = self._with_body(self._library.ByteStream(body))
         return Tape.of(self._response.headers, body)
 
