@@ -120,19 +120,22 @@ class Calls(grpc.GenericRpcHandler):
                 self._voters.request_check()
             await rejections.abort(context, error)
         except asyncio.CancelledError:
-            # Either this task was cancelled, or only the call was, because the relay closed its voter's connection.
             task = asyncio.current_task()
-            if task is None or task.cancelling():
+            is_task_cancelled = task is None or task.cancelling()
+            if is_task_cancelled:
                 raise
+            # Only the forwarded call was cancelled, because the relay closed the connection to that voter.
             # Send no error details, so the client treats the outcome as unknown, as after a broken connection.
             await context.abort(Code.UNAVAILABLE, "the relay switched to another voter during this call")
 
     def _record_unary(self, method: str, request: bytes, response: bytes) -> None:
         """Update the session's streams if this call changed its leases or runs (see ``_TRACKED_CALLS``)."""
-        if tracked := _TRACKED_CALLS.get(method.rpartition("/")[2]):
-            body, request_type, response_type = tracked
-            parsed_request = request_type.FromString(request)
-            parsed_response = response_type.FromString(response)
-            for stream in self.streams:
-                if stream.session == parsed_request.session_id:
-                    stream.conversation.record_success(body, parsed_request, parsed_response)
+        _, _, method_name = method.rpartition("/")
+        if method_name not in _TRACKED_CALLS:
+            return
+        body, request_type, response_type = _TRACKED_CALLS[method_name]
+        parsed_request = request_type.FromString(request)
+        parsed_response = response_type.FromString(response)
+        for stream in self.streams:
+            if stream.session == parsed_request.session_id:
+                stream.conversation.record_success(body, parsed_request, parsed_response)

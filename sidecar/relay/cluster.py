@@ -63,8 +63,11 @@ class KnownCluster:
             self._had_several_members |= len(status.members) > 1
 
     def describe_history(self) -> list[tuple[str, str]]:
-        """Return the metadata that stands in for the identity of a cluster that has none."""
-        if self.identity or not self._commit_index:
+        """Return call metadata by which a voter can tell that it is not in this relay's cluster (rule 2)."""
+        if self.identity:
+            return []  # The voter compares the identity instead.
+        has_seen_history = self._commit_index > 0
+        if not has_seen_history:
             return []
         metadata = [(RELAYED_COMMIT_INDEX, str(self._commit_index))]
         if self._had_several_members:
@@ -73,7 +76,10 @@ class KnownCluster:
 
 
 def _may_bootstrap(status: GetStatusResponse) -> bool:
-    """Return what ``Node.may_bootstrap`` returns on the voter, using only fields that release 0.2.0 reports too."""
+    """Return whether the voter has not joined a cluster yet, and so may still start a new one.
+
+    This mirrors ``Node.may_bootstrap``, using only the status fields that release 0.2.0 reports too.
+    """
     if status.ready:
         return False
     log_is_empty = status.last_index <= 1

@@ -71,14 +71,14 @@ class StreamState:
         self._acknowledged = 0
         # The newest keepalive, until it is acknowledged.
         self._keepalive: _PendingKeepalive | None = None
-        self._held: set[tuple[str, int]] = set()
+        self._leases: set[tuple[str, int]] = set()
         self._runs: set[str] = set()
         self._expires_s = 0.0
         self._in_jeopardy = False
-        # After a failover, ``_waiting`` holds the run assignments that the agent must not receive yet (rule 6). It is
-        # None at other times. ``_awaited`` is the id of the keepalive whose acknowledgement releases these assignments.
-        self._waiting: list[Push] | None = None
-        self._awaited: int | None = None
+        # After a failover, ``_held_back`` has the run assignments that the agent must not receive yet (rule 6). It is
+        # None at other times. The acknowledgement of the keepalive ``_awaited_id`` releases these assignments.
+        self._held_back: list[Push] | None = None
+        self._awaited_id: int | None = None
 
     # ---- Messages to the voter ----
 
@@ -128,14 +128,14 @@ class StreamState:
         attached = response.attached
         self._expires_s = sent_s + attached.session.ttl_ms / 1000
         if not failed_over:
-            self._held = {_lease_key(each.name, each.token) for each in attached.held}
+            self._leases = {_lease_key(each.name, each.token) for each in attached.held}
             # A run without a job name is listed only in short form. The voter pushes it in full later.
             self._runs = {run.run_id for run in attached.runs if run.job}
             return
 
         # Start holding new runs back (rule 6).
-        self._waiting = []
-        self._awaited = None
+        self._held_back = []
+        self._awaited_id = None
         pushes = [Push(switches=attached.switches), *self._reconcile_leases(attached), *self._reconcile_runs(attached)]
         if self._in_jeopardy:
             pushes.append(Push(safe=session_pb2.SessionSafe()))
@@ -148,14 +148,15 @@ class StreamState:
         """Record a voter's response, and modify it in place according to rules 2, 4 and 6."""
         for result in response.results:
             pending = self._pending.pop(result.id, None)
-            if pending is not None and result.HasField("error"):
+            if pending is None:
+                continue
+            if result.HasField("error"):
                 _handle_error(pending, result, response)
-            elif pending is not None and pending.body:
+            elif pending.body:
                 self.record_success(pending.body, pending.request, getattr(result, pending.body))
 
-        # ``_waiting`` is a list only while runs are held back after a failover.
-        if self._waiting is not None:
-            self._hold_runs_back(response, self._waiting)
+        if self._held_back is not None:
+            self._hold_runs_back(response, self._held_back)
         for push in response.pushes:
             self._record_push(push)
 
@@ -165,14 +166,15 @@ class StreamState:
                 self._keepalive = None
             if self._in_jeopardy:
                 # Any acknowledgement shows that a voter is renewing the session again.
-                self._record_push(response.pushes.add(safe=session_pb2.SessionSafe()))
+                safe_push = response.pushes.add(safe=session_pb2.SessionSafe())
+                self._record_push(safe_push)
 
     def record_success(self, body: str, request: Any, answer: Any) -> None:
         """Update the session's leases and runs after a successful stream operation or unary call."""
         if body == "acquire_lease":
-            self._held.add(_lease_key(request.name, answer.token))
+            self._leases.add(_lease_key(request.name, answer.token))
         elif body in _ENDS_LEASE:
-            self._held.discard(_lease_key(request.name, request.token))
+            self._leases.discard(_lease_key(request.name, request.token))
         elif body in _ENDS_RUN:
             self._runs.discard(request.run_id)
 
@@ -184,56 +186,68 @@ class StreamState:
         remaining_ms = max(0, int((self._expires_s - now_s) * 1000))
         return Push(jeopardy=session_pb2.SessionJeopardy(remaining_ms=remaining_ms, cause=cause))
 
-    def _hold_runs_back(self, response: ConnectResponse, waiting: list[Push]) -> None:
-        """Move run assignments from ``response`` to ``_waiting``, or release them all into it (rule 6)."""
-        pushes = [*waiting, *response.pushes]
-        # At the new voter's first acknowledgement, start waiting for the newest keepalive sent so far.
-        if self._awaited is None and self._keepalive is not None and response.keep_alive_acks:
-            self._awaited = self._keepalive.id
-        awaited_id = self._awaited or 0
-        is_confirmed = self._keepalive is None or any(ack.id >= awaited_id for ack in response.keep_alive_acks)
+    def _hold_runs_back(self, response: ConnectResponse, held_back: list[Push]) -> None:
+        """Take the run assignments out of ``response``. If the wait is over, add the earlier ones instead (rule 6)."""
+        pushes = [*held_back, *response.pushes]
+        is_confirmed = self._track_awaited_keepalive(response)
         # If a run was interrupted or lost, release the held run assignments now. The agent must get that notice without
         # delay, and must get the run's assignment first.
         is_urgent = any(push.WhichOneof("kind") in ("run_interrupted", "run_lost") for push in pushes)
         if is_confirmed or is_urgent or sum(push.ByteSize() for push in pushes) > WAITING_BYTES_MAX:
-            self._waiting = None
+            self._held_back = None
         else:
-            self._waiting, pushes = _split_off_assignments(pushes)
+            self._held_back, pushes = _split_off_assignments(pushes)
         response.ClearField("pushes")
         response.pushes.extend(pushes)
 
+    def _track_awaited_keepalive(self, response: ConnectResponse) -> bool:
+        """Return whether the keepalives that the agent sent during the outage are now acknowledged."""
+        if self._keepalive is None:
+            return True  # No keepalive is pending.
+        if not response.keep_alive_acks:
+            return False
+        if self._awaited_id is None:
+            # This is the new voter's first acknowledgement. Wait for the newest keepalive sent so far.
+            self._awaited_id = self._keepalive.id
+        newest_acknowledged_id = max(ack.id for ack in response.keep_alive_acks)
+        return newest_acknowledged_id >= self._awaited_id
+
     def _record_push(self, push: Push) -> None:
         """Track the leases, runs and jeopardy that the agent learns of through ``push``."""
-        match kind := push.WhichOneof("kind"):
+        match push.WhichOneof("kind"):
             case "granted":
-                self._held.add(_lease_key(push.granted.name, push.granted.token))
+                self._leases.add(_lease_key(push.granted.name, push.granted.token))
             case "lease_lost":
-                self._held.discard(_lease_key(push.lease_lost.name, push.lease_lost.token))
+                self._leases.discard(_lease_key(push.lease_lost.name, push.lease_lost.token))
             case "run_assigned":
                 self._runs.add(push.run_assigned.run.run_id)
             case "run_lost":
                 self._runs.discard(push.run_lost.run_id)
-            case "jeopardy" | "safe":
-                self._in_jeopardy = kind == "jeopardy"
+            case "jeopardy":
+                self._in_jeopardy = True
+            case "safe":
+                self._in_jeopardy = False
 
     def _reconcile_leases(self, attached: Attached) -> Iterator[Push]:
         """Yield a push for each lease that the session lost or gained during the failover (rules 3 and 4)."""
         held_now = {_lease_key(each.name, each.token): each for each in attached.held}
         ending = {_lease_key(each.request.name, each.request.token): each for each in self._pending_with(*_ENDS_LEASE)}
-        # A lease that is being acquired has no fencing token yet, so its key uses 0.
-        acquiring = {_lease_key(each.request.name, 0) for each in self._pending_with("acquire_lease")}
+        acquiring = {unicodedata.normalize("NFC", each.request.name) for each in self._pending_with("acquire_lease")}
+
         # The voter does not report why a lease is gone. Assume a kill if a switch covers more than one job.
         killed = any(
             each.mode == switch_pb2.SWITCH_MODE_KILL and each.scope != switch_pb2.SWITCH_SCOPE_JOB
             for each in attached.switches.switches
         )
-        # Only a complete list proves that a lease which it lacks is lost.
-        missing = sorted(self._held - held_now.keys()) if attached.held_complete else []
+        # If the voter has truncated its list, an unlisted lease may still be held.
+        missing = sorted(self._leases - held_now.keys()) if attached.held_complete else []
         for name, token in missing:
             lost = session_pb2.LeaseLost(name=name, token=token, cause="killed" if killed else "lost")
             yield from _report_or_defer_loss(Push(lease_lost=lost), ending.get((name, token)))
+
         for (name, token), lease in held_now.items():
-            if (name, token) not in self._held and (name, 0) not in acquiring:
+            is_new = (name, token) not in self._leases
+            if is_new and name not in acquiring:
                 yield Push(granted=lease)
 
     def _reconcile_runs(self, attached: Attached) -> Iterator[Push]:
@@ -271,7 +285,10 @@ def _shorten_timeout(operation: Operation, waited_s: float) -> None:
 
 
 def _report_or_defer_loss(loss: Push, ending: _PendingOperation | None) -> Iterator[Push]:
-    """Yield ``loss``, unless an operation is ending that lease or run. Then keep it in case that fails (rule 4)."""
+    """Yield the push ``loss``, unless the pending operation ``ending`` already ends that lease or run.
+
+    The push is then stored with the operation, and is sent only if the operation fails (rule 4).
+    """
     if ending is None:
         yield loss
     else:
@@ -295,13 +312,14 @@ def _split_off_assignments(pushes: list[Push]) -> tuple[list[Push], list[Push]]:
 
 
 def _handle_error(pending: _PendingOperation, result: session_pb2.OperationResult, response: ConnectResponse) -> None:
-    """Adjust the response to a failed operation: add a deferred loss (rule 4), or OUTCOME_UNKNOWN (rule 2)."""
-    error = result.error
+    """Adjust ``response`` for an operation that the voter has rejected."""
     if pending.loss is not None:
+        # The operation did not end its lease or run, so the agent must learn of the loss after all (rule 4).
         response.pushes.append(pending.loss)
-    # These errors show only that this copy of the operation failed, so a copy sent to the previous voter may still have
-    # taken effect. SESSION_NOT_FOUND is one of them, because the cluster discards a session's results when the session
-    # ends.
+
+    error = result.error
+    # Rule 2: after these errors, the copy of the operation that went to the previous voter may still have taken effect.
+    # That includes SESSION_NOT_FOUND, because the cluster discards a session's results when the session ends.
     only_about_this_copy = error.code in _RETRYABLE_CODES or error.detail.reason == "SESSION_NOT_FOUND"
     only_reads = pending.body.startswith(("get_", "check_"))
     if pending.resent and only_about_this_copy and not only_reads:

@@ -45,7 +45,7 @@ class Identity:
         certificate, key, ca = self._files.values()
         uris = [uri for uri in client_uris(certificate, key, ca) if uri.startswith("tenure:")]
         # Agents may be able to read the relay's key, so the certificate must grant no more than the agent role.
-        found = _AGENT_URI.fullmatch(" ".join(uris))
+        found = _AGENT_URI.fullmatch(uris[0]) if len(uris) == 1 else None
         named_cluster, named_tenant = found.group(1, 2) if found else ("", "")
         # An empty value accepts any name. A renewed certificate may change the cluster, but never the tenant.
         cluster_fits = self._configured_cluster_id in ("", named_cluster)

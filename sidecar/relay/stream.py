@@ -76,9 +76,9 @@ class RelayedStream:
         self._voters = voters
         self._context = context
         self._first = first
-        self._agreed = disconnects.agreed_to_grace(first.attach, socket_id)
+        self._has_agreed_to_grace = disconnects.agreed_to_grace(first.attach, socket_id)
         # True once the agent is known to use this stream: it opens its session here, or sends a further request.
-        self._adopted = not first.attach.session_id
+        self._is_in_use = not first.attach.session_id
         if first.HasField("attach"):
             first.attach.ClearField("socket_id")  # An older voter would report the field as ignored.
         if first.attach.HasField("open") and not first.attach.open.request_id:
@@ -126,12 +126,8 @@ class RelayedStream:
 
         If rule 2 allows it, first close the stream to the voter gracefully, which shortens the session.
         """
-        silent = self._now() - self._last_request_s > SILENCE_MAX_S
-        # ``_agreed``: the agent accepts the shorter deadline. ``_adopted``: it has used this stream.
-        agent_expects_grace = self._agent_left and self._agreed and self._adopted
-        must_abort = self._stopping.is_set() or silent or self._to_voter.full()
-        if agent_expects_grace and self._attached and not must_abort:
-            self._to_voter.put_nowait(None)
+        if self._may_shorten_session():
+            self._to_voter.put_nowait(None)  # This makes ``_send`` close the sending side.
             # Unblock ``_deliver``, because nothing is written to the agent any more.
             self._delivered.set()
             await asyncio.wait([relaying], timeout=CLOSE_TIMEOUT_S)
@@ -139,6 +135,14 @@ class RelayedStream:
             task.cancel()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
         return [each for each in outcomes if isinstance(each, Exception)]
+
+    def _may_shorten_session(self) -> bool:
+        """Return whether the end of this stream may shorten the session to its grace period (rules 2 and 3)."""
+        was_silent = self._now() - self._last_request_s > SILENCE_MAX_S
+        if was_silent or self._stopping.is_set():
+            return False
+        can_notify_voter = self._attached and not self._to_voter.full()
+        return can_notify_voter and self._agent_left and self._has_agreed_to_grace and self._is_in_use
 
     def push(self, push: Push) -> None:
         if self.session:
@@ -153,7 +157,7 @@ class RelayedStream:
     async def _read_agent(self) -> None:
         while (request := await _read(self._context)) is not None:
             self._last_request_s = self._now()
-            self._adopted = True
+            self._is_in_use = True
             await self._to_voter.put((request, self._last_request_s))
         self._agent_left = True
 
@@ -164,14 +168,15 @@ class RelayedStream:
         while not self._agent_left:
             voter = await self._next_voter()
             try:
-                if await self._relay_through(voter):
+                has_ended_normally = await self._relay_through(voter)
+                if has_ended_normally:
                     return
             except grpc.aio.AioRpcError as error:
                 if error.code() is Code.UNAVAILABLE:
                     self._voters.request_check()
                 if self._is_final(error):
-                    # The session is gone. Notify the agent with a push, unless a voter has already sent one.
-                    if error.code() is Code.NOT_FOUND and not self._sent_session_lost:
+                    is_session_gone = error.code() is Code.NOT_FOUND
+                    if is_session_gone and not self._sent_session_lost:
                         self.push(Push(session_lost=session_pb2.SessionLost(cause="expired")))
                     raise
                 self._attached = False
@@ -181,7 +186,7 @@ class RelayedStream:
             self._attached = False
 
     async def _next_voter(self) -> Voter:
-        """Wait for a voter. Only an agent that is not attached yet gets an error if there is none."""
+        """Wait for a voter. If the agent has no session yet, raise ApiError after VOTER_WAIT_S."""
         if self._voters.current is None:
             self.warn("no voter is reachable")
         try:
@@ -194,23 +199,25 @@ class RelayedStream:
     def _is_final(self, error: grpc.aio.AioRpcError) -> bool:
         """Return True if ``error`` must end the agent's stream, or False if the relay should attach again."""
         if not self.session:
-            # The agent is not attached yet, so pass on a voter's rejection. A connection failure has no details.
-            return bool(details_of(error)) or error.code() is Code.RESOURCE_EXHAUSTED
-        if self._attached and error.code() is Code.ABORTED and self._attaches_in_doubt:
+            # The agent is not attached yet. Pass on a voter's rejection, but retry after a connection failure.
+            is_voters_rejection = bool(details_of(error))
+            return is_voters_rejection or error.code() is Code.RESOURCE_EXHAUSTED
+        was_taken_over = self._attached and error.code() is Code.ABORTED
+        if was_taken_over and self._attaches_in_doubt:
+            # The other stream may be one of the relay's own abandoned attach requests (rule 5).
             self._attaches_in_doubt -= 1
-            # One of the relay's own abandoned attach requests may have taken over the session (rule 5). Attach again
-            # only if the agent numbers its streams. Otherwise the relay could take the session from a newer stream of
-            # the agent.
-            return not self._first.attach.generation
+            # Without a generation number, a new attach could take the session from a newer stream of the agent.
+            can_attach_safely = bool(self._first.attach.generation)
+            return not can_attach_safely
         if error.code() in _FINAL_CODES:
             return True
-        # After the attach, this code means that the voter has ended the stream, as it does for a slow reader. Before
-        # the attach, the voter is only busy.
+        # After the attach, RESOURCE_EXHAUSTED means that the voter has ended the stream, as it does for a slow reader.
+        # Before the attach, it means only that the voter is busy.
         return self._attached and error.code() is Code.RESOURCE_EXHAUSTED
 
     async def _relay_through(self, voter: Voter) -> bool:
         """Relay the stream through ``voter``. Return True if the voter ended it normally, or False on a failover."""
-        call = voter.call("stream_stream", CONNECT, None, None, self._context)
+        call = voter.call("stream_stream", CONNECT, request=None, timeout_s=None, agent_context=self._context)
         exchange = asyncio.create_task(self._exchange(call))
         try:
             # ``voter.left`` completes when the relay switches away from this voter.
@@ -249,7 +256,7 @@ class RelayedStream:
         self.session = response.attached.session.session_id
         self._attached = True
         self._first.attach.session_id = self.session
-        response.attached.disconnect_rule = disconnects.rule_of(self._agreed)
+        response.attached.disconnect_rule = disconnects.rule_of(self._has_agreed_to_grace)
         self.conversation.record_attach(response, sent_s, failed_over=failed_over)
 
     def _backlog(self) -> list[ConnectRequest]:

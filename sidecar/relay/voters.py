@@ -94,10 +94,11 @@ class Voter:
             metadata = [(key, value) for key, value in received if key == "authorization"]
         metadata += [(RELAYED_TENANT, self._identity.tenant), (RELAY_CHECKS_SOCKET, "1")]
         if agent_context is not None and self.cluster.identity:
-            # Let a voter of another cluster reject the agent's call. The relay's own checks need its response.
+            # This makes a voter of another cluster reject the agent's call. The relay's own status checks omit it,
+            # because they need a response even from such a voter.
             metadata.append((RELAYED_CLUSTER, self.cluster.identity))
         metadata += self.cluster.describe_history()
-        # Release 0.1.0 cannot serve a relay safely. It does not know the prefixed names, so it rejects the call.
+        # The prefix RELAYED makes a voter of release 0.1.0 reject the call. That release cannot serve a relay safely.
         start_call = getattr(self._channel, kind)(f"/{RELAYED}{method[1:]}")
         call = start_call(request, timeout=timeout_s, metadata=metadata)
         self._calls.add(call)
@@ -156,8 +157,16 @@ def _is_mismatch(error: grpc.aio.AioRpcError) -> bool:
     """Return whether GetStatus failed because of a certificate, or because the voter rejected the relay's history."""
     if error.code() is not Code.UNAVAILABLE:
         return error.code() in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
+    if details_of(error):
+        return True  # Only the voter's own rejection has details.
     # gRPC reports a failed TLS handshake like a refused connection. Only the text differs.
-    return bool(details_of(error)) or "CERTIFICATE_VERIFY_FAILED" in (error.details() or "")
+    return "CERTIFICATE_VERIFY_FAILED" in (error.details() or "")
+
+
+def _timeout_for_last_probes(probed: Sequence[Voter]) -> float | None:
+    """Limit the wait once any voter has responded. Otherwise a silent voter would delay the next search."""
+    has_response = any(each.status is not None for each in probed)
+    return CHECK_TIMEOUT_S if has_response else None
 
 
 class Voters:
@@ -282,24 +291,19 @@ class Voters:
             # Each pass starts one more probe while the earlier ones continue, so a silent voter delays it only briefly.
             while addresses or probes:
                 if addresses:
-                    if current and not probed:
-                        probed.append(current)
-                    else:
-                        probed.append(Voter(addresses.pop(0), self._identity))
-                    probes.add(asyncio.create_task(probed[-1].probe()))
-                timeout_s: float | None = None
-                if addresses:
-                    timeout_s = PROBE_INTERVAL_S
-                elif any(each.status is not None for each in probed):
-                    # Once any voter has responded, wait at most CHECK_TIMEOUT_S for the remaining probes. Otherwise a
-                    # silent voter would delay the next search.
-                    timeout_s = CHECK_TIMEOUT_S
+                    is_first_probe = not probed
+                    voter = current if current and is_first_probe else Voter(addresses.pop(0), self._identity)
+                    probed.append(voter)
+                    probes.add(asyncio.create_task(voter.probe()))
+                timeout_s = PROBE_INTERVAL_S if addresses else _timeout_for_last_probes(probed)
                 done, probes = await asyncio.wait(probes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-                if ready := [task.result() for task in done if not task.result().trouble]:
+                finished = [task.result() for task in done]
+                ready = [each for each in finished if not each.trouble]
+                if ready:
                     # Prefer the voter that was probed first, which keeps the current connection if it is ready.
                     return min(ready, key=probed.index)
                 if not done and not addresses:
-                    break
+                    break  # The last probes have timed out.
             return None
         finally:
             for task in probes:
@@ -310,9 +314,11 @@ class Voters:
         addresses = random.sample(self._join, len(self._join))
         learned = random.sample(self._peer_addresses, len(self._peer_addresses))
         addresses += [each for each in learned if each not in addresses]
-        # False sorts first, so this only moves the current address to the end.
-        addresses.sort(key=lambda each: current is not None and each == current.address)
-        return addresses
+        if current is None:
+            return addresses
+        # Try the current voter's address last.
+        others = [each for each in addresses if each != current.address]
+        return others + [each for each in addresses if each == current.address]
 
     def _switch_to(self, voter: Voter | None) -> None:
         """Make ``voter`` the current voter. If it replaces another one, the streams on that one fail over."""
@@ -328,7 +334,8 @@ class Voters:
             return
         self._available.set()
         if voter is not previous:
-            self._checks = itertools.count()  # Fetch the status again soon, because a new cluster has no identity yet.
+            # Restart at 0, so that the next check fetches the status. A new cluster may have its identity by then.
+            self._checks = itertools.count(0)
             log.info("forwarding calls to a voter", voter=voter.status.node_id, address=voter.address)
         self._learn(voter, voter.status)
 
@@ -342,6 +349,7 @@ class Voters:
             return  # A voter that is not ready may have an outdated list of peers.
         own, _, port = address.rpartition(":")
         hosts = {own, *(peer.address.rpartition(":")[0] for peer in status.peers if peer.address)}
-        plaintext = self._identity.credentials is None
+        has_tls = self._identity.credentials is not None
         # Without TLS, nothing verifies a learned address, so only loopback is allowed.
-        self._peer_addresses = [f"{host}:{port}" for host in hosts if not plaintext or is_loopback(host.strip("[]"))]
+        allowed_hosts = [host for host in hosts if has_tls or is_loopback(host.strip("[]"))]
+        self._peer_addresses = [f"{host}:{port}" for host in allowed_hosts]

@@ -122,9 +122,10 @@ class Assembly:
         guard.start()
 
     def _use_contacts(self, contacts: Contacts) -> None:
-        """Give the transport its peers. Once a roster is committed, stop checking the voters in the settings."""
+        """Give the transport the current addresses of the peers."""
         self.transport.set_contacts(contacts, {peer: split_address(at) for peer, at in contacts.addresses.items()})
         if contacts.committed_index:
+            # The log now defines the members, so the store stops comparing its voters with those in the settings.
             self.store.set_voters_replicated()
 
     def _listen(self) -> None:
@@ -142,9 +143,10 @@ class Assembly:
         self.peer_port = self.transport.open()
 
     def _listen_alone(self) -> None:
-        """Open the peer port of a node that knows no other member, in case it has lost the record of them.
+        """Open the peer port although this node knows no other member.
 
-        Raise TransportError if the node would otherwise bootstrap without having listened.
+        The node may have lost its disk. Its former peers must then be able to reach it before it bootstraps a second
+        cluster. So a failure raises TransportError if the node has TLS and may bootstrap, and is otherwise logged.
         """
         settings = self.settings
         may_bootstrap = not self.node.status().voter
@@ -159,7 +161,7 @@ class Assembly:
             log.warning("other members cannot connect to this node", error=str(error))
 
     def _prepare_for_peer(self, address: str) -> str:
-        """Open the peer port for a new member at ``address``. Return why it could not connect, or ""."""
+        """Open the peer port for a new member at ``address``. Return why that is impossible, or ""."""
         if self.settings.peers_plaintext and not is_loopback(split_address(address)[0]):
             return f"the nodes use plaintext, and {address} is not a loopback address. Enable TLS first"
         try:

@@ -81,7 +81,8 @@ class BudgetMetrics(Collector):
         approvals = GaugeMetricFamily("tenure_job_approvals", "open approval requests", labels=JOB_LABELS)
         for job in jobs_with_series(machine, self._jobs_max):
             labels = (job.tenant, job.name, job.spec.owner)
-            if (cost := budget_views.job_cost(machine, job)) is not None:
+            cost = budget_views.job_cost(machine, job)
+            if cost is not None:
                 history = machine.estimates.history((job.tenant, job.name))
                 gross = history.total + history.refunded + machine.cost_of_active_runs(job.tenant, job.name)
                 for number, (unit, scale) in UNITS.items():

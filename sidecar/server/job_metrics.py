@@ -64,7 +64,7 @@ class JobMetrics(Collector):
         self._jobs_max = jobs_max
         self._since_ms = since_ms
         self._rows: Sequence[JobSample] = ()
-        self._without = 0
+        self._jobs_without_series = 0
         self._started: OrderedDict[str, int] = OrderedDict()  # Start time of each run, in cluster milliseconds.
         self._owners: set[tuple[str, str]] = set()
         self._owner_counts = Counter[str]()  # by tenant
@@ -85,7 +85,7 @@ class JobMetrics(Collector):
         """Read the current values. Call this on the event loop, because ``collect`` may run in another thread."""
         machine = self._machine()
         self._rows = [_sample_job(machine, job) for job in jobs_with_series(machine, self._jobs_max)]
-        self._without = machine.counts()["jobs"] - len(self._rows)
+        self._jobs_without_series = machine.counts()["jobs"] - len(self._rows)
 
     def count(self, events: Iterable[Event]) -> None:
         """Record the lateness of first attempts and the duration of runs in the histograms."""
@@ -138,7 +138,9 @@ class JobMetrics(Collector):
                 family.add_metric(labels, getattr(row, name))
             yield family
         yield GaugeMetricFamily(
-            "tenure_jobs_without_series", "jobs beyond metrics_jobs_max, which have no series", value=self._without
+            "tenure_jobs_without_series",
+            "jobs beyond metrics_jobs_max, which have no series",
+            value=self._jobs_without_series,
         )
 
 
@@ -149,6 +151,7 @@ def jobs_with_series(machine: Machine, jobs_max: int) -> list[Job]:
 
 def _sample_job(machine: Machine, job: Job) -> JobSample:
     waiting = machine.first_waiting(job.tenant, job.name)
+    _, _, workers, _ = machine.job_counts(job.tenant, job.name)
     return JobSample(
         job=job,
         unknown=job.unknown,
@@ -156,6 +159,6 @@ def _sample_job(machine: Machine, job: Job) -> JobSample:
         next_due_timestamp_seconds=max(0, job.next_due_ms) / 1_000,
         expected_by_timestamp_seconds=expected_ms(job) / 1_000,
         waiting_since_timestamp_seconds=waiting.due_ms / 1_000 if waiting is not None else 0,
-        workers=machine.job_counts(job.tenant, job.name)[2],
+        workers=workers,
         stopped=machine.effective_switch(job.tenant, job.name) is not None,
     )

@@ -34,7 +34,7 @@ _FAILED_ATTEMPTS = ("failed", "lost", "timeout", "unknown")
 def start_export(settings: Settings) -> Spans | None:
     """Start the exporter, or return None if this sidecar exports no traces.
 
-    The endpoint variables alone do not start it: platforms set them in every container, whatever it runs.
+    The OTEL_ environment variables alone do not enable traces, because platforms set them in every container.
     """
     endpoint = settings.otlp_endpoint
     if not endpoint:
@@ -105,15 +105,20 @@ def _attempts(row: Occurrence) -> Iterator[tuple[TimelineEntry, TimelineEntry]]:
 
 
 def _attempt_outcome(last: TimelineEntry) -> str:
-    """Return how an attempt ended, or "" if the timeline has dropped its end. The result never has an agent's text."""
-    # "run_ended" records the end of a run, and "ended" the end of the whole occurrence.
-    if last.what not in ("run_ended", "ended"):
-        return ""
-    if last.cause == EndCause.DEFERRED or (last.what, last.reason) == ("ended", reasons.DEFERRED_AT_MOST_ONCE):
+    """Return how an attempt ended, given its last timeline entry. The result never contains an agent's text."""
+    ends_occurrence = last.what == "ended"
+    if not ends_occurrence and last.what != "run_ended":
+        return ""  # The timeline has dropped the attempt's end.
+    if last.cause == EndCause.DEFERRED:
+        return "deferred"
+    if ends_occurrence and last.reason == reasons.DEFERRED_AT_MOST_ONCE:
         return "deferred"
     if last.cause == Why.SETTLED and last.reason:
         # The run ended with an error, and was retried because an effect in doubt had been settled meanwhile.
         return "failed"
-    # If the whole occurrence ended here, its reason may be more specific than the cause.
-    why = reasons.parse(last.reason).why if last.what == "ended" else None
-    return _OUTCOMES.get(why) or reasons.parse(last.cause).head
+    if ends_occurrence:
+        # The occurrence's reason, such as a timeout, can be more specific than the cause.
+        why = reasons.parse(last.reason).why
+        if why in _OUTCOMES:
+            return _OUTCOMES[why]
+    return reasons.parse(last.cause).head

@@ -167,7 +167,7 @@ class Sidecar:
         self._cleanup.push_async_callback(assembly.stop)
         is_new = not (settings.data_dir / LOG_FILE).exists()
         assembly.build(tls)
-        # Only an existing directory that still uses the shared ``socket`` keeps that layout as its default.
+        # An existing data directory whose settings still use the single ``socket`` stays unmarked, and so keeps it.
         if is_new or not settings.socket:
             self._mark_two_sockets()
         assembly.transport.on_displaced = self._on_displaced
@@ -268,7 +268,7 @@ class Sidecar:
         spans = self.runtime.spans = start_export(self.settings)
         if spans is not None:
             self._cleanup.push_async_callback(asyncio.to_thread, spans.stop)
-            OccurrenceSpans(self.runtime, spans)
+            OccurrenceSpans(self.runtime, spans)  # The constructor subscribes to the events.
 
     def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until shutdown. An exception from it stops the process."""
@@ -309,10 +309,7 @@ class Sidecar:
                 # No node has had an agent yet, so the work has not started.
                 continue
             unserved = sorted(self._node.roster().addresses.keys() - machine.nodes_served.keys())
-            # The data directory may hold events from an earlier batch of pods. Only an event since this process started
-            # shows that the agents of the current batch have connected.
-            latest_events = machine.events_from(max(machine.revision, machine.first_revision()), 1)
-            expects_agents = bool(unserved) or not any(event.wall_ms >= started_ms for event in latest_events)
+            expects_agents = bool(unserved) or not self._has_event_since(started_ms)
             is_idle = has_caught_up and not machine.counts()["sessions"]
             # Without a leader, no session can end, so the cluster would never become idle.
             is_stranded = status.leader is None and self._agents_gone()
@@ -322,6 +319,12 @@ class Sidecar:
             log.warning("exiting although no agent ever connected to these nodes", nodes=unserved)
         log.info("stopping: the last agent has left", after_ms=self.settings.exit_after_clients_ms)
         self._ending.set()
+
+    def _has_event_since(self, wall_ms: int) -> bool:
+        """Return whether the cluster has had an event since ``wall_ms``. Older events come from earlier pods."""
+        machine = self.runtime.proposer.machine
+        latest_events = machine.events_from(max(machine.revision, machine.first_revision()), 1)
+        return any(event.wall_ms >= wall_ms for event in latest_events)
 
     def fail(self, error: BaseException) -> None:
         """Stop the process because of a fatal error. Only the first error is recorded."""
@@ -417,15 +420,16 @@ class Sidecar:
             )
 
     def _poll_majority_loss(self) -> bool:
-        """Record whether a majority of the voters is connected. Return True after an election timeout without one.
+        """Return True if the calls of this method have found no majority of the voters for an election timeout.
 
-        The lack of a leader is not enough, because an election among connected voters can be slow on a busy machine.
+        Connected voters count even without a leader, because an election can be slow on a busy machine.
         """
         now_s = self._clock.monotonic_s()
         status = self._node.status()
         voters = self._node.roster().voters
         present = {self.settings.node_id, *(peer for peer, (connected, *_) in status.peers.items() if connected)}
-        if status.ready or 2 * len(present.intersection(voters)) > len(voters):
+        is_majority_present = 2 * len(present.intersection(voters)) > len(voters)
+        if status.ready or is_majority_present:
             self._majority_seen_s = now_s
         return now_s - self._majority_seen_s > self.settings.election_max_ms / 1000
 
@@ -440,8 +444,9 @@ class Sidecar:
         """
         machine = self.runtime.proposer.machine
         may_have_runs = machine.counts()["runs"] > 0 or self._node.status().applied_index < received_index
-        worker_may_start_stopping = may_have_runs and self._clock.monotonic_s() < began_s + STOPPED_TOGETHER_S
-        return not worker_may_start_stopping and not machine.workers_stopping()
+        if may_have_runs and self._clock.monotonic_s() < began_s + STOPPED_TOGETHER_S:
+            return False  # A worker that was stopped at the same moment may not have announced that yet.
+        return not machine.workers_stopping()
 
     async def _hand_over(self) -> None:
         """Transfer leadership if this node has it. A failure is only logged, so that the shutdown continues."""

@@ -58,16 +58,19 @@ def has_data(settings: Settings) -> bool:
 
 
 def mark_older_restore(store: LogStore, snapshots: SnapshotStore) -> None:
-    """Withhold the vote of a store that release 0.2.0 restored, if its node has not voted or taken an entry since.
+    """Mark the log store as restored if release 0.2.0 has created it from a backup, and it is still unused.
 
-    That release left no mark in the log store, but the restored state itself is marked. May raise StoreError.
+    A node with this mark does not vote until it is admitted. Release 0.2.0 marked only the state inside the snapshot,
+    so this function has to load that state. May raise StoreError.
     """
     meta = store.snapshot
-    # Skip a store that has no snapshot to be restored from, is already marked, or has voted.
-    if meta is None or store.origin is not None or store.amnesiac_term is not None or store.vote is not None:
+    if meta is None:
+        return  # A restored store always has a snapshot.
+    is_marked = store.origin is not None or store.amnesiac_term is not None
+    if is_marked or store.vote is not None:
         return
-    has_moved_on = (store.entry(-1).index, store.term) != (meta.index, meta.term)
-    if has_moved_on:
+    has_changed_since_snapshot = (store.entry(-1).index, store.term) != (meta.index, meta.term)
+    if has_changed_since_snapshot:
         return
     machine = Machine()
     _, state = split_roster(snapshots.read(meta))

@@ -128,15 +128,20 @@ class Sampler:
             step = 1 if is_busy or not is_ready else REST_PROBES
 
     def _run_due_checks(self, probes: int, step: int) -> None:
-        """Run each check if ``probes``, which has just grown by ``step``, has passed a multiple of its interval."""
-        if probes % DISK_EVERY < step:
+        """Run the checks that became due while the time advanced by ``step`` to ``probes``."""
+
+        def is_due(interval: int) -> bool:
+            last_due = probes - probes % interval
+            return last_due > probes - step
+
+        if is_due(DISK_EVERY):
             self.check_disk()
-        if probes % READY_EVERY < step:
+        if is_due(READY_EVERY):
             self.check_ready()
-        if probes % SKEW_EVERY < step:
+        if is_due(SKEW_EVERY):
             self.check_skew()
             self.check_rules()
-        if probes % CERTIFICATES_EVERY < step:
+        if is_due(CERTIFICATES_EVERY):
             self.check_certificates()
 
     def _note_lag(self, lag_s: float) -> None:
@@ -160,7 +165,7 @@ class Sampler:
         """Check the free disk space, because a full disk would stop the node.
 
         While the free space is below the reserve, the node is not ready and gives up leadership. It keeps serving its
-        agents: rejecting their writes would strand their runs, and it must store everyone else's anyway.
+        agents: rejecting their writes would strand their runs, and it must store other nodes' writes anyway.
         """
         space = self._disk()
         runtime = self._runtime
@@ -292,7 +297,10 @@ class Sampler:
 
 
 def metric_label(stored: str) -> str:
-    """Return the keyword as a label. An unknown one becomes "other", to keep the cardinality low."""
+    """Return the keyword of a stored reason, such as "timeout", as a label value.
+
+    A reason without a label of its own becomes "other", to keep the cardinality low.
+    """
     why = parse(stored).why
     if why and why not in (Why.OVER_CAP, Why.RESOLVED):
         return why.replace(" ", "_")

@@ -57,7 +57,8 @@ class ScheduledBackups:
 
     async def _list_backups(self) -> list[Path]:
         """Return this node's backup files, oldest first."""
-        # A wrong clock can have dated a backup far in the future. It would pass for the newest one until that date.
+        # Ignore a backup that a wrong clock has dated far in the future, or no backup would be due until that date.
+        # The file names sort by time.
         first_implausible_name = f"{self._name_prefix}{self._now() + self._every:{_TIME}}"
         identity = self._runtime.node.cluster_identity()
 

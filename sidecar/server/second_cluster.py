@@ -50,9 +50,10 @@ class SecondClusterGuard:
         """Poll until the listening period ends, and then resume serving unless the other cluster has called."""
         if self._others.is_confirmed:
             return
-        if self._listening.allows_bootstrap():
+        has_listened_enough = self._listening.allows_bootstrap()
+        if has_listened_enough:
             log.warning("no member of the other cluster has connected, so this node resumes serving")
-            self._others.suspect("")
+            self._others.suspect("")  # An empty reason withdraws the suspicion.
         else:
             self._timer = asyncio.get_running_loop().call_later(POLL_S, self._listen)
 

@@ -48,7 +48,8 @@ def shortages_here(limits: Limits, data_dir: Path) -> Iterator[str]:
     """Yield a warning for each resource that this machine or container has too little of."""
     directory = data_dir.absolute()
     existing = next(each for each in (directory, *directory.parents) if each.is_dir())
-    return shortages(limits, memory_bytes()[1], disk_space(existing).total_bytes)
+    _, memory_limit_bytes = memory_bytes()
+    return shortages(limits, memory_limit_bytes, disk_space(existing).total_bytes)
 
 
 def shortages(limits: Limits, memory_bytes: int, disk_bytes: int) -> Iterator[str]:

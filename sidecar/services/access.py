@@ -49,8 +49,9 @@ class AccessControl(Resource):
 
     def _explain_denial(self, access: Access, name: str, tenant: str, job: str) -> str:
         """Return why ``access`` may not call the method ``name`` on this tenant and job, or "" if it may."""
-        # A call without a tenant addresses the fleet, which can need a higher role.
-        needed = roles.NEEDED[name] if tenant else max(roles.NEEDED[name], roles.FLEET.get(name, Role.NOBODY))
+        needed = roles.NEEDED[name]
+        if not tenant:  # The call addresses the fleet, which can need a higher role.
+            needed = max(needed, roles.FLEET.get(name, Role.NOBODY))
         if access.role < needed:
             return f"it needs the role {needed.name.lower()}"
         if access.from_link and name in roles.CREATES_CREDENTIAL:
@@ -63,12 +64,13 @@ class AccessControl(Resource):
         if is_confined_to_tenant and exceeds_tenant:
             return f"the role applies only to tenant {access.tenant}"
 
+        # An agent may set and clear switches, but only those of a single job, and not those of other callers.
         changes_switch = name.startswith("SwitchService.") and needed is Role.AGENT
-        if changes_switch:
-            if not job and access.role < Role.OPERATOR:
-                return "for more than one job it needs the role operator"
-            return self._explain_protection(access, tenant, job)
-        return ""
+        if not changes_switch:
+            return ""
+        if not job and access.role < Role.OPERATOR:
+            return "for more than one job it needs the role operator"
+        return self._explain_protection(access, tenant, job)
 
     def _explain_protection(self, access: Access, tenant: str, job: str) -> str:
         """Describe the job's active switch if the given ``access`` may not clear that switch. Otherwise return ""."""

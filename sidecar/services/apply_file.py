@@ -42,15 +42,15 @@ class Files:
         part = request.WhichOneof("jobs")
         by = caller.author("")
         if part is not None:
-            method = "ApplyJobs" if part == "apply" else "RollbackJob"
-            inner = self._admit(method, getattr(request, part), caller)
-            jobs, build_jobs_response = (
-                self._jobs.prepare_apply(request.apply, inner)
-                if part == "apply"
-                else self._jobs.prepare_rollback(request.rollback, inner)
-            )
-            by = inner.author(object_of(proposer.machine, jobs))
-            command = replace(command, jobs=jobs, tenant=inner.tenant, actor=jobs.actor, reason=jobs.reason)
+            jobs: commands.ApplyJobs | commands.RollbackJob
+            if part == "apply":
+                jobs_caller = self._admit("ApplyJobs", request.apply, caller)
+                jobs, build_jobs_response = self._jobs.prepare_apply(request.apply, jobs_caller)
+            else:
+                jobs_caller = self._admit("RollbackJob", request.rollback, caller)
+                jobs, build_jobs_response = self._jobs.prepare_rollback(request.rollback, jobs_caller)
+            by = jobs_caller.author(object_of(proposer.machine, jobs))
+            command = replace(command, jobs=jobs, tenant=jobs_caller.tenant, actor=jobs.actor, reason=jobs.reason)
 
         if request.dry_run:
             earlier = growth_in(request.apply)  # what earlier requests for the same file would add
@@ -64,7 +64,7 @@ class Files:
             return response
 
         done = with_audit_log(by, command, respond_to_outcome(answer, build_response))
-        # If the call names no tenant, its request id is stored under that of the command.
+        # If the call names no tenant, its request id is stored under the command's tenant.
         key = replace(caller, tenant=caller.tenant or command.tenant).key(request.request_id)
         return RetryWhileBehind(proposer, command, key, caller.timeout_ms, done, by)
 

@@ -36,8 +36,8 @@ class Approvals(Resource):
     @allows_empty_tenant
     def list_approvals(self, request: pb.ListApprovalsRequest, caller: Caller, answer: Answer) -> None:
         """Return a page of open requests, or the one that ``approval_id`` names in full."""
-        job = request.job and check.job_name(request.job, "job")
-        approval_id = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
+        job = check.job_name(request.job, "job") if request.job else ""
+        approval_id = check.optional_identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
         page = Page(("approvals", caller.tenant, job), LISTED_MAX, request.page_token, _POSITION_FORM)
 
         def produce_one(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
@@ -88,7 +88,7 @@ class Approvals(Resource):
             command = commands.TrustApprovalPattern(
                 tenant=caller.tenant,
                 name=_check_pattern(request.job),
-                notify=request.notify and check.url(request.notify, "notify"),
+                notify=check.url(request.notify, "notify") if request.notify else "",
                 **caller.attribution(request, needs_reason=False),
             )
             prefix = command.name.removesuffix("*")
@@ -112,9 +112,8 @@ class Approvals(Resource):
         link = check.required_text(request.link, "link", LINK_BYTES_MAX)
 
         def produce(_: lease_pb2.ReadInfo) -> pb.OpenApprovalLinkResponse:
-            return pb.OpenApprovalLinkResponse(
-                approval=approval_views.approval(self._machine, self._resolve_link(link)[0], listed=False)
-            )
+            row, _creator = self._resolve_link(link)
+            return pb.OpenApprovalLinkResponse(approval=approval_views.approval(self._machine, row, listed=False))
 
         self._read(request, caller, answer, produce)
 
@@ -129,9 +128,10 @@ class Approvals(Resource):
             row, maker = self._resolve_link(link)
             access = Access(f"approval link of {maker}", Role.OPERATOR, row.tenant)
             holder = replace(caller, tenant=row.tenant, peer=replace(caller.peer, access=access))
+            _, question = row.approval_request()
             command = commands.DecideApproval(
                 tenant=row.tenant,
-                approval=row.approval_request()[1].approval,
+                approval=question.approval,
                 decision=decision,
                 actor=actor,
                 reason=reason,
@@ -157,7 +157,8 @@ class Approvals(Resource):
 
 def _position(row: Occurrence) -> str:
     """Encode a request's place in the list, for a page token."""
-    return f"{row.start_by_ms}/{row.due_ms}/{row.sequence}/{row.approval_request()[1].number}/{row.tenant}/{row.job}"
+    _, request = row.approval_request()
+    return f"{row.start_by_ms}/{row.due_ms}/{row.sequence}/{request.number}/{row.tenant}/{row.job}"
 
 
 def _parse_position(position: str) -> tuple[tuple[int, OccurrenceKey] | tuple[()], int]:
@@ -170,6 +171,7 @@ def _parse_position(position: str) -> tuple[tuple[int, OccurrenceKey] | tuple[()
 
 def _check_pattern(pattern: str) -> str:
     check.text(pattern, "job", field_bounds.JOB_NAME_BYTES_MAX)
-    if not pattern.isprintable() or set(pattern[:-1]) & set("*?[/"):
+    prefix = pattern.removesuffix("*")
+    if not pattern.isprintable() or any(character in prefix for character in "*?[/"):
         raise check.invalid(Problem.NAME_INVALID, "job", pattern, "a job's name, or the start of one followed by '*'")
     return pattern

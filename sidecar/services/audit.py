@@ -23,14 +23,15 @@ class Audit(Resource):
         }
         scope = ("changes", caller.tenant, str(since_ms), *wanted.values())
         page = Page(scope, request.page_size, request.page_token, r"\d{1,18}")
-        seen = caller.tenants if caller.tenant else (FLEET, *caller.tenants)
+        visible_tenants = caller.tenants if caller.tenant else (FLEET, *caller.tenants)
 
         def fits(row: AuditEntry) -> bool:
             # Below feature level 3, a rejected ApplyJobs is recorded without a tenant, but names a tenant's jobs.
+            # Hide such a row from callers that are confined to one tenant.
             if row.tenant == FLEET and row.call == "ApplyJobs" and caller.peer.access.tenant:
                 return False
             return (
-                row.tenant in seen
+                row.tenant in visible_tenants
                 # The log is not sorted by wall time, because a leader's clock can be set back.
                 and row.wall_ms >= since_ms
                 and wanted["object"] in ("", *row.objects)

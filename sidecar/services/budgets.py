@@ -84,11 +84,12 @@ class Budgets(Resource):
         def build_response(result: results.AllowanceExtended) -> budget_pb2.ExtendShareResponse:
             # The result of a repeated request may date from before a change of the budgets, so prefer the run's row.
             run = self._machine.run(command.run)
-            cap = result.granted if run is None else run.share.cap  # a run that has ended since may spend no more
-            if run is not None and run.change.version:  # The run's budgets have changed since it started.
+            if run is None:  # The run has ended since, so it may spend no more than it was granted.
+                allowance = budget_views.allowance(self._machine, result.budgets, result.granted, cap=result.granted)
+            elif run.change.version:  # The run's budgets have changed since it started.
                 allowance = budget_views.run_allowance(self._machine, run)
             else:
-                allowance = budget_views.allowance(self._machine, result.budgets, result.granted, cap)
+                allowance = budget_views.allowance(self._machine, result.budgets, result.granted, cap=run.share.cap)
             return budget_pb2.ExtendShareResponse(
                 share=allowance,
                 refused_by=result.refused_by,
@@ -119,7 +120,7 @@ class Budgets(Resource):
 def _with_exact_totals(
     command: commands.SettleRun, request: budget_pb2.SettleRunRequest, level: int
 ) -> commands.SettleRun:
-    """Add an operator's exact totals to the command. Below COST_LEDGER, it can carry them only as ``spent``."""
+    """Add an operator's exact totals to the command."""
     stated = {
         field.name: check.number(amount, f"exact.{field.name}", 0, AMOUNT_MAX)
         for field, amount in request.exact.ListFields()
@@ -127,7 +128,9 @@ def _with_exact_totals(
     if command.session or command.spent or not stated:
         text = "exact needs usd_micros or tokens, and cannot be combined with spent or session_id"
         raise problem(Problem.FIELD_INVALID, text, field="exact")
-    return replace(command, **stated) if level >= Feature.COST_LEDGER else replace(command, spent=Cost(**stated))
+    if level < Feature.COST_LEDGER:  # These levels lack the fields for exact totals.
+        return replace(command, spent=Cost(**stated))
+    return replace(command, **stated)
 
 
 def _settle_response(result: results.Done | results.RunCorrected) -> budget_pb2.SettleRunResponse:

@@ -52,14 +52,15 @@ def describe_stale_state(runtime: Runtime) -> cluster_pb2.StaleState | None:
     A short delay does not count as stale, because an ordinary leader election also causes one.
     """
     status = runtime.node.status()
-    has_recent_contact = 0 <= status.leader_contact_ms <= runtime.settings.election_max_ms
+    has_had_contact = status.leader_contact_ms >= 0
+    has_recent_contact = has_had_contact and status.leader_contact_ms <= runtime.settings.election_max_ms
     if status.ready or has_recent_contact:
         return None
-    if status.leader_contact_ms >= 0:
+    if has_had_contact:
         return cluster_pb2.StaleState(age_ms=status.leader_contact_ms)
     # No leader has contacted this node since it started, so the age is that of the last applied entry.
     changed_ms = runtime.proposer.machine.stamp_wall_ms
-    age_ms = max(0, runtime.clock.wall_ms() - changed_ms) if changed_ms else -1
+    age_ms = max(0, runtime.clock.wall_ms() - changed_ms) if changed_ms else -1  # -1: the node has no state
     return cluster_pb2.StaleState(age_ms=age_ms, restarted=True)
 
 

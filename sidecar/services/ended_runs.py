@@ -35,14 +35,15 @@ class EndedRuns:
     def on_events(self, events: Sequence[Event]) -> None:
         """Index the runs that ended with their holder's report, and evict the oldest beyond RUNS_MAX."""
         for event in events:
-            if (
-                event.kind is Kind.RUN_ENDED
-                and event.cause != EndCause.LOST
-                and not reasons.parse(event.reason).unacknowledged
-            ):
-                self._by_run[event.run] = event
-                if len(self._by_run) > RUNS_MAX:
-                    del self._by_run[next(iter(self._by_run))]
+            if event.kind is not Kind.RUN_ENDED:
+                continue
+            ended_without_report = event.cause == EndCause.LOST or reasons.parse(event.reason).unacknowledged
+            if ended_without_report:
+                continue
+            self._by_run[event.run] = event
+            if len(self._by_run) > RUNS_MAX:
+                oldest = next(iter(self._by_run))
+                del self._by_run[oldest]
 
     def find_matching_end(self, command: CompleteRun | FailRun | AcknowledgeInterrupt) -> Event | None:
         """Return the event that ended the run, if the same holder ended it with a matching report."""

@@ -93,9 +93,6 @@ class Explainer:
 
     def _explain_not_due(self, job: Job, compiled: Compiled, due_ms: int) -> str:
         """Explain that the schedule excludes or lacks ``due_ms``. In the second case, name the nearest due times."""
-        before = compiled.previous_at_or_before(due_ms - 1)
-        after = compiled.next_after(due_ms)
-        nearest = " and ".join(utc(at) for at in (before, after) if at is not None)
         if compiled.leaves_out(due_ms):
             return f"{utc(due_ms)} is excluded by the schedule: not on {', '.join(job.spec.schedule.exclude)}"
         text = f"{utc(due_ms)} is not a due time of this job ({job_specs.brief(job.spec.schedule)})"
@@ -105,6 +102,9 @@ class Explainer:
             )
         if job.spec.schedule.kind is ScheduleKind.MANUAL:
             return text
+        before = compiled.previous_at_or_before(due_ms - 1)
+        after = compiled.next_after(due_ms)
+        nearest = " and ".join(utc(at) for at in (before, after) if at is not None)
         return f"{text}; nearest due times: {nearest}" if nearest else f"{text}; it is never due"
 
     def _describe_next_due(self, job: Job) -> str:
@@ -140,7 +140,9 @@ class Explainer:
         """Describe how late a job is, or return "" if it has not missed its expected completion time."""
         by_ms = expected_ms(job)
         late_ms = self._clock.wall_ms() - by_ms
-        return f"it should have succeeded by {utc(by_ms)}, {duration(late_ms)} ago" if by_ms and late_ms > 0 else ""
+        if not by_ms or late_ms <= 0:
+            return ""
+        return f"it should have succeeded by {utc(by_ms)}, {duration(late_ms)} ago"
 
     # ---- existing occurrences ---------------------------------------------------------------------------------------
 
@@ -165,7 +167,7 @@ class Explainer:
             deferral = f"{describe_deferral(row)}; {self._explain_wait(job, row)}"
             return f"{deferral}; {_describe_attempt_counts(job, row)}; {deadline}"
         if row.state is OccurrenceState.RETRYING:
-            return f"{_attempts(job, row)}; {self._explain_wait(job, row)}"
+            return f"{_describe_last_attempt(job, row)}; {self._explain_wait(job, row)}"
         return f"{self._explain_wait(job, row)}; {deadline}"
 
     def wall_ms_of(self, cluster_ms: int) -> int:
@@ -184,16 +186,17 @@ class Explainer:
         # A run that has left its recorded path is held as IN_DOUBT too, but needs another decision.
         progress = count_progress(self._machine, row) if row.held and row.reason == Why.IN_DOUBT else None
         if progress is not None and is_only_path_held(progress):
-            error = _error(row, "; the last attempt ended")
+            error = _quote_error(row, "; the last attempt ended")
             return f"{LEFT_PATH}{error}; it is held until an operator accepts the new path or gives it up"
 
         reason = reasons.parse(mark_stored(row.reason))
-        unknown = "held" if row.held else "outcome unknown"
-        text = unknown if row.state is OccurrenceState.UNKNOWN else row.state.name.lower()
+        text = row.state.name.lower()
+        if row.state is OccurrenceState.UNKNOWN:
+            text = "held" if row.held else "outcome unknown"
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
         text += self._describe_end_reason(job, row, reason)
-        text += _error(row, "; the last attempt ended")
+        text += _quote_error(row, "; the last attempt ended")
         return f"{text}; {_describe_hold(row, reason)}" if row.held else text
 
     def _describe_end_reason(self, job: Job | None, row: Occurrence, reason: reasons.ParsedReason) -> str:
@@ -248,7 +251,7 @@ class Explainer:
             most = self._machine.limits.starts_per_second_max
             return f"it waits for its turn, by priority: starts are limited to {most} per second across all jobs"
         if what.cause in (WaitCause.LIMIT, WaitCause.BUDGET, WaitCause.APPROVAL):
-            # More clauses follow, which would become part of a pasted command.
+            # Replace the CLI command that the text may end with. Callers append clauses, which would corrupt it.
             text = without_advice(str(what), ", and settling that would let it start")
             return f"it waits for the {mark_stored(text)}"
         return self._explain_free_slot(job, row)
@@ -274,17 +277,21 @@ class Explainer:
 
     def _describe_blocker(self, job: Job | None, row: Occurrence) -> str:
         """Describe the occurrence that caused ``row`` to be skipped, including its current state."""
-        first = None
+        candidates = []
         for other in self._others(row):
+            existed_then = other.created_ms <= row.created_ms
             was_unfinished_then = other.state not in ENDED or other.ended_ms > row.ended_ms
-            if other.created_ms <= row.created_ms and was_unfinished_then and not other.awaits_actions:
-                first = other  # the list is newest first, so this ends with the oldest, which blocks the rest
-        if first is None:
+            # An occurrence that waits for the approval of a call blocks no other.
+            if existed_then and was_unfinished_then and not other.awaits_actions:
+                candidates.append(other)
+        if not candidates:
             return ""
-        state = f"it {first.state.name.lower()} at {utc(first.ended_wall_ms)}"
-        if first.state not in ENDED:
-            state = f"now {self._summarize_state(job, first)}"
-        return f": the occurrence of {utc(first.due_ms)}, {state}"
+        oldest = candidates[-1]
+        if oldest.state in ENDED:
+            state = f"it {oldest.state.name.lower()} at {utc(oldest.ended_wall_ms)}"
+        else:
+            state = f"now {self._summarize_state(job, oldest)}"
+        return f": the occurrence of {utc(oldest.due_ms)}, {state}"
 
     def _summarize_state(self, job: Job | None, row: Occurrence) -> str:
         """Summarize the state of an unfinished occurrence."""
@@ -302,7 +309,7 @@ class Explainer:
         return [other for other in found if (other.due_ms, other.sequence) != (row.due_ms, row.sequence)]
 
     def _explain_free_slot(self, job: Job, row: Occurrence) -> str:
-        """Explain FREE_SLOT, the default cause of a wait. It also covers a running effect and an imminent start."""
+        """Explain a wait for which the core reports FREE_SLOT, which it does whenever it finds no other cause."""
         key = self._machine.idempotency_key(row)
         record = self._machine.record(row.tenant, key)
         if record is not None and record.state is RecordState.IN_PROGRESS:
@@ -378,11 +385,12 @@ def _describe_interrupt(run: Run, left: str, now_ms: int) -> str:
     return f"it was asked to stop {since} ago ({why}), and has {left} to acknowledge"
 
 
-def _attempts(job: Job, row: Occurrence) -> str:
+def _describe_last_attempt(job: Job, row: Occurrence) -> str:
     """Describe how the last attempt ended. Use "attempt 2 of 3" only if every attempt counted towards the limit."""
-    if row.attempts_counted == row.attempt <= job.spec.retry.attempts_max:
-        return f"attempt {row.attempt} of {job.spec.retry.attempts_max} ended{_error(row)}"
-    return f"attempt {row.attempt} ended{_error(row)}; {_describe_attempt_counts(job, row)}"
+    every_attempt_counted = row.attempts_counted == row.attempt
+    if every_attempt_counted and row.attempt <= job.spec.retry.attempts_max:
+        return f"attempt {row.attempt} of {job.spec.retry.attempts_max} ended{_quote_error(row)}"
+    return f"attempt {row.attempt} ended{_quote_error(row)}; {_describe_attempt_counts(job, row)}"
 
 
 def _describe_hold(row: Occurrence, reason: reasons.ParsedReason) -> str:
@@ -424,10 +432,10 @@ def describe_default_decision(question: ApprovalRequest, left: str) -> str:
 
 def describe_deferral(row: Occurrence) -> str:
     """Describe who deferred an occurrence, and why."""
-    return f"{reasons.parse(row.reason).detail} deferred it{_error(row)}"
+    return f"{reasons.parse(row.reason).detail} deferred it{_quote_error(row)}"
 
 
-def _error(row: Occurrence, start: str = "") -> str:
+def _quote_error(row: Occurrence, start: str = "") -> str:
     """Return ``start`` followed by " with" and the occurrence's quoted error, or "" if it has no error."""
     # Remove any command that the error suggests. The error is truncated and quoted here, so the command would no longer
     # work when pasted.

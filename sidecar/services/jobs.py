@@ -82,7 +82,7 @@ class Jobs(Resource):
         return command, build_response
 
     def _as_applied(self, command: commands.ApplyJobs, caller: Caller) -> commands.ApplyJobs:
-        """Return the command as the core reads it: an agent's apply keeps the protection of a job."""
+        """Return the command with the specs that the core stores. A protected job stays so if an agent applies it."""
         by = caller.author("")
         jobs = []
         for each in command.jobs:
@@ -100,7 +100,8 @@ class Jobs(Resource):
         """Propose one job's definition from an agent's code. The response lists how the stored job differs from it."""
         check.number(len(jobs), "jobs", least=1, most=1)
         (wanted,) = jobs
-        # A rejection would leave the agent without its job. So drop the option, and report it as a difference.
+        # Only an operator may set the option ``free``. A rejection would leave an agent without its job, so drop the
+        # option and report that as a difference.
         drops_free = wanted.spec.free and caller.peer.access.role < Role.OPERATOR
         command = commands.DefineJob(
             tenant=wanted.tenant,
@@ -167,9 +168,11 @@ class Jobs(Resource):
             shown = self._views.applied_job(definition, one)
             if size > BEFORE_BYTES_MAX:
                 shown.ClearField("before")
-            for side in ("before", "after"):
-                if size > PAYLOADS_BYTES_MAX and shown.HasField(side):
-                    getattr(shown, side).ClearField("payload")
+            if size > PAYLOADS_BYTES_MAX:
+                if shown.HasField("before"):
+                    shown.before.ClearField("payload")
+                if shown.HasField("after"):
+                    shown.after.ClearField("payload")
             size += shown.ByteSize()
             response.jobs.append(shown)
         return response
@@ -294,7 +297,7 @@ class Jobs(Resource):
 
 
 def _explain_differences(wanted: JobSpec, stored: JobSpec, *, drops_free: bool) -> list[str]:
-    """List how a job differs from its definition in code. Clients log each line, also released ones."""
+    """List how a job differs from its definition in code. Clients of all releases log these lines as they are."""
     # The option ``protected`` never counts as a difference.
     found = job_specs.differences(replace(wanted, protected=stored.protected), stored)
     if found and stored.protected:
@@ -372,15 +375,15 @@ class RetryWhileBehind:
         self._done = done
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_ms / 1000
-        self._over = False
+        self._stopped_retrying = False
         self._propose()
 
     def give_up(self) -> None:
         """Stop retrying. The next outcome becomes the response."""
-        self._over = True
+        self._stopped_retrying = True
 
     def drop(self) -> None:
-        self._over = True
+        self._stopped_retrying = True
 
     def _propose(self) -> None:
         timeout_ms = max(1, int((self._deadline_s - self._loop.time()) * 1000))
@@ -388,7 +391,7 @@ class RetryWhileBehind:
 
     def _on_outcome(self, outcome: Outcome) -> None:
         # JOB_BEHIND ends once the scheduler has processed the job's past due times, so retry until the deadline.
-        if isinstance(outcome, Rejected) and outcome.reason is Reason.JOB_BEHIND and not self._over:
+        if isinstance(outcome, Rejected) and outcome.reason is Reason.JOB_BEHIND and not self._stopped_retrying:
             again_s = self._loop.time() + outcome.retry_delay_ms / 1000
             if again_s < self._deadline_s:
                 self._loop.call_at(again_s, self._propose)

@@ -75,6 +75,8 @@ class Leases(Resource):
             waiter=generate_name(),
         )
         key = caller.key(request.request_id)
+        # A stream operation states whether it is a retry. A unary call can be one only if it has a request id.
+        may_be_retry = caller.anew if caller.session else bool(request.request_id)
         return AcquireCall(
             self._proposer,
             self._notices,
@@ -82,7 +84,7 @@ class Leases(Resource):
             key,
             caller.timeout_ms,
             answer,
-            named=caller.anew if caller.session else bool(request.request_id),
+            named=may_be_retry,
             given_up=caller.given_up,
         )
 
@@ -118,7 +120,10 @@ class Leases(Resource):
         self._change(command, request, caller, answer, build_response)
 
     def check_lease(self, request: lease_pb2.CheckLeaseRequest, caller: Caller, answer: Answer) -> None:
-        """Report whether a fencing token is current, stale or unknown, and name its holder or else the newest one."""
+        """Report whether a fencing token is current, stale or unknown.
+
+        The response names the token's holder if the token is current, and otherwise the lease's newest holder.
+        """
         name = check.lease_name(request.name)
         token = check.token(request.token)
 
@@ -129,7 +134,8 @@ class Leases(Resource):
                 response.state = lease_pb2.TOKEN_STATE_UNKNOWN
             lease = self._machine.lease(caller.tenant, name)
             current: dict[int, str] = {}  # session ids by fencing token
-            for holder in lease.holders if lease is not None else ():
+            holders = lease.holders if lease is not None else ()
+            for holder in holders:
                 # A kill switch makes a holder's fencing token stale without removing the holder from the lease. Such a
                 # token must not be reported as current.
                 killed_by = self._machine.holder_killed_by(caller.tenant, name, holder)
@@ -137,10 +143,12 @@ class Leases(Resource):
                     current[holder.token] = holder.session
                 elif holder.token == token:
                     response.killed_by = killed_by
+            response.current_token = max(current, default=0)
             if token in current:
                 response.state = lease_pb2.TOKEN_STATE_CURRENT
-            response.current_token = max(current, default=0)
-            response.holder_session_id = current.get(token) or current.get(response.current_token, "")
+                response.holder_session_id = current[token]
+            elif current:
+                response.holder_session_id = current[response.current_token]
             session = self._machine.session(response.holder_session_id)
             if session is not None:
                 response.remaining_ms = max(0, session.deadline_ms - self._proposer.cluster_now_ms())
@@ -212,10 +220,11 @@ class Leases(Resource):
         return self._machine.lease(tenant, name) or Lease(tenant=tenant, name=name, capacity=0)
 
     def _walk_stopped(self, tenant: str, prefix: str = "", after: str = "") -> Iterator[Lease]:
-        """Yield the leases that have a switch of their own, by name. They stay visible after their agents have left."""
+        """Yield the leases that a switch names, in order of name, even if nobody holds them or waits for them."""
         for switch in self._machine.switches_concerning(tenant):
-            if switch.job > after and switch.job.startswith(prefix) and switch.of_lease:
-                yield self._find_row(tenant, switch.job)
+            name = switch.job  # A lease's switch has the lease's name in this field.
+            if switch.of_lease and name > after and name.startswith(prefix):
+                yield self._find_row(tenant, name)
 
     def select_notable(self, tenants: Sequence[str], limit: int) -> list[Lease]:
         """Return the leases for an overview: stopped ones, then those with the longest queues, then others."""
@@ -317,38 +326,45 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._first_waiter = command.waiter
         self._renames = 0
         self._adopted: RequestKey | None = None  # the other request whose grant this call has taken over
-        self._fresh_grant = False  # whether this call has reported a new grant, which ``give_up`` must undo
+        self._reported_new_grant = False
+        self._token_at_start = 0  # for a cancelled operation: the session's fencing token for this lease, if it has one
 
-        holder = self._find_holder() if given_up else None
-        self._held_before = holder.token if holder is not None else 0
-        if given_up and holder is None:
+        if not given_up:
+            self._propose()
+            return
+        holder = self._find_holder()
+        if holder is None:
             self._undo()
-        else:
-            # With ``recall``, the proposal acquires nothing and only fetches the request's earlier result. For a
-            # cancelled operation, that result shows whether the session got the lease through this operation.
-            self._propose(recall=given_up)
+            return
+        # The session holds the lease. The operation's earlier result shows whether this operation acquired it.
+        self._token_at_start = holder.token
+        self._propose(recall=True)
 
     def give_up(self) -> None:
+        """Cancel the call: leave the queue, or release a new grant whose response did not reach the caller.
+
+        While a proposal is in flight, there is nothing to undo yet. ``_on_outcome`` then undoes its result.
+        """
         if self._given_up:
             return
         self._given_up = True
-        if self._leave or self._fresh_grant:  # queued, or granted after the caller had gone
+        if self._is_waiting or self._reported_new_grant:
             self._undo()
 
     def _propose(self, *, recall: bool = False) -> None:
-        # Only stream operations have a key with an ``origin``. For them, ``patient`` keeps waiting for the outcome
-        # after the timeout. A reported timeout would only make the agent retry, and until that retry, other clients
-        # could see a holder that never received its grant.
+        """Propose the acquire. With ``recall``, acquire nothing and only fetch the request's earlier result."""
+        # A stream operation, whose key has an ``origin``, keeps waiting for the outcome after its timeout. Otherwise
+        # the session could hold the lease without the agent knowing, until the agent retries.
         patient = bool(self._key.origin)
         self._proposer.submit(
             self._command, self._on_outcome, timeout_ms=self._left_ms(), key=self._key, patient=patient, recall=recall
         )
 
     def _retry(self) -> None:
-        self._rename()
+        self._rename_waiter()
         super()._retry()
 
-    def _rename(self) -> None:
+    def _rename_waiter(self) -> None:
         """Give this call a new waiter name, which is the name that CancelWait uses to identify a call.
 
         Each call has its own waiter name, even if it retries the same request. A late cancellation of an abandoned call
@@ -375,13 +391,10 @@ class AcquireCall(WaitingCall[AcquireLease]):
         """Return whether the cause of a temporary rejection has ended, so that the acquire must be proposed again.
 
         The cluster remembers each request's result, so a retry can receive an old rejection.
-
-        For LEASE_HELD, only the holders at the time of the rejection count. A session that took the lease later is
-        ignored, so every retry reaches the same decision.
-
-        Return False for a stale duplicate of a stream operation, because no agent would handle its grant.
         """
-        if not self._may_be_retry or self._given_up or self._loop.time() >= self._deadline_s:
+        if not self._may_be_retry:
+            return False  # This may be a stale duplicate of a stream operation, whose grant no agent would handle.
+        if self._given_up or self._loop.time() >= self._deadline_s:
             return False
         facts = dict(refusal.facts)
         machine = self._proposer.machine
@@ -392,7 +405,8 @@ class AcquireCall(WaitingCall[AcquireLease]):
         if refusal.reason is not Reason.LEASE_HELD:
             return False
         lease = machine.lease(self._command.tenant, self._command.name)
-        # The rejection names the newest fencing token at its time. Later holders have higher ones.
+        # Count only the holders from the time of the rejection, so that every retry reaches the same decision. Later
+        # holders have a higher fencing token than the one that the rejection names.
         newest = int(facts.get("token", 0))
         still_holding = sum(holder.token <= newest for holder in lease.holders) if lease is not None else 0
         return still_holding < self._command.capacity
@@ -404,33 +418,34 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._undo()
 
     def _on_granted(self, grant: LeaseGranted) -> None:
-        """Report a grant if the session still holds it and no switch has killed it.
-
-        A cancelled call undoes its new grant instead. A grant that another call of the session received is adopted
-        first.
-        """
+        """Handle a grant, which may be an old result that the cluster remembered for this request."""
         holder = self._find_holder()
         if holder is None or holder.token != grant.token:
             self._answer(self._lost_error(grant.token))
-        elif self._given_up and not grant.already_held:
+            return
+        if self._given_up and not grant.already_held:
             self._undo()
-        elif self._proposer.machine.holder_killed_by(self._command.tenant, self._command.name, holder):
+            return
+        if self._proposer.machine.holder_killed_by(self._command.tenant, self._command.name, holder):
             self._answer(self._lost_error(grant.token))
-        elif grant.already_held and holder.request is not None and holder.request != self._adopted:
-            self._adopt(holder, grant)
-        else:
-            self._fresh_grant = not grant.already_held
-            session = self._proposer.machine.session(self._command.session)
-            left_ms = session.deadline_ms - self._proposer.cluster_now_ms() if session is not None else 0
-            self._answer(
-                lease_pb2.AcquireLeaseResponse(
-                    token=grant.token,
-                    already_held=grant.already_held,
-                    ttl_ms=grant.ttl_ms,
-                    revision=grant.revision,
-                    remaining_ms=max(0, left_ms),
-                )
+            return
+        was_granted_to_other_call = grant.already_held and holder.request is not None
+        if was_granted_to_other_call and holder.request != self._adopted:
+            self._adopt(holder, grant)  # This method runs again afterwards.
+            return
+
+        self._reported_new_grant = not grant.already_held
+        session = self._proposer.machine.session(self._command.session)
+        left_ms = session.deadline_ms - self._proposer.cluster_now_ms() if session is not None else 0
+        self._answer(
+            lease_pb2.AcquireLeaseResponse(
+                token=grant.token,
+                already_held=grant.already_held,
+                ttl_ms=grant.ttl_ms,
+                revision=grant.revision,
+                remaining_ms=max(0, left_ms),
             )
+        )
 
     def _adopt(self, holder: Holder, grant: LeaseGranted) -> None:
         """Make this call the owner of a grant that another call of the same session received.
@@ -448,7 +463,9 @@ class AcquireCall(WaitingCall[AcquireLease]):
     def _find_holder(self) -> Holder | None:
         """Return this session's holder entry for the lease, or None."""
         lease = self._proposer.machine.lease(self._command.tenant, self._command.name)
-        for holder in lease.holders if lease is not None else ():
+        if lease is None:
+            return None
+        for holder in lease.holders:
             if holder.session == self._command.session:
                 return holder
         return None
@@ -465,15 +482,16 @@ class AcquireCall(WaitingCall[AcquireLease]):
         """Wait for the event that ends the wait, and leave the queue if the deadline comes first."""
         if self._given_up:
             self._undo()
-        elif not self._dropped:
-            self._start_waiting(self._notices.waiters.add(self._command.waiter, self._on_event), self._undo)
+        elif not self._dropped:  # A dropped call stays in the queue, because its agent may resend it on a new stream.
+            remove_callback = self._notices.waiters.add(self._command.waiter, self._on_event)
+            self._start_waiting(remove_callback, on_timeout=self._undo)
 
     def _on_event(self, event: Event | None) -> None:
         self._stop_waiting()
         if event is None:
             # This node has missed events, so the wait may have ended. Propose the request again under a new waiter
             # name. The cluster responds with the outcome that it remembers for the request.
-            self._rename()
+            self._rename_waiter()
             self._propose()
         elif event.kind is Kind.LEASE_GRANTED:
             session = self._proposer.machine.session(self._command.session)
@@ -493,41 +511,42 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._stop_waiting()
         command = self._command
         cancel = CancelWait(tenant=command.tenant, name=command.name, session=command.session, waiter=command.waiter)
-        if self._given_up and self._key.origin:
-            # The second CancelWait has an empty waiter name, so it cancels nothing. Its only purpose is to mark the
-            # operation's id as used (rule 1 in the module docstring).
-            propose_until_decided(
-                self._proposer, cancel, self._on_cancelled, then=(replace(cancel, waiter=""), self._key)
-            )
+        is_stream_operation = bool(self._key.origin)
+        if self._given_up and is_stream_operation:
+            # Also use up the operation's id, so that a duplicate in flight is rejected (rule 1). Do so by proposing a
+            # command without any effect under the operation's key.
+            no_op = replace(cancel, waiter="")
+            propose_until_decided(self._proposer, cancel, self._on_cancelled, then=(no_op, self._key))
         else:
             propose_until_decided(self._proposer, cancel, self._on_undone)
 
     def _on_undone(self, outcome: Outcome) -> None:
         """Respond once CancelWait is decided. A failed proposal is retried, unless the node is stopping."""
-        if isinstance(outcome, Done):
+        if isinstance(outcome, Failed):
+            if outcome.failure is Failure.STOPPING:
+                self._answer(outcome_unknown("leaving the queue was not confirmed", outcome.failure.name))
+        elif isinstance(outcome, Done):
             # Unless the caller cancelled, the call left the queue because its deadline passed.
             self._answer(_cancelled_error() if self._given_up else self._held_error())
-        elif not isinstance(outcome, Failed):
+        else:  # CancelWait was rejected, because it did not find this call's waiter name.
             self._answer(outcome_unknown("a repeat of this request has taken over its queue position", "REPEATED"))
-        elif outcome.failure is Failure.STOPPING:
-            self._answer(outcome_unknown("leaving the queue was not confirmed", outcome.failure.name))
 
     def _on_cancelled(self, outcome: Outcome) -> None:
         """Handle the outcome of the CancelWait that marks a cancelled stream operation's id as used (rule 1)."""
         if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED:
             # A duplicate of this operation was applied before the cancellation, and may have received the lease. Fetch
             # the duplicate's outcome under a new waiter name, so that this call owns any such grant and can undo it.
-            self._rename()
+            self._rename_waiter()
             self._propose(recall=True)
         elif not isinstance(outcome, Failed):
             self._respond_after_cancellation()
-        elif outcome.failure is Failure.STOPPING:
+        elif outcome.failure is Failure.STOPPING:  # After any other failure, the proposal is retried.
             self._answer(outcome_unknown("cancelling the operation was not confirmed", outcome.failure.name))
 
     def _respond_after_cancellation(self) -> None:
         holder = self._find_holder()
         session = self._proposer.machine.session(self._command.session)
-        if holder is not None and session is not None and holder.token == self._held_before:
+        if holder is not None and session is not None and holder.token == self._token_at_start:
             # The undo left the session's earlier grant in place, so report that it still holds the lease.
             revision = self._proposer.machine.revision
             self._on_granted(

@@ -56,8 +56,9 @@ def fill_upgrade_status(runtime: Runtime, status: cluster_pb2.GetStatusResponse)
     if upgrade is not None:
         status.next_feature_level.level = upgrade.level
         status.next_feature_level.release = upgrade.release
-        # An empty state has level 1, whatever the cluster's level is.
-        if own.applied_index <= 1 or runtime.node.awaits_admission():
+        # A node without the cluster's state is at level 1, so it sees an upgrade even if there is none.
+        lacks_state = own.applied_index <= 1 or runtime.node.awaits_admission()
+        if lacks_state:
             status.way_back = "unknown until this node has the cluster's state"
             return
         status.way_back_until_wall_ms = upgrade.finishes_wall_ms

@@ -19,7 +19,7 @@ from sidecar.proposer import AsyncProposer, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem
-from sidecar.services.calls.notices import EventDispatcher
+from sidecar.services.calls.notices import FLEET, EventDispatcher
 from sidecar.services.calls.resource import Resource
 from sidecar.services.calls.waiting import RETRY_TIMEOUT_MS, FirstResponse, Running, derive_key
 
@@ -32,8 +32,11 @@ class Limits(Resource):
     @allows_empty_tenant
     def list_limits(self, request: limit_pb2.ListLimitsRequest, caller: Caller, answer: Answer) -> None:
         def produce(info: lease_pb2.ReadInfo) -> limit_pb2.ListLimitsResponse:
-            found = [each for tenant in (*sorted(caller.tenants), "") for each in self._machine.shared_limits(tenant)]
-            return limit_pb2.ListLimitsResponse(limits=[self.limit_message(*each) for each in found], read=info)
+            limits = []
+            for tenant in (*sorted(caller.tenants), FLEET):
+                for row, running in self._machine.shared_limits(tenant):
+                    limits.append(self.limit_message(row, running))
+            return limit_pb2.ListLimitsResponse(limits=limits, read=info)
 
         self._read(request, caller, answer, produce)
 
@@ -201,9 +204,11 @@ class TakeCall:
 
     def _on_outcome(self, key: RequestKey, outcome: Outcome) -> None:
         """Respond to a final outcome. If it is a grant while the limit is on hold, join the queue again."""
-        # An outcome under another key belongs to an earlier turn in the queue.
-        if key != self._key or self._answer.answered or isinstance(outcome, results.LimitQueued):
+        is_from_earlier_join = key != self._key
+        if is_from_earlier_join or self._answer.answered:
             return
+        if isinstance(outcome, results.LimitQueued):
+            return  # ``_on_event`` continues when the wait ends.
         self._stop_listening()
         if not isinstance(outcome, results.Done):
             self._answer(error_from_outcome(outcome))
@@ -215,5 +220,5 @@ class TakeCall:
     def _is_backing_off(self, tenant: str) -> bool:
         """Return whether the tenant's or the fleet's limit of this name is on hold."""
         machine = self._proposer.machine
-        rows = [machine.shared_limit(owner, self._command.name) for owner in (tenant, "")]
+        rows = [machine.shared_limit(owner, self._command.name) for owner in (tenant, FLEET)]
         return any(row is not None and row.held_until_ms > machine.stamp.cluster_ms for row in rows)

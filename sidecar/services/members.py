@@ -76,30 +76,33 @@ class Members(Resource):
         if self._machine.level < Feature.MEMBERSHIP:
             why = runtime.levels.why_not_enabled(Feature.MEMBERSHIP)
             raise error_from_failure(Failed(failure=Failure.NOT_ENABLED, definite=True, message=why))
-        reason = find_objection(roster, change)
-        if not reason and change.action is Action.REMOVE and change.node == runtime.settings.node_id:
+        if objection := find_objection(roster, change):
+            raise problem(Problem.MEMBERS_NOT_CHANGED, objection)
+        if change.action is Action.REMOVE and change.node == runtime.settings.node_id:
             others = ", ".join(voter for voter in roster.voters if voter != change.node)
-            reason = f"a node cannot confirm its own removal. Ask one of these instead: {others}"
-        if not reason and change.address:
-            reason = runtime.prepare_for_peer(change.address)
-        if reason:
-            raise problem(Problem.MEMBERS_NOT_CHANGED, reason)
+            message = f"a node cannot confirm its own removal. Ask one of these instead: {others}"
+            raise problem(Problem.MEMBERS_NOT_CHANGED, message)
+        if change.address:
+            failure = runtime.prepare_for_peer(change.address)
+            if failure:
+                raise problem(Problem.MEMBERS_NOT_CHANGED, failure)
 
     async def _commit(self, change: Change) -> None:
         """Send the change to the leader repeatedly, until a new membership list (roster) is committed.
 
-        A rejection ends the loop only if no earlier attempt can have reached a Raft log. Such an attempt could still
-        commit, so reporting the rejection could be wrong.
+        Raise ApiError if the first attempt is rejected. Ignore later rejections, because the first attempt may have
+        reached a Raft log, and could still commit.
         """
         node = self._runtime.node
         may_commit = False
         while node.roster().index == change.roster_index:
             verdict, reason = await self._ask(change)
-            may_commit |= verdict in (None, ChangeOutcome.APPENDED)  # None means that no response arrived.
+            timed_out = verdict is None
+            if timed_out or verdict == ChangeOutcome.APPENDED:
+                may_commit = True
             if not may_commit:
-                raise problem(
-                    Problem.MEMBERS_BUSY if verdict is ChangeOutcome.LATER else Problem.MEMBERS_NOT_CHANGED, reason
-                )
+                kind = Problem.MEMBERS_BUSY if verdict is ChangeOutcome.LATER else Problem.MEMBERS_NOT_CHANGED
+                raise problem(kind, reason)
             await asyncio.sleep(RETRY_PAUSE_S)
         if not is_done(node.roster(), change):
             raise outcome_unknown("another membership change was made at the same time", "OTHER_CHANGE")
@@ -138,7 +141,9 @@ def _can_be_dialled(address: str) -> bool:
         host, port = split_address(address)
     except ValueError:
         return False
-    return port > 0 and host not in ("0.0.0.0", "::") and host.isprintable() and not set(host) & set("=,/")
+    is_wildcard = host in ("0.0.0.0", "::")
+    has_separator = any(character in host for character in "=,/")
+    return port > 0 and host.isprintable() and not is_wildcard and not has_separator
 
 
 def list_members(roster: Roster) -> list[cluster_pb2.Member]:
@@ -155,10 +160,12 @@ def warnings(runtime: Runtime) -> list[str]:
         return []
     for node in sorted(roster.addresses.keys() - roster.voters):
         found.append(f"{node} is not a voter yet. Once it is running: tenure cluster promote {node} --reason '...'")
-    if (count := len(roster.voters)) % 2 == 0:
+    count = len(roster.voters)
+    if count % 2 == 0:
         risk = "the cluster stops if either fails" if count == 2 else f"they survive no more failures than {count - 1}"
         found.append(f"there are {count} voters: {risk}. Add or remove one")
-    peers_lack_majority = 2 * len(settings.peers.keys() & roster.voters) <= count
+    voters_in_settings = settings.peers.keys() & roster.voters
+    peers_lack_majority = 2 * len(voters_in_settings) <= count
     if settings.bootstrap and peers_lack_majority:
         found.append(
             f"{settings.node_id} could bootstrap a second cluster if it loses its disk. Remove bootstrap from its "

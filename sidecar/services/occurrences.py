@@ -56,7 +56,7 @@ class Occurrences(Resource):
         key: str = "",
         key_words: bytes = b"",
     ) -> None:
-        """Create a triggered occurrence. With ``key``, this serves TriggerJobOnce, whose repeats get the first one."""
+        """Create a triggered occurrence. TriggerJobOnce passes ``key``: a repeated key returns the first occurrence."""
         payload = check.payload(request.payload, "payload", PAYLOAD_BYTES_MAX) if request.HasField("payload") else None
         # Only a caller whose role covers all tenants may override a pause of the fleet.
         for_fleet = request.despite_pause and not caller.peer.access.tenant
@@ -87,7 +87,7 @@ class Occurrences(Resource):
                 raise error_from_rejection(refusal)
             self._change(command, request, left, answer, build_response)
 
-        # From level 3 on, the state machine checks this.
+        # From level 3 on, the state machine itself checks the right to override a pause.
         if command.despite_pause and self._machine.level < Feature.OPERATOR_RIGHTS:
             self._read_then(caller, answer, check_and_propose)
         else:
@@ -118,16 +118,17 @@ class Occurrences(Resource):
             # This node's prediction for each due time: the obstacle to its backfill, if there is one.
             planned = {due_ms: self._machine.why_no_backfill(row, due_ms, command) for due_ms in command.due_ms}
             if self._machine.level < Feature.SAFE_REPEATS:
-                # The state machine checks only for these obstacles, so it must not get due times that have others.
+                # At these levels, the core detects only the obstacles in SUPERSEDED. Drop due times with any other.
                 due = tuple(due_ms for due_ms, why in planned.items() if not why or why in SUPERSEDED)
                 command = replace(command, due_ms=due, repeat_forgotten=False, repeat_at_most_once=False)
 
             build_response = partial(self._build_backfill_response, caller.tenant, name, planned)
-            if command.due_ms and not request.dry_run:
-                self._propose(command, key, left, answer, build_response)
-                return
-            if command.due_ms:  # a dry run
+            if command.due_ms:
+                if not request.dry_run:
+                    self._propose(command, key, left, answer, build_response)
+                    return
                 self._raise_if_rejected(command, caller)
+            # This is a dry run, or there is nothing to create. Respond with the predictions alone.
             answer(build_response(results.Backfilled(due=(), revision=self._machine.revision)))
 
         self._read_then(caller, answer, proceed)
@@ -138,9 +139,12 @@ class Occurrences(Resource):
         response = job_pb2.BackfillJobResponse(revision=result.revision)
         # The core's decisions replace this node's predictions. A dry run has only the predictions.
         decided = {due_ms: why for due_ms, _, why in result.due}
-        for due_ms, why in (planned | decided).items():
-            lost = "" if why else describe_loss(self._machine, (tenant, name, due_ms, 0))
-            response.due.add(due_wall_ms=due_ms, what=why or "created", lost_steps=lost)
+        for due_ms, obstacle in (planned | decided).items():
+            if obstacle:
+                response.due.add(due_wall_ms=due_ms, what=obstacle, lost_steps="")
+            else:
+                lost = describe_loss(self._machine, (tenant, name, due_ms, 0))
+                response.due.add(due_wall_ms=due_ms, what="created", lost_steps=lost)
         return response
 
     def _range(self, request: job_pb2.BackfillJobRequest) -> tuple[int, int]:
@@ -206,8 +210,10 @@ class Occurrences(Resource):
         key = self._select(request, caller.tenant)
         await self._wait_until_finished(key, until_s)
 
-        explanation = "it is no longer in the history, so its outcome and result are no longer kept"
-        if (row := self._machine.recent_occurrence(key)) is not None:
+        row = self._machine.recent_occurrence(key)
+        if row is None:
+            explanation = "it is no longer in the history, so its outcome and result are no longer kept"
+        else:
             explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
         return job_pb2.GetOccurrenceResponse(occurrence=self._occurrence_message(*key), explanation=explanation)
 
@@ -275,9 +281,12 @@ class Occurrences(Resource):
         if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
             response.explanation = f"{response.explanation}. {webhooks.describe_failure(undelivered[-1])}"
         if job is not None:
-            at_ms = due_ms
-            if not at_ms:
-                at_ms = rows[0].due_ms if rows else self._views.wall_ms()
+            if due_ms:
+                at_ms = due_ms
+            elif rows:
+                at_ms = rows[0].due_ms
+            else:
+                at_ms = self._views.wall_ms()
             response.previous_due_wall_ms, response.next_due_wall_ms = _find_adjacent_due_times(job, at_ms)
         return response
 

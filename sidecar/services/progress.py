@@ -137,12 +137,17 @@ def _step_entry(step: StoredStep) -> job_pb2.ProgressEntry:
 
 
 def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) -> job_pb2.ProgressEntry:
-    """Build an effect's entry. If its call has changed, ``earlier`` is the effect that it stands for."""
+    """Build an effect's entry. If the effect is held as a possible repeat, ``earlier`` is the one it may repeat."""
     effect = record.effect
     assert effect is not None, f"{record.key} is listed as an effect"
-    # An effect with a late outcome kept running after its session had ended.
-    stopped_ms = 0 if record.late and not record.resolved else effect.stopped_ms
-    until_ms = stopped_ms or record.ended_ms or now_ms
+    # ``stopped_ms`` is when the effect came into doubt. If its agent reported the outcome later, it ran beyond that.
+    was_reported_late = record.late and not record.resolved
+    if effect.stopped_ms and not was_reported_late:
+        until_ms = effect.stopped_ms
+    elif record.ended_ms:
+        until_ms = record.ended_ms
+    else:
+        until_ms = now_ms
     return job_pb2.ProgressEntry(
         kind=job_pb2.PROGRESS_KIND_EFFECT,
         state=_EFFECT_STATES[record.state],

@@ -159,7 +159,7 @@ class Records(Resource):
 
 
 def _lost_session(request: dedup_pb2.CompleteRecordRequest | dedup_pb2.FailRecordRequest) -> str:
-    return request.lost_session_id and check.session_id(request.lost_session_id, "lost_session_id")
+    return check.session_id(request.lost_session_id, "lost_session_id") if request.lost_session_id else ""
 
 
 def _parse_placement(given: dedup_pb2.Placement) -> commands.Placement:
@@ -225,8 +225,10 @@ def _build_begin_response(
 
     ``row`` is the record's current state. The record may have changed since the command was applied.
     """
-    is_same_attempt = row is not None and row.attempt == result.attempt and row.fingerprint == command.fingerprint
-    shown = _record_message(row, with_result=False) if row is not None and is_same_attempt else dedup_pb2.Record()
+    # Start from the current record if it is still about the same attempt. Then copy the result's fields over it.
+    shown = dedup_pb2.Record()
+    if row is not None and row.attempt == result.attempt and row.fingerprint == command.fingerprint:
+        shown = _record_message(row, with_result=False)
     shown.tenant = command.tenant
     shown.key = _key_of(command, result)
     shown.attempt = result.attempt
@@ -268,8 +270,8 @@ class BeginCall(WaitingCall[BeginRecord]):
         """Start the BeginRecord call.
 
         Set ``repeatable`` if the caller can recover a lost response by retrying. If it cannot, an attempt whose
-        response is lost must be failed (see ``_free``). Set ``retrying`` if the caller may be retrying after a
-        rejection by a switch.
+        response is lost must be failed (see ``_fail_undelivered``). Set ``retrying`` if the caller may be retrying
+        after a rejection by a switch.
         """
         super().__init__(proposer, command, key, wait_ms, timeout_ms, answer)
         self._notices = notices
@@ -282,13 +284,13 @@ class BeginCall(WaitingCall[BeginRecord]):
         if self._given_up:
             return
         self._given_up = True
-        if self._leave:  # this call is waiting for another attempt
+        if self._is_waiting:
             self._stop_waiting()
             self._respond_cancelled()
         elif self._begun is not None:  # this call began an attempt, but the caller missed the response
-            self._free(self._begun)
+            self._fail_undelivered(self._begun)
 
-    def _free(self, begun: RecordBegun) -> None:
+    def _fail_undelivered(self, begun: RecordBegun) -> None:
         """Fail an attempt that the caller never learned of, so that the key becomes free again.
 
         Do nothing if the caller can learn of the attempt by retrying.
@@ -326,9 +328,13 @@ class BeginCall(WaitingCall[BeginRecord]):
         may_wait = not self._dropped and self._loop.time() < self._wait_until_s
         if result.outcome is BeginOutcome.NEW:
             self._respond_begun(result)
-        elif result.outcome is not BeginOutcome.IN_PROGRESS:
+            return
+        if result.outcome is not BeginOutcome.IN_PROGRESS:
             self._respond(result)
-        elif self._should_recheck():
+            return
+
+        # Another attempt was running when the command was applied.
+        if self._should_recheck():
             self._recheck(result, may_wait=may_wait)
         elif not may_wait:
             self._respond(result)
@@ -338,27 +344,23 @@ class BeginCall(WaitingCall[BeginRecord]):
             self._wait()
 
     def _should_recheck(self) -> bool:
-        """Return whether an "in progress" result must be checked against the current record (see ``_recheck``).
-
-        Only unary calls that have not been cancelled or timed out are checked. A stream operation skips the check for
-        two reasons. First, its retry has the same operation id, so the retry gets the original result. Second, several
-        tasks can share its session, so an attempt of that session may belong to another task and must be awaited.
-        """
-        is_unary = not self._first_key.origin
-        return is_unary and not self._given_up and self._loop.time() < self._deadline_s
+        """Return whether an "in progress" result must be checked against the current record (see ``_recheck``)."""
+        is_stream_operation = bool(self._first_key.origin)
+        if is_stream_operation:
+            # The running attempt cannot be the caller's own, because a resent operation gets its original result. An
+            # attempt of the same session belongs to another task, and must be awaited.
+            return False
+        return not self._given_up and self._loop.time() < self._deadline_s
 
     def _recheck(self, begun: RecordBegun, *, may_wait: bool) -> None:
-        """Check an "in progress" result against the current record, then respond or wait.
-
-        The result may be an old one that the cluster remembered, so the attempt may have ended since. The attempt may
-        also be the caller's own, if the caller missed the response that began it. In that case respond at once with
-        ``yours`` set. Otherwise the caller would wait for itself.
-        """
+        """Check an "in progress" result against the current record, then respond or wait."""
         row = self._row()
         if row is None or not _is_running(row, begun):
-            self._on_attempt_ended(row)
-        # A RecordShared is about another occurrence's attempt, even if the same session runs it.
-        elif begun.owner == self._command.session and not isinstance(begun, RecordShared):
+            self._on_attempt_ended(row)  # The attempt has ended since the cluster produced this result.
+            return
+        is_of_other_occurrence = isinstance(begun, RecordShared)
+        if begun.owner == self._command.session and not is_of_other_occurrence:
+            # The caller began this attempt, but missed the response. Without ``yours``, it would wait for itself.
             answer = _build_begin_response(self._command, begun, row)
             answer.yours = True
             self._answer(answer)
@@ -370,20 +372,21 @@ class BeginCall(WaitingCall[BeginRecord]):
     def _on_recalled(self, outcome: Outcome) -> None:
         """Free the key if the request with the unknown outcome did begin an attempt."""
         if isinstance(outcome, RecordBegun) and outcome.outcome is BeginOutcome.NEW:
-            self._free(outcome)
+            self._fail_undelivered(outcome)
 
     def _respond_begun(self, result: RecordBegun) -> None:
-        """Report the attempt that this request began.
-
-        By the time of a retry, that attempt may have ended. Report its outcome then, so that the caller skips the work.
-        """
+        """Report the attempt that this request began."""
         row = self._row()
         if row is not None and _is_running(row, result):
             self._begun = result
             self._respond(result)
             if self._given_up:
-                self._free(result)  # The caller has left, so nobody will run this attempt.
-        elif (outcome := _outcome_of(row, self._command, self._proposer.machine.revision)) is not None:
+                self._fail_undelivered(result)  # The caller has left, so nobody will run this attempt.
+            return
+
+        # The attempt has ended since, for example before this retry arrived. The caller must not do the work now.
+        outcome = _outcome_of(row, self._command, self._proposer.machine.revision)
+        if outcome is not None:
             self._respond(outcome)
         elif self._proposer.machine.session(self._command.session) is None:
             self._answer(session_gone(self._command.session))
@@ -406,8 +409,11 @@ class BeginCall(WaitingCall[BeginRecord]):
     def _on_attempt_ended(self, row: Record | None) -> None:
         """Report the outcome of the attempt that blocked this call. If it has no final outcome, start a new attempt."""
         outcome = _outcome_of(row, self._command, self._proposer.machine.revision)
-        # Another occurrence's outcome must pass the core, which keeps it for a replay or rejects the call as claimed.
-        if outcome is None or isinstance(self._result, RecordShared):
+        if outcome is None:
+            self._retry()
+        elif isinstance(self._result, RecordShared):
+            # The attempt belonged to another occurrence of the job. Propose again, because the core must either store
+            # that outcome for this occurrence's replays, or reject the call with EFFECT_CLAIMED.
             self._retry()
         else:
             self._respond(outcome)
@@ -427,7 +433,10 @@ class BeginCall(WaitingCall[BeginRecord]):
 
 
 def _key_of(command: BeginRecord, result: RecordBegun) -> str:
-    """Return the key of the record that has answered. With job scope, that may be another occurrence's."""
+    """Return the key of the record that ``result`` describes.
+
+    An effect that happens once for its whole job can get the record of another occurrence (RecordShared).
+    """
     return result.key if isinstance(result, RecordShared) else command.key
 
 

@@ -152,18 +152,16 @@ class Runs(Resource):
         )
 
     def _may_defer(self, request: job_pb2.FailRunRequest) -> bool:
-        """Return whether the run can be reported as deferred instead of failed.
-
-        At feature level 2, the state machine restarts every deferred run, which could run an at-most-once job twice. A
-        run of such a job is therefore reported as failed, unless its holder states that it did no work.
-        """
+        """Return whether the run can be reported as deferred instead of failed."""
         if self._machine.level >= Feature.STOPPED_RUNS:
             return True
         if self._machine.level < Feature.DEFERRALS:
             return False
+        # Between these levels, the core restarts every deferred run, which could run an at-most-once job twice.
         run = self._machine.run(request.run_id)
         job = None if run is None else self._machine.job(run.tenant, run.job)
-        return job is None or job.spec.delivery is not Delivery.AT_MOST_ONCE or request.nothing_done
+        is_at_most_once = job is not None and job.spec.delivery is Delivery.AT_MOST_ONCE
+        return request.nothing_done or not is_at_most_once
 
     def acknowledge_interrupt(
         self, request: job_pb2.AcknowledgeInterruptRequest, caller: Caller, answer: Answer
@@ -305,7 +303,7 @@ class ClaimCall(WaitingCall[ClaimRun]):
         self._given_up = True
         if self._granted is not None:  # this call claimed a run, but the caller missed the response
             self._release_run(self._granted)
-        elif self._leave:  # this call is waiting for a run
+        elif self._is_waiting:
             self._stop_waiting()
             self._answer(problem(Problem.WAIT_CANCELLED, "the wait for a run was cancelled"))
 
@@ -330,7 +328,8 @@ class ClaimCall(WaitingCall[ClaimRun]):
             self._answer(build_or_error(self._build_response, outcome))
         elif self._given_up or self._loop.time() >= self._wait_until_s:
             self._answer(job_pb2.ClaimRunResponse(revision=outcome.revision))
-        elif outcome.revision < self._first_revision:  # an old "no run" result, replayed for a retry
+        elif outcome.revision < self._first_revision:
+            # This "no run" is older than the call: the cluster remembered it from the client's earlier try (rule 1).
             self._retry()
         else:
             self._wait(outcome)
@@ -341,7 +340,7 @@ class ClaimCall(WaitingCall[ClaimRun]):
         """Claim again once an occurrence is pending (rule 2). On timeout, respond with the empty result ``nothing``."""
 
         def poll() -> None:
-            if not self._leave:  # the wait has ended
+            if not self._is_waiting:
                 return
             if self._is_something_pending():
                 self._stop_waiting()
@@ -361,11 +360,11 @@ class ClaimCall(WaitingCall[ClaimRun]):
 
         self._start_waiting(self._notices.work.add(self._command.tenant, on_event), on_timeout)
         self._timer = self._loop.call_later(POLL_S, poll)
-        self._leave.append(lambda: self._timer.cancel())  # noqa: PLW0108 - each poll replaces the timer
+        self._wait_cleanups.append(lambda: self._timer.cancel())  # noqa: PLW0108 - each poll replaces the timer
 
     def _concerns(self, event: Event) -> bool:
         """Return whether the event is about a switch or about one of the claim's jobs."""
-        is_about_switch = not event.due_ms
+        is_about_switch = not event.due_ms  # The events of occurrences and runs have a due time.
         return is_about_switch or any(fits(event.subject, job) for job in self._command.jobs)
 
     def _is_something_pending(self) -> bool:

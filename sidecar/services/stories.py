@@ -92,7 +92,8 @@ class StoryReader:
         job = machine.job(row.tenant, row.job)
         occurrence = views.occurrence(row)
         shown = None if job is None else views.job(job, listed=True)
-        if entries := list_progress(machine, row, views.now_ms()):
+        entries = list_progress(machine, row, views.now_ms())
+        if entries:
             occurrence.progress.entries.extend(entries)
         for step in occurrence.steps:
             step.reason = mark_stored(step.reason)
@@ -140,10 +141,12 @@ class StoryReader:
         actions = self._machine.actions_of(row)
         rejected = {each.effect for each in actions if each.actor}  # Only a person's rejection has an actor.
         if "" in rejected:
-            # A request of 0.4.0 does not name its effect, but a rejected call is one that has left no record.
+            # An approval request from release 0.4.0 does not name its effect. A rejected effect never starts, so take
+            # the effects that the handler has called and that have no record.
             calls = (each.call for each in self._machine.calls_of(row))
-            rejected = {each.key for each in calls if each.kind == job_pb2.CALL_KIND_EFFECT}
-            rejected -= {each.key for each in self._machine.effects_of(row)}
+            called = {each.key for each in calls if each.kind == job_pb2.CALL_KIND_EFFECT}
+            recorded = {each.key for each in self._machine.effects_of(row)}
+            rejected = called - recorded
         return rejected - {each.effect for each in actions if each.approved}
 
     def results(self, row: Occurrence) -> dict[str, bytes]:
@@ -152,11 +155,12 @@ class StoryReader:
         return steps | {each.key: each.result for each in self._machine.effects_of(row) if each.result}
 
     def payload(self, row: Occurrence) -> bytes | None:
-        """Return the occurrence's payload. A success drops a trigger's own, so the job's must not stand in for it."""
-        is_kept = row.state not in ENDED or row.resumable or row.state is OccurrenceState.UNKNOWN
-        was_dropped = row.origin is Origin.TRIGGER and not is_kept
-        if row.payload is not None or was_dropped:
+        """Return the occurrence's own payload, or else its job's. Return None if the payload is no longer known."""
+        if row.payload is not None:
             return row.payload
+        keeps_own_payload = row.state not in ENDED or row.resumable or row.state is OccurrenceState.UNKNOWN
+        if row.origin is Origin.TRIGGER and not keeps_own_payload:
+            return None  # The trigger may have had its own payload, so the job's could be the wrong one.
         spec = self._views.spec_of(row.tenant, row.job, row.job_revision)
         return None if spec is None else spec.payload
 

@@ -32,14 +32,14 @@ class Switches(Resource):
         self._require_operator_before_level_2(caller)
         mode = commands.SwitchMode(check.enum(request, "mode"))
         if scope == switch_pb2.SWITCH_SCOPE_FLEET:
-            _absent(caller.tenant, "tenant", "empty, because the scope is the fleet")
+            _require_empty(caller.tenant, "tenant", "empty, because the scope is the fleet")
         else:
             check.tenant(caller.tenant, caller.tenants)
         job = ""
         if scope == switch_pb2.SWITCH_SCOPE_JOB:
             job = check.job_name(request.job, "job")
         else:
-            _absent(request.job, "job", "empty, unless the scope is a job")
+            _require_empty(request.job, "job", "empty, unless the scope is a job")
         expires_ms = check.optional_number(
             request, "expires_after_ms", field_bounds.SWITCH_EXPIRY_MIN_MS, field_bounds.SWITCH_EXPIRY_MAX_MS, 0
         )
@@ -53,11 +53,12 @@ class Switches(Resource):
         )
 
         def build_response(result: results.SwitchIsSet) -> Message:
+            blocked, _ = self._machine.count_waiting(caller.tenant, job)
             return switch_pb2.SetSwitchResponse(
                 switch=self._switch_message(caller.tenant, result.switch),
                 replaced_switch_id=result.replaced,
                 revision=result.revision,
-                queued=self._machine.count_waiting(caller.tenant, job)[0],
+                queued=blocked,
             )
 
         self._change_or_dry_run(command, request, caller, answer, switch_pb2.SetSwitchResponse, build_response)
@@ -70,15 +71,18 @@ class Switches(Resource):
         )
         # Count before the switch is cleared, because workers may start the released occurrences before the response.
         row = self._machine.switch(caller.tenant, command.switch)
-        blocked_before = self._machine.count_waiting(row.tenant, row.job)[0] if row else 0
+        blocked_before = 0
+        if row is not None:
+            blocked_before, _ = self._machine.count_waiting(row.tenant, row.job)
 
         def build_response(result: results.Done) -> Message:
             shown = self._switch_message(caller.tenant, command.switch)
             response = switch_pb2.ClearSwitchResponse(switch=shown, revision=result.revision)
-            response.queued, continued = self._machine.count_waiting(shown.tenant, shown.job)
+            still_blocked, unblocked = self._machine.count_waiting(shown.tenant, shown.job)
+            response.queued = still_blocked
             if self._machine.level >= commands.RetryOccurrence.LEVEL:
-                # Released occurrences that have already started show only as a drop in the blocked count.
-                response.continued = max(continued, blocked_before - response.queued)
+                # Occurrences that have already started are not in ``unblocked``, but have lowered the blocked count.
+                response.continued = max(unblocked, blocked_before - still_blocked)
             if wider := self._machine.effective_switch(shown.tenant, shown.job):
                 response.wider_switch_id = wider.switch
             return response
@@ -143,7 +147,7 @@ def _switch_id(value: str) -> str:
     return check.identifier(value, "switch_id", SWITCH_ID_BYTES_MAX)
 
 
-def _absent(value: str, field: str, allowed: str) -> None:
+def _require_empty(value: str, field: str, allowed: str) -> None:
     """Raise ApiError unless the field is empty."""
     if value:
         raise check.invalid(Problem.FIELD_INVALID, field, value, allowed)

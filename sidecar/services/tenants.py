@@ -48,7 +48,7 @@ class Tenants(Resource):
         warnings = [
             f"{kind}={most} is above the maximum of {maximums[kind]}, which still applies. A quota can only lower it"
             for kind, most in command.most
-            if most > maximums.get(kind, most)
+            if kind in maximums and most > maximums[kind]
         ]
         respond = partial(tenant_pb2.SetTenantSharesResponse, warnings=warnings)
         self._change(command, request, caller, answer, revision_response(respond))
@@ -108,7 +108,7 @@ class Tenants(Resource):
         events_max = self._machine.limits.events_max
         if tenant:
             yield tenant_pb2.Use(kind=EVENTS, used=history.used[tenant], most=history.most(tenant, events_max))
-        else:  # the recent events, and as many older ones
+        else:  # The cluster keeps up to ``events_max`` recent events, and as many older ones.
             yield tenant_pb2.Use(kind=EVENTS, used=len(history), most=2 * events_max)
 
         for streams in (self._runtime.hub.watches, self._runtime.hub.observers):

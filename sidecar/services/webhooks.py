@@ -44,11 +44,11 @@ class TestMessages(Resource):
         await self._reads.wait_until_current(caller.timeout_ms)
         # This also rejects an unknown job, so it runs even if a URL is given.
         configured = self._configured_targets(caller.tenant, job)
-        targets = {url: []} if url else configured
+        targets = {url: []} if url else configured  # each target with the options that name it
         if targets:
             self._audit(caller, hide_url(url) or job, note)
-        # A caller that leaves must not leave a pager's test alert open.
-        tests = (self._test(caller, job, reason, *each) for each in targets.items())
+        tests = (self._test(caller, job, reason, target, options) for target, options in targets.items())
+        # Finish the tests even if the caller disconnects. Otherwise a pager's test alert could stay open.
         results = await asyncio.shield(asyncio.gather(*tests))
         node = self._runtime.settings.node_id
         return tenant_pb2.TestHooksResponse(
@@ -61,7 +61,8 @@ class TestMessages(Resource):
         scopes = [each.hooks for each in defaults if each]
         approvers = []
         if name:
-            if (job := self._machine.job(tenant, name)) is None:
+            job = self._machine.job(tenant, name)
+            if job is None:
                 raise job_gone(tenant, name)
             scopes.insert(0, job.spec.hooks)
             # The target that an operator has trusted is still notified after an agent has set another.
@@ -85,7 +86,8 @@ class TestMessages(Resource):
         """Send a test message to a URL. For a target job, check only that it exists."""
         result = tenant_pb2.HookTest(target=hide_url(target), options=options)
         if is_job(target):
-            # A trigger would start real work. The fleet's target job is another one in each tenant.
+            # A trigger would start real work. A target of the fleet (no tenant) cannot even be looked up, because each
+            # tenant has its own job of that name.
             if caller.tenant and self._machine.job(caller.tenant, target) is None:
                 result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_FAILED
                 result.error = f"there is no job {target}"
@@ -98,7 +100,8 @@ class TestMessages(Resource):
         result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_FAILED if attempt.error else tenant_pb2.HOOK_TEST_OUTCOME_ACCEPTED
         if attempt.in_doubt:
             result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_UNKNOWN
-        # The body may repeat a URL of the fleet, or come from an internal server that hooks_allowed covers.
+        # Hide the response body from a caller of one tenant. It may repeat a URL of the fleet, or come from an internal
+        # server that hooks_allowed covers.
         if not caller.peer.access.tenant:
             result.response = attempt.excerpt
         return result
@@ -111,8 +114,10 @@ class TestMessages(Resource):
         sender = Sender(self._runtime.clock.wall_ms(), settings.page_url, settings.cluster_id)
         first, *resolving = render_test(url, tenant, job, reason, sender)
         attempt = await self._webhooks.attempt(first)
-        if attempt.in_doubt or not attempt.error:
+        may_have_arrived = attempt.in_doubt or not attempt.error
+        if may_have_arrived:
             for message in resolving:
-                if (ending := await self._webhooks.attempt(message)).error:
+                ending = await self._webhooks.attempt(message)
+                if ending.error:
                     return replace(ending, error=f"resolve the test alert by hand: {ending.error}")
         return attempt

@@ -14,8 +14,11 @@ def supports_retry(occurrence: Occurrence, job: Job) -> bool:
     """Return whether the occurrence can be retried, at least once no effect is in doubt and no kill switch is on."""
     if occurrence.no_retry_cause:
         return occurrence.no_retry_cause in ("effect_in_doubt", "switched_off")
-    # A sidecar before 0.5.0 does not name the obstacle.
-    return occurrence.can_retry or bool(job.name and occurrence.why_no_retry and _must_wait(occurrence, job))
+    if occurrence.can_retry:
+        return True
+    # A sidecar before 0.5.0 states the obstacle only as text. Assume that it is the doubt or the kill, if there is one.
+    job_exists = bool(job.name)
+    return job_exists and bool(occurrence.why_no_retry) and _must_wait(occurrence, job)
 
 
 def is_killed(job: Job) -> bool:
@@ -95,9 +98,9 @@ def backfill(occurrence: Occurrence, job: Job) -> Action:
         request.from_wall_ms = occurrence.due_wall_ms
         action.text = f"Backfill the last due time, or start earlier for up to {BACKFILL_MAX:,} at a time."
 
-    # Add the confirmations that the cluster requires for work that may already have run.
     if not occurrence.no_retry_cause:
-        return action  # An older sidecar may not know the confirmations.
+        return action  # The sidecar is older than 0.5.0, and may not know the fields below.
+    # Add the confirmations that the cluster requires for work that may already have run.
     if occurrence.restored or occurrence.no_retry_cause == "forgotten":
         request.repeat_forgotten = True
         action.warnings.append("Its work may have run without a record, and would then happen twice. Check that first.")

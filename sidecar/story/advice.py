@@ -111,8 +111,9 @@ def _advise_unfinished(story: Story, occurrence: Occurrence, job: Job) -> None:
             story.next_action = story_pb2.NEXT_ACTION_START_AGENT
         case story_pb2.CAUSE_AWAITS_BUDGET:
             story.actions.append(actions.raise_budget())
-            # An attempt that a budget has stopped shows that the job has a cost.
-            if not (occurrence.attempt or job.spec.free or job.cost.total.ListFields()):
+            # If the occurrence has had an attempt, the budget has stopped it, so the job does have a cost.
+            is_known_to_cost = occurrence.attempt or job.cost.total.ListFields()
+            if not is_known_to_cost and not job.spec.free:
                 story.advice += " The job has never reported a cost. If it has none, set its option `free`."
 
 
@@ -120,9 +121,12 @@ def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
     """Add a question for each effect in doubt. If the occurrence has stopped, say what follows the answers."""
     story.next_action = story_pb2.NEXT_ACTION_SETTLE_EFFECT
     story.questions.extend(doubts.ask(occurrence, entry) for entry in facts.list_doubts(occurrence))
-    if unlisted := occurrence.progress.effects_in_doubt - len(story.questions):
+    unlisted = occurrence.progress.effects_in_doubt - len(story.questions)
+    if unlisted:
         story.advice += f" {unlisted} more are in doubt. They are listed once these are settled."
-    if occurrence.state != job_pb2.OCCURRENCE_STATE_UNKNOWN:
+
+    has_stopped = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN
+    if not has_stopped:
         return
     answered = "the new path is accepted" if story.cause == story_pb2.CAUSE_LEFT_PATH else "every effect is settled"
     story.afterwards = f"When {answered}, the occurrence {_predict(occurrence, job)}."
@@ -130,7 +134,7 @@ def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
         # It has stopped for another reason, so the answers alone will not continue it.
         _offer_outcomes(story, occurrence, job)
     elif story.HasField("later_effects") and not occurrence.progress.path_holds:
-        # Later occurrences may have done its work. The question about a path hold already offers this action.
+        # Later occurrences may have done its work, so offer to give it up. With a path hold, the question offers that.
         story.actions.append(actions.give_up(occurrence))
 
 
@@ -151,12 +155,13 @@ def _predict(occurrence: Occurrence, job: Job) -> str:
 def _offer_outcomes(story: Story, occurrence: Occurrence, job: Job) -> None:
     """Add the choices for a held occurrence, where they apply: continue it, record a success, or give it up."""
     can_retry = actions.supports_retry(occurrence, job)
+    # A cluster that is too old for a retry can still continue the occurrence by resolving it.
+    is_cluster_too_old = not can_retry and occurrence.no_retry_cause in ("", "feature_level")
     if not job.name:
         story.advice = "The job was deleted, so the occurrence cannot continue. Record its outcome."
-    elif can_retry or occurrence.no_retry_cause in ("", "feature_level"):
+    elif can_retry or is_cluster_too_old:
         if actions.is_killed(job):
             story.actions.append(actions.end_switch(job))
-        # A cluster that is too old for a retry can still continue the occurrence by resolving it.
         build = actions.retry if can_retry else actions.retry_by_resolving
         story.actions.append(build(occurrence, job, "checked that it is safe to continue"))
     else:

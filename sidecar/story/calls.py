@@ -43,7 +43,10 @@ class SettledDoubt(NamedTuple):
 
 
 def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], settled: Container[str]) -> None:
-    """Complete the calls of the attempts. ``settled`` has the keys of the effects that an operator has resolved."""
+    """Merge each stored step and effect into the calls of the attempt that stored it.
+
+    ``settled`` has the keys of the effects that an operator has resolved.
+    """
     starts = [each.started_wall_ms for each in attempts]
     reported = [{call.key: call for call in each.calls} for each in attempts]
     last_reported_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
@@ -63,13 +66,15 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
 
         call = reported[attempt_index].get(entry.key)
         state = _state_of(entry, entry.key in settled)
-        # An unreported call from before the last report counts as omitted. List it only if it needs review.
-        if call is None and (offset_ms > last_reported_ms[attempt_index] or state in UNSETTLED):
+        if call is None:
+            is_counted_as_omitted = offset_ms <= last_reported_ms[attempt_index]
+            needs_review = state in UNSETTLED
+            if is_counted_as_omitted and not needs_review:
+                continue
             call = _add_call(attempt, entry, offset_ms)
         # A reused call only replayed the entry, so the entry's outcome is not its own.
-        if call is None or call.state == job_pb2.CALL_STATE_REUSED:
-            continue
-        _adopt_outcome(call, entry, state)
+        if call.state != job_pb2.CALL_STATE_REUSED:
+            _adopt_outcome(call, entry, state)
 
     for attempt in attempts:
         _finish(attempt)
@@ -125,22 +130,25 @@ def _mark_settled_doubt(
     attempts: Sequence[Period],
     starts: Sequence[int],
 ) -> None:
-    """Mark the effect's calls between the start of the doubt and its settlement.
+    """Show an effect's failed and unfinished calls as in doubt, from the start of ``doubt`` until it was settled.
 
     Each call comes with its index in ``attempts``, and ``starts`` holds the start time of each attempt.
     """
     arose_in = bisect_right(starts, doubt.begun_wall_ms) - 1  # an attempt's index, or -1 if before all
-    # The stored outcome describes only the latest try.
-    is_overwritten = doubt.begun_wall_ms != entry.started_wall_ms
-    if is_overwritten and arose_in >= 0 and all(at != arose_in for at, _ in calls):
+    # If the effect ran again after the settlement, ``entry`` describes that later try.
+    ran_again = doubt.begun_wall_ms != entry.started_wall_ms
+    was_reported = any(at == arose_in for at, _ in calls)
+    if ran_again and arose_in >= 0 and not was_reported:
         # Neither a report nor the store has the try that was in doubt, so add it.
         call = _add_call(attempts[arose_in], entry, doubt.begun_wall_ms - starts[arose_in])
         call.state = job_pb2.CALL_STATE_IN_DOUBT
         call.duration_ms = doubt.duration_ms
+
+    # Unless the effect ran again, the call in which the doubt arose already shows the settled outcome.
+    first_to_mark = arose_in if ran_again else arose_in + 1
     for at, call in calls:
-        is_later = at > arose_in or (at == arose_in and is_overwritten)
         precedes_settlement = starts[at] + call.offset_ms < doubt.settled_wall_ms
-        if is_later and precedes_settlement and call.state in _NO_OUTCOME:
+        if at >= first_to_mark and precedes_settlement and call.state in _NO_OUTCOME:
             call.state = job_pb2.CALL_STATE_IN_DOUBT
 
 
@@ -181,11 +189,11 @@ def find_not_done(attempts: Sequence[Period]) -> Call | None:
 
 
 def mark_results(attempts: Sequence[Period], keys: set[str]) -> None:
-    """Mark the calls whose result is the one that is stored under their key."""
+    """Set ``has_result`` on the calls whose result is still stored. ``keys`` has the stored keys, and is consumed."""
     for attempt in reversed(attempts):
         for call in attempt.calls:
             call.has_result = call.key in keys and call.state in FINISHED
-        # A step that has run again had another result in the earlier attempts.
+        # A call that ran in this attempt has replaced any result that its key had in earlier attempts.
         keys -= {call.key for call in attempt.calls if call.has_result and call.state != job_pb2.CALL_STATE_REUSED}
 
 
@@ -223,17 +231,16 @@ def _state_of(entry: ProgressEntry, is_settled: bool) -> job_pb2.CallState.Value
     than in doubt, and as settled rather than done.
     """
     state = _STATES.get(entry.state, job_pb2.CALL_STATE_FAILED)
-    if state == job_pb2.CALL_STATE_DONE and (is_settled or entry.HasField("stands_for")):
+    never_ran = entry.HasField("stands_for")
+    if state == job_pb2.CALL_STATE_DONE and (is_settled or never_ran):
         return job_pb2.CALL_STATE_SETTLED
-    if state == job_pb2.CALL_STATE_IN_DOUBT and entry.HasField("stands_for"):
+    if state == job_pb2.CALL_STATE_IN_DOUBT and never_ran:
         return job_pb2.CALL_STATE_HELD
     return state
 
 
 def _finish(attempt: Period) -> None:
-    """Complete an attempt from its calls: time those without an end, adopt the fatal error, and total the cost."""
-    usd_micros = 0
-    tokens = 0
+    """Give each call without an end its duration. Then set the attempt's error text and cost from its calls."""
     for call in attempt.calls:
         if call.state == job_pb2.CALL_STATE_RUNNING:
             call.duration_ms = max(0, attempt.duration_ms - call.offset_ms)
@@ -244,9 +251,10 @@ def _finish(attempt: Period) -> None:
             ended_attempt = call.fatal and call.state != UNFINISHED
             if ended_attempt and not attempt.detail:
                 attempt.detail = call.error
-        if call.HasField("cost"):
-            usd_micros += call.cost.usd_micros
-            tokens += call.cost.tokens
+
+    costs = [call.cost for call in attempt.calls if call.HasField("cost")]
+    usd_micros = sum(cost.usd_micros for cost in costs)
+    tokens = sum(cost.tokens for cost in costs)
     if usd_micros or tokens:
         # Cap the sums to fit 64-bit fields.
         attempt.cost.usd_micros = min(usd_micros, 2**62)

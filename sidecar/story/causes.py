@@ -61,18 +61,22 @@ def why_held(occurrence: Occurrence) -> Cause.ValueType:
 
 
 def waits_for_budget(occurrence: Occurrence) -> bool:
-    """Return whether the timeline ends with a wait for a budget, and the sidecar does not report it as over."""
+    """Return whether the occurrence is waiting for a budget now."""
+    # The timeline records only the start of such a wait. Newer sidecars report in this field that it has ended.
     if occurrence.HasField("waits_for_budget") and not occurrence.waits_for_budget:
-        return False  # The timeline has no entry for the end of a wait.
-    changes = (step.what for step in reversed(occurrence.steps) if step.what != "late_outcome")
-    return next(changes, "") == Why.OVER_BUDGET
+        return False
+    for step in reversed(occurrence.steps):
+        if step.what != "late_outcome":  # A late report from a lost replica does not end the wait.
+            return step.what == Why.OVER_BUDGET
+    return False
 
 
 def is_handlers_fault(occurrence: Occurrence, story: Story) -> bool:
     """Return whether a failure has another cause than a limit or a reviewer."""
     reason = reasons.parse(occurrence.reason)
-    limited = {reason.why, reason.detail} & {Why.OVER_CAP, Why.OVER_BUDGET, Why.TIMEOUT}
-    return not limited and not story.rejected_by_reviewer
+    limits = (Why.OVER_CAP, Why.OVER_BUDGET, Why.TIMEOUT)
+    has_hit_limit = reason.why in limits or reason.detail in limits
+    return not has_hit_limit and not story.rejected_by_reviewer
 
 
 def _needs_review(occurrence: Occurrence) -> bool:
@@ -82,9 +86,11 @@ def _needs_review(occurrence: Occurrence) -> bool:
 
 def _supersedes(other: Occurrence, occurrence: Occurrence) -> bool:
     """Return whether ``other`` has taken over the same work: it is newer, unfinished, held or successful."""
-    has_the_work = _needs_review(other) or other.state <= job_pb2.OCCURRENCE_STATE_SUCCEEDED
-    is_later = other.sequence > occurrence.sequence
-    return other.idempotency_key == occurrence.idempotency_key and (has_the_work or is_later)
+    if other.idempotency_key != occurrence.idempotency_key:
+        return False
+    is_newer = other.sequence > occurrence.sequence
+    is_unfinished_or_successful = other.state <= job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    return is_newer or is_unfinished_or_successful or _needs_review(other)
 
 
 def _why_unfinished(story: Story, occurrence: Occurrence, job: Job) -> Cause.ValueType:

@@ -147,7 +147,7 @@ _DOUBTS = {
 
 
 def cause_of(entry: ProgressEntry) -> DoubtCause.ValueType:
-    """Return the cause of a doubt, also if the sidecar's release states none that this one knows."""
+    """Return the cause of a doubt. Infer it if the sidecar reports no cause, or one unknown to this release."""
     if entry.doubt_cause in _DOUBTS:
         return entry.doubt_cause
     if entry.whole_path:

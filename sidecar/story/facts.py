@@ -19,10 +19,11 @@ def is_resolved(occurrence: Occurrence) -> bool:
 
 def count_not_done(occurrence: Occurrence) -> int:
     """Return how many effects a success has left undone."""
-    # Other reasons can end with a name that an agent or an operator has chosen.
+    # The count is parsed from the end of the reason. In these cases, the reason can end with a user's text instead.
     if is_resolved(occurrence) or display.enum(occurrence, "state") != "succeeded":
         return 0
-    return reasons.split_not_done(occurrence.reason)[1]
+    _, count = reasons.split_not_done(occurrence.reason)
+    return count
 
 
 def count_doubts(progress: Progress) -> int:
@@ -36,7 +37,7 @@ def is_only_path_held(progress: Progress) -> bool:
 
 
 def is_held_turn(key: str) -> bool:
-    """Return whether a hold has stopped a turn of an agent loop. The key of an effect ends with a digest instead."""
+    """Return whether a record's key names a model call of an agent loop that is held because its answer was lost."""
     return re.search(r"-turn-[0-9a-f]+-lost$", key) is not None
 
 

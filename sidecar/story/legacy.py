@@ -8,4 +8,6 @@ from sidecar.core.jobs.reasons import ADVICE
 
 
 def is_capped_by_unconfirmed(occurrence: Occurrence) -> bool:
-    return not occurrence.HasField("capped_by_unconfirmed") and ADVICE in occurrence.error
+    """Return whether an older sidecar blames an unconfirmed cost, which it does by advising to settle that cost."""
+    is_from_older_sidecar = not occurrence.HasField("capped_by_unconfirmed")
+    return is_from_older_sidecar and ADVICE in occurrence.error

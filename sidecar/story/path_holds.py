@@ -11,7 +11,7 @@ from sidecar.text.reasons import LEFT_PATH
 
 
 def mark_attempts(attempts: Sequence[Period], entries: Sequence[job_pb2.ProgressEntry]) -> None:
-    """Describe each attempt that such a hold has stopped."""
+    """Show an attempt as held, not as failed, if it stopped because its handler left the recorded path."""
     for hold in (each for each in entries if each.whole_path):
         # The hold belongs to the last attempt that started before it.
         attempt = next((each for each in reversed(attempts) if each.started_wall_ms <= hold.started_wall_ms), None)

@@ -94,10 +94,10 @@ class _Timeline:
             self._start_attempt(step)
 
         attempt = self.current if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT else None
-        if what == "run_ended" or (what == "ended" and attempt is not None):
-            if attempt is None:  # Its start is not in the timeline.
-                attempt = self._append(PERIOD_KIND_ATTEMPT, step, "")
+        if what in ("run_ended", "ended") and attempt is not None:
             self._end_attempt(attempt, step)
+        elif what == "run_ended":  # The attempt's start is not in the timeline.
+            self._end_attempt(self._append(PERIOD_KIND_ATTEMPT, step, text=""), step)
         elif what == "ended":
             self._end_current(step)
             self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step, held=step == self._hold))
@@ -107,19 +107,24 @@ class _Timeline:
                 attempt.detail = sentences.without_command(step.reason)
         elif what == "retrying":
             self._wait(step, BACKOFF if step.reason else QUEUED)
-        elif what in ANSWERS:
+        elif what in ANSWERS:  # An operator has settled an effect in doubt.
             self._answered_ms = step.wall_ms
             self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
-        elif (what, step.cause, step.wall_ms) == ("resolved", "retry", self._answered_ms):
-            self._wait(step, QUEUED)  # The answer has already said who settled it, and why.
         elif what in WAITS:
             self._wait(step, f"{WAITS[what]}: {step.reason}" if step.reason else WAITS[what])
-        elif what != "assigned" and step.cause != Why.TIMEOUT:  # The attempt's own row shows those two.
+        elif what != "assigned" and step.cause != Why.TIMEOUT:  # The attempt's row shows its start and its timeout.
+            self._add_event(step, more_decisions=more_decisions)
+
+    def _add_event(self, step: job_pb2.OccurrenceStep, *, more_decisions: bool) -> None:
+        """Add a row for the event. If the event puts the occurrence in the queue, also start that wait."""
+        is_resolved_for_retry = step.what == "resolved" and step.cause == "retry"
+        # If an answer about an effect has caused the retry, the answer's row already says who settled it, and why.
+        repeats_answer = is_resolved_for_retry and step.wall_ms == self._answered_ms
+        if not repeats_answer:
             self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
-            decided = what in DECISIONS and not more_decisions
-            is_queued_next = decided or what in ("created", "retried") or (what, step.cause) == ("resolved", "retry")
-            if is_queued_next:
-                self._wait(step, QUEUED)
+        is_last_decision = step.what in DECISIONS and not more_decisions
+        if is_last_decision or is_resolved_for_retry or step.what in ("created", "retried"):
+            self._wait(step, QUEUED)
 
     def _start_attempt(self, step: job_pb2.OccurrenceStep) -> None:
         """End the current period and open the step's attempt. Note a gap if the timeline has dropped entries."""
@@ -162,7 +167,8 @@ class _Timeline:
         self.current = None
 
     def _append(self, kind: PeriodKind.ValueType, step: job_pb2.OccurrenceStep, text: str) -> Period:
-        self.periods.append(period := Period(kind=kind, started_wall_ms=step.wall_ms, text=text))
+        period = Period(kind=kind, started_wall_ms=step.wall_ms, text=text)
+        self.periods.append(period)
         return period
 
 

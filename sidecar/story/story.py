@@ -63,7 +63,7 @@ def build_story(
 
     calls.mark_results(attempts, set(with_result))
     _add_failed_call(story, occurrence, attempts, rejected)
-    # This comes second, so that a doubt which is settled is not taken for the failed call.
+    # Mark past doubts only after the failed call is chosen. Otherwise a settled doubt would be chosen.
     calls.mark_doubts(attempts, occurrence.progress.entries, past_doubts)
     # ``last_input`` is the step that the advice offers to retry from.
     if story.HasField("last_input") and not can_drop(story.last_input.key):
@@ -100,12 +100,14 @@ def _add_failed_call(
         return  # The question is about the whole path, so no call is to blame.
     if occurrence.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         failed = calls.find_failed(attempts)
+    elif facts.count_not_done(occurrence):
+        failed = calls.find_not_done(attempts)
     else:
-        failed = calls.find_not_done(attempts) if facts.count_not_done(occurrence) else None
+        failed = None
     if failed is not None:
         story.failed_call.CopyFrom(failed)
-        # A bug in the code that catches a rejection is blamed on the same call. Such a bug is retried and a rejection
-        # is not, so only an error that was not retryable counts as the rejection.
+        # An uncaught rejection ends the occurrence as NOT_RETRYABLE. With another reason, the failure has another
+        # cause, such as a bug in the code that caught the rejection.
         is_final = reasons.parse(occurrence.reason).why is reasons.Why.NOT_RETRYABLE
         story.rejected_by_reviewer = is_final and failed.key in rejected
 

@@ -59,19 +59,20 @@ class _TenantPager:
         self._size = request.page_size or SIZE_DEFAULT
         self._scope = (field,)
         position = decode_page_token(request.page_token, self._scope) if request.page_token else ""
-        tenant, _, self._token = position.partition("\n")
+        tenant, _, self._tenant_page_token = position.partition("\n")
         if tenant and tenant not in caller.tenants:
             raise invalid_token(request.page_token)
         self._tenants = [each for each in sorted(caller.tenants) if each >= tenant]  # those still to list
-        self._found: Any = None  # the response so far
+        self._response: Any = None  # the response so far
 
     def query_tenant(self) -> None:
         """Request as many of the current tenant's items as still fit on the page."""
         request = type(self._request)()
         request.CopyFrom(self._request)
         request.tenant = self._tenants[0]
-        request.page_token = self._token
-        request.page_size = self._size - (len(getattr(self._found, self._field)) if self._found is not None else 0)
+        request.page_token = self._tenant_page_token
+        items_so_far = 0 if self._response is None else len(getattr(self._response, self._field))
+        request.page_size = self._size - items_so_far
         caller = msgspec.structs.replace(self._caller, tenant=request.tenant, tenants=(request.tenant,))
         self._list_page(request, caller, self._on_page)
 
@@ -80,17 +81,17 @@ class _TenantPager:
         if isinstance(page, ApiError):
             self._answer(page)
             return
-        if self._found is None:
-            self._found = page
+        if self._response is None:
+            self._response = page
         else:
-            self._found.MergeFrom(page)
-        found = self._found
-        self._token = getattr(page, "next_page_token")  # noqa: B009  every list has one
-        is_tenant_finished = not self._token
+            self._response.MergeFrom(page)
+        found = self._response
+        self._tenant_page_token = getattr(page, "next_page_token")  # noqa: B009  every list has one
+        is_tenant_finished = not self._tenant_page_token
         if is_tenant_finished:
             self._tenants.pop(0)
             if self._tenants and self._has_space(found):
-                # A local read responds at once. Without this, the scans of all tenants would block the event loop.
+                # Yield to the event loop between tenants. Local reads respond at once, and would otherwise block it.
                 asyncio.get_running_loop().call_soon(self.query_tenant)
                 return
         found.next_page_token = self._next_page_token()
@@ -103,4 +104,4 @@ class _TenantPager:
         """Encode the next tenant with that tenant's own page token. Return "" after the last tenant."""
         if not self._tenants:
             return ""
-        return encode_page_token(self._scope, f"{self._tenants[0]}\n{self._token}")
+        return encode_page_token(self._scope, f"{self._tenants[0]}\n{self._tenant_page_token}")

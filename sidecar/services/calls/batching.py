@@ -36,7 +36,10 @@ class Batcher:
         self._arrived_s = self._until_s = -math.inf
 
     async def join(self) -> None:
-        """Wait for the current batch to close, if there is one. Its calls resume together, in arrival order."""
+        """Join the open batch, or open one if an earlier write is being committed. Return when that batch closes.
+
+        Without a batch, return at once. The calls of a batch resume together, in arrival order.
+        """
         loop = asyncio.get_running_loop()
         previous_s = self._arrived_s
         self._arrived_s = loop.time()
@@ -58,11 +61,12 @@ class Batcher:
         self._begin_closing()
 
     def _begin_closing(self) -> None:
-        """End an open batch's wait for the earlier write. It still takes the calls that gRPC has queued."""
-        if self._age_limit is not None:
-            self._age_limit.cancel()
-            self._age_limit = None
-            self._close_if_complete(asyncio.get_running_loop())
+        """Start closing the open batch. The calls that gRPC has already queued can still join."""
+        if self._age_limit is None:
+            return  # No batch is open, or the batch is already closing.
+        self._age_limit.cancel()
+        self._age_limit = None
+        self._close_if_complete(asyncio.get_running_loop())
 
     def _close_if_complete(self, loop: asyncio.AbstractEventLoop) -> None:
         """Close the batch if no more calls arrive or it is too old. Otherwise check again in the next iteration."""

@@ -160,13 +160,13 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
     def session_of(self, stated: str) -> str:
         """Return the id of the calling session, from the stream or the request. Reject a call that has none."""
-        if self.session and stated in ("", self.session):
+        if not self.session:  # a unary call
+            return check.session_id(stated)
+        if stated in ("", self.session):
             return self.session
-        check.session_id(stated)
-        if self.session:
-            message = f"the stream carries session {self.session}; leave the field empty"
-            raise problem(Problem.FIELD_INVALID, message, field="session_id", value=stated)
-        return stated
+        check.session_id(stated)  # A malformed id gets its own error.
+        message = f"the stream carries session {self.session}; leave the field empty"
+        raise problem(Problem.FIELD_INVALID, message, field="session_id", value=stated)
 
     def session_or_operator(self, stated: str) -> str:
         """Return the id of the calling session, or "" for an operator's unary call without a session."""
@@ -314,6 +314,7 @@ class Admission:
         if operation.strict:
             reject_unknown_fields(request)
 
+        # By default, a call covers every tenant that the caller may see. The request can name fewer.
         confined_to = peer.access.tenant
         tenants = self._tenants
         if confined_to:
@@ -325,7 +326,7 @@ class Admission:
             if is_for_one_tenant:
                 tenant = self._resolve_tenant(operation, peer, stated, tenant)
                 tenants = (tenant,)
-            elif operation.needs_for_fleet is not None:  # Other operations cover the tenants that the caller may see.
+            elif operation.needs_for_fleet is not None:  # For this operation, an empty tenant means the fleet.
                 needs = operation.needs_for_fleet
                 needs_role_everywhere = True
         elif operation.names_by_item:
@@ -363,7 +364,8 @@ class Admission:
             return
         is_stream_attach = operation.method.client_streaming
         if is_stream_attach:
-            # The client may have opened the session before its role was lowered. This reason makes it open a new one.
+            # The client may have opened the session before its role was lowered. After SESSION_NOT_FOUND, it opens a
+            # new session.
             message = f"session {session} was opened by an operator, so an agent cannot resume it: open a new session"
             raise rejection(Reason.SESSION_NOT_FOUND, message, session_id=session)
         caller.need(Role.OPERATOR, "to use a session that an operator opened")

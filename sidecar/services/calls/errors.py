@@ -15,6 +15,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from enum import Enum, unique
 
 import grpc
@@ -208,11 +209,11 @@ def error_from_rejection(refusal: Rejected) -> ApiError:
     """Build the error for a command that the state machine rejected."""
     reason = refusal.reason
     facts = dict(refusal.facts)
-    try:
-        # The proposer's own SESSION_NOT_FOUND names the session. It is never cached, and already has a good text.
-        message = refusal.message if "session_id" in facts else MESSAGES[reason].format_map(facts)
-    except KeyError:  # there is no better text, or the rejection lacks one of its facts
-        message = refusal.message
+    message = refusal.message
+    # MESSAGES has clearer texts than the core. But keep the proposer's SESSION_NOT_FOUND text, which names the session.
+    if reason in MESSAGES and "session_id" not in facts:
+        with suppress(KeyError):  # The rejection may lack a fact that the clearer text needs.
+            message = MESSAGES[reason].format_map(facts)
     return ApiError(reason.name, REASONS[reason], message, facts, refusal.retry_delay_ms)
 
 

@@ -54,8 +54,8 @@ def find_original_result(machine: Machine, command: Command) -> Done | LeaseTran
 
     first = max(machine.first_revision(), machine.revision + 1 - EVENTS_MAX)
     events = machine.events_from(first, EVENTS_MAX)
-    for number in reversed(range(len(events))):
-        event = events[number]
+    for index in reversed(range(len(events))):
+        event = events[index]
         if event.kind is not wanted.kind or event.tenant != wanted.tenant:
             continue
         if (event.kind, event.tenant, event.cause, event.subject, event.session, event.token, event.attempt) != wanted:
@@ -63,7 +63,7 @@ def find_original_result(machine: Machine, command: Command) -> Done | LeaseTran
         if not isinstance(command, TransferLease):
             return Done(revision=event.revision)
         # A transfer's event is followed by the grant to the new holder.
-        granted = events[number + 1]
+        granted = events[index + 1]
         is_same_recipient = granted.session == command.to_session
         return LeaseTransferred(token=granted.token, revision=granted.revision) if is_same_recipient else None
     return None

@@ -97,9 +97,12 @@ class Resource:
 
     def _raise_if_rejected(self, command: commands.Command, caller: Caller, earlier: Growth | None = None) -> None:
         by = caller.author("")
-        outcome = self._proposer.check_dry_run(command) or self._machine.find_rejection(command, by, earlier or {})
-        if outcome is not None:
-            raise error_from_outcome(outcome)
+        failure = self._proposer.check_dry_run(command)
+        if failure is not None:
+            raise error_from_outcome(failure)
+        rejected = self._machine.find_rejection(command, by, earlier or {})
+        if rejected is not None:
+            raise error_from_outcome(rejected)
 
     def _change_or_dry_run(
         self,
@@ -124,7 +127,10 @@ class Resource:
         return caller.author(object_of(self._machine, command)) if getattr(command, "actor", "") else None
 
     def _audit(self, caller: Caller, about: str, note: commands.AuditOperation | None = None) -> None:
-        """Record an operation that changes no state. It gets an audit row too, if the feature level allows that."""
+        """Audit an operation that changes no state, such as a backup.
+
+        Write a log line. If the feature level supports ``note``, also add it to the replicated audit log.
+        """
         by = caller.author(about)
         note = note or commands.AuditOperation()
         write_audit_line(by, note.tenant, "done", note.actor, note.reason)

@@ -60,9 +60,9 @@ class NameNormalizer:
             if type(found) is str and found.isascii():
                 continue
             holders = [request]
-            if len(path) > 1:
-                # The name is in a nested message, or in each of a list of them. Only such a list has ``add``.
-                holders = found if hasattr(found, "add") else [found]
+            if len(path) > 1:  # The name is inside a nested message.
+                is_list_of_messages = hasattr(found, "add")
+                holders = found if is_list_of_messages else [found]
             for holder in holders:
                 self._normalize_field(holder, path[-1], kind, tenant)
 
@@ -81,6 +81,10 @@ class NameNormalizer:
         composed = unicodedata.normalize("NFC", name)
         decomposed = unicodedata.normalize("NFD", name)
         stored = self._stored[kind]
-        if composed == decomposed == name or stored(tenant, composed) is not None:
+        has_only_one_form = composed == decomposed == name
+        if has_only_one_form:
             return composed
-        return next((other for other in (name, decomposed) if stored(tenant, other) is not None), composed)
+        for form in (composed, name, decomposed):
+            if stored(tenant, form) is not None:
+                return form
+        return composed

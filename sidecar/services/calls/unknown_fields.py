@@ -39,7 +39,10 @@ def reject_unknown_fields(message: Message, *, deep: bool = True) -> None:
 def find_unknown_field(message: Message) -> str:
     """Return the path and number of the first unknown field, or "" if there is none."""
     found = _first_in(message, "")
-    return _format_field(*found[:2]) if found is not None else ""
+    if found is None:
+        return ""
+    where, number, _ = found
+    return _format_field(where, number)
 
 
 def _format_field(where: str, number: int) -> str:

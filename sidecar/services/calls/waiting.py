@@ -95,7 +95,11 @@ class WaitingCall(ABC, Generic[C]):
         self._round = 0
         self._given_up = False
         self._dropped = False
-        self._leave: list[Callable[[], None]] = []  # removes the event callback and the timers; empty unless waiting
+        self._wait_cleanups: list[Callable[[], None]] = []  # These remove the event callback and the timers.
+
+    @property
+    def _is_waiting(self) -> bool:
+        return bool(self._wait_cleanups)
 
     @abstractmethod
     def _on_outcome(self, outcome: Outcome) -> None: ...
@@ -120,11 +124,12 @@ class WaitingCall(ABC, Generic[C]):
         self._propose()
 
     def _start_waiting(self, remove_callback: Callable[[], None], on_timeout: Callable[[], None]) -> None:
-        self._leave = [remove_callback, self._loop.call_at(self._wait_until_s, on_timeout).cancel]
+        self._wait_cleanups = [remove_callback, self._loop.call_at(self._wait_until_s, on_timeout).cancel]
 
     def _stop_waiting(self) -> None:
-        while self._leave:
-            self._leave.pop()()
+        while self._wait_cleanups:
+            cleanup = self._wait_cleanups.pop()
+            cleanup()
 
 
 def propose_until_decided(
@@ -228,5 +233,7 @@ def derive_key(key: RequestKey, number: int) -> RequestKey:
 
     The result depends only on the arguments, so a client's retry gets the results remembered for the same attempts.
     """
-    name = f"{key.origin}\n{key.sequence}" if key.origin else key.name
-    return RequestKey(key.tenant, "", f"{blake2b(name.encode(), digest_size=16).hexdigest()}\n{number}")
+    # A stream operation is identified by its session (``origin``) and its number, a unary call by its request id.
+    request = f"{key.origin}\n{key.sequence}" if key.origin else key.name
+    digest = blake2b(request.encode(), digest_size=16).hexdigest()
+    return RequestKey(key.tenant, "", f"{digest}\n{number}")

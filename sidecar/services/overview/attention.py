@@ -21,7 +21,10 @@ def list_attention(
     budgets: Sequence[budget_pb2.Budget],
     approvals: int,
 ) -> list[pb.Attention]:
-    """Return the totals that are not 0. ``held`` is separate, because one hold can be part of several problems."""
+    """Return a total for each kind of trouble that exists, such as "3 occurrences failed".
+
+    ``held`` is the number of held occurrences. A sum over ``problems`` could count the same occurrence twice.
+    """
     occurrences = Counter[int]()
     blocked = 0
     exhausted = {(each.tenant, each.name) for each in budgets if any(map(_is_used_up, each.uses))}
@@ -31,8 +34,7 @@ def list_attention(
             blocked += 1
         if problem.shortage is not None:
             exhausted.add(problem.shortage.budget.key)
-    # A key is (tenant, name), and a fleet budget has no tenant.
-    budget_names = ["/".join(filter(None, key)) for key in sorted(exhausted)]
+    budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in sorted(exhausted)]
     down = [node.node_id for node in nodes if node.not_ready_reason or not node.connected]
     totals = (
         _total(pb.ATTENTION_KIND_NODES, len(down), "node", "unavailable", down),

@@ -18,10 +18,10 @@ _TRIGGERS = ("TriggerJob", "TriggerJobOnce")
 
 
 def list_changes(entries: Iterable[AuditEntry], tenants: Container[str]) -> Iterator[audit_pb2.Change]:
-    """Yield the newest changes. One decision about many objects is one change."""
+    """Yield the newest changes. A bulk action, such as a retry of many jobs, is merged into one change."""
     visible = (row for row in entries if row.tenant in tenants and not row.refusal)
     rows = (row for row in islice(visible, SCAN_MAX) if not _is_routine(row))
-    # Consecutive entries that differ only in their objects are one decision.
+    # Consecutive entries that differ only in their objects belong to one bulk action.
     series = groupby(rows, lambda row: (row.tenant, row.call, row.identity, row.note, row.reason, row.detail))
     for _, same in islice(series, CHANGES_MAX):
         newest, *older = islice(same, MERGED_MAX)

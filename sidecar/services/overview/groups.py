@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import NamedTuple
 
 from tenure.v1 import job_pb2, overview_pb2
@@ -85,20 +85,20 @@ class Group(NamedTuple):
             message.doubt.cause = first.doubt.cause
             message.question.CopyFrom(ask_group(first.doubt.cause, first.doubt.function))
 
-        can_retry = example.can_retry or first.cause != JobCause.JOB_CAUSE_HELD
+        is_hold_without_retry = first.cause == JobCause.JOB_CAUSE_HELD and not example.can_retry
         state = _retry_state(first)
-        if can_retry and state is not None:
+        if state is not None and not is_hold_without_retry:
             self._add_group_retry(message, state, names, scan)
+
         if first.shortage is not None or first.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
-            message.budget = first.detail
-            # The key starts with the budget's tenant, which is empty for the fleet.
-            message.fleet_budget = first.shortage is not None and not first.shortage.budget.key[0]
+            message.budget = first.detail  # For these causes, the detail is the budget's name.
+            message.fleet_budget = first.shortage is not None and not first.shortage.budget.tenant
         return message
 
     def _add_group_retry(
         self, message: overview_pb2.JobGroup, state: OccurrenceState, names: list[str], scan: Sequence[JobHealth]
     ) -> None:
-        """Add the occurrence states that a retry of the group selects, and whether its prefix selects no other job."""
+        """Add the states of the occurrences to retry, and whether a retry by name prefix affects only this group."""
         message.retry_state = job_pb2.OccurrenceState.ValueType(state)
         trigger_states = {row.state for health in self.members for row in health.failed_triggers.examples}
         states = sorted({state, *trigger_states})
@@ -127,15 +127,14 @@ def most_important(groups: Iterable[Group]) -> list[Group]:
     Only GROUPS_MAX groups are shown, so they are picked from each kind of cause in turn. Otherwise thousands of groups
     for distinct errors could push out the only group for another cause, such as a missing budget.
     """
-    groups_by_cause: Counter[int] = Counter()
-    ranked = []
-    for group in sorted(groups, key=lambda group: -len(group.members)):
+    largest_first = sorted(groups, key=lambda group: -len(group.members))
+    counts: Counter[int] = Counter()
+    rounds: dict[int, list[Group]] = {}  # Round 1 has the largest group of each cause, round 2 the next, and so on.
+    for group in largest_first:
         cause = group.members[0].cause
-        groups_by_cause[cause] += 1
-        rank_within_cause = groups_by_cause[cause]
-        ranked.append((rank_within_cause, group))
-    ranked.sort(key=lambda each: each[0])
-    shown = [group for _, group in ranked[:GROUPS_MAX]]
+        counts[cause] += 1
+        rounds.setdefault(counts[cause], []).append(group)
+    shown = islice(chain.from_iterable(rounds.values()), GROUPS_MAX)
     return sorted(shown, key=_repair_order)
 
 
@@ -180,4 +179,5 @@ def _is_exact(prefix: str, names: set[str], state: OccurrenceState, scan: Sequen
     from_prefix = (health.job for health in islice(scan, start, None))
     with_prefix = takewhile(lambda job: job.name.startswith(prefix), from_prefix)
     counter = state.name.lower()  # A job counts its outcomes in fields such as ``failed``.
-    return all(job.name in names for job in with_prefix if getattr(job, counter))
+    with_outcome = (job for job in with_prefix if getattr(job, counter))
+    return all(job.name in names for job in with_outcome)

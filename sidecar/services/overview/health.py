@@ -93,7 +93,7 @@ class HealthCheck:
         self._views = views
 
     def assess(self, job: Job, holds: list[JobHealth]) -> list[JobHealth]:
-        """Return all problems of the job, or else its condition. The first entry stands for the job as a whole."""
+        """Return the job's problems, most urgent first. A job without any gets one entry, such as "running"."""
         waiting = self._machine.first_waiting(job.tenant, job.name)
         by_urgency = [*holds, *self._check_all(job, waiting)]
         first, *rest = by_urgency
@@ -106,19 +106,25 @@ class HealthCheck:
         """Combine the job's present condition with its failures, most urgent first. The list is never empty."""
         stopped = self._check_switch(job, waiting) or self._check_budget_exists(job, waiting)
         current = stopped or self._check_budget_left(job, waiting) or self._check_progress(job, waiting)
-        if failure := self._check_last_outcome(job):
-            failure = self._note_kill(failure)
-            # What keeps the job from running at all comes before its failure.
-            if stopped and stopped.troubled:
-                return [stopped, failure]
-            # A failing job is often late or in a backoff as well, which is no second problem.
-            return [failure] if current.cause in _SYMPTOMS else [failure, current]
+
+        failure = self._check_last_outcome(job)
+        if failure is None:
+            return self._add_failed_triggers(job, current)
+        failure = self._note_kill(failure)
+        if stopped and stopped.troubled:
+            return [stopped, failure]  # The job cannot run at all, which is more urgent than its failure.
+        if current.cause in _SYMPTOMS:
+            return [failure]  # A failing job is often late or in a backoff as well, which is no second problem.
+        return [failure, current]
+
+    def _add_failed_triggers(self, job: Job, current: JobHealth) -> list[JobHealth]:
+        """Combine the job's present condition with the earlier triggers whose work is still undone."""
         triggers = self._find_failed_triggers(job)
         if not triggers.total:
             return [current]
-        # The latest occurrence did not fail, but the work of earlier triggers is still undone.
-        earlier = _describe_failure(job, triggers.examples[0], triggers.examples[-1].ended_wall_ms, triggers)
-        earlier = self._note_kill(earlier)
+        newest = triggers.examples[0]
+        oldest = triggers.examples[-1]
+        earlier = self._note_kill(_describe_failure(job, newest, oldest.ended_wall_ms, triggers))
         return [current, earlier] if current.troubled else [earlier]
 
     def _note_kill(self, failure: JobHealth) -> JobHealth:
@@ -147,7 +153,7 @@ class HealthCheck:
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_BUDGET_MISSING, waiting, job.changed_wall_ms, name)
 
     def _check_last_outcome(self, job: Job) -> JobHealth | None:
-        """Report a job whose latest finished occurrences ended badly. Its failed triggers are included, each once."""
+        """Report a job whose latest finished occurrences ended badly, together with its recent failed triggers."""
         if not (job.failed or job.missed or job.unknown):  # No occurrence has ever ended badly.
             return None
         streak = list(takewhile(_is_open_failure, self._list_finished(job)))
@@ -155,11 +161,13 @@ class HealthCheck:
             return None
         triggers = self._find_failed_triggers(job)
         since_ms = min(row.ended_wall_ms for row in (*streak, *triggers.examples))
+
+        # Count the failures of the streak that ``triggers`` does not count already.
         start_ms = self._failed_triggers_start_ms()
         others = 0
         for row in streak:
-            counts_as_trigger = row.is_undone_trigger and row.ended_ms >= start_ms
-            if not counts_as_trigger:
+            is_in_triggers = row.is_undone_trigger and row.ended_ms >= start_ms
+            if not is_in_triggers:
                 others += row.count
         return _describe_failure(job, streak[0], since_ms, triggers, others)
 
@@ -181,28 +189,25 @@ class HealthCheck:
 
     def _check_budget_left(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         """Report an exhausted budget if it blocks a queued occurrence, or stays exhausted until the next due time."""
+        if waiting is not None and waiting.wait is not None:
+            wait = waiting.wait
+            if wait.budget is not None and wait.question is None:  # It waits for a budget, and not for an approval.
+                shortage = self._machine.budgets.shortage(job.tenant, [wait.budget], wait.need)
+                return _describe_shortage(job, shortage, waiting)
+        return _describe_shortage(job, self._predict_shortage(job), waiting=None)
+
+    def _predict_shortage(self, job: Job) -> Shortage | None:
+        """Return the budget shortage that would keep the job's next scheduled occurrence from starting, if any."""
         budgets = self._machine.budgets
-        wait = None if waiting is None else waiting.wait
-        if waiting is not None and wait is not None and wait.budget is not None and wait.question is None:
-            # An occurrence is waiting for this budget now.
-            shortage = budgets.shortage(job.tenant, [wait.budget], wait.need)
-            since_ms = waiting.due_ms
-        elif budgets.table and job.next_due_ms > 0:
-            # Predict whether the next occurrence could start.
-            allowance = self._machine.spending.estimate(job)
-            need = allowance.granted.at_least(self._machine.estimates.least_to_start((job.tenant, job.name), job.spec))
-            shortage = budgets.shortage(job.tenant, allowance.budgets, need)
-            since_ms = 0
-            waiting = None
-            if shortage is not None and shortage.can_ever_fit and shortage.ends_wall_ms <= job.next_due_ms:
-                return None  # A new window starts in time.
-        else:
+        has_next_due_time = job.next_due_ms > 0
+        if not budgets.table or not has_next_due_time:
             return None
-        # If an exhausted budget asks for approval, do not report it here. The overview lists approvals separately.
-        if shortage is None or not shortage.is_spent or shortage.budget.spec.when_spent is WhenSpent.ASK:
-            return None
-        cause = JobCause.JOB_CAUSE_BUDGET_EXHAUSTED
-        return JobHealth(job, _LATE, cause, waiting, since_ms, shortage.budget.name, shortage)
+        allowance = self._machine.spending.estimate(job)
+        need = allowance.granted.at_least(self._machine.estimates.least_to_start((job.tenant, job.name), job.spec))
+        shortage = budgets.shortage(job.tenant, allowance.budgets, need)
+        if shortage is not None and shortage.can_ever_fit and shortage.ends_wall_ms <= job.next_due_ms:
+            return None  # The budget's next window starts in time, and is large enough.
+        return shortage
 
     def _check_progress(self, job: Job, waiting: Occurrence | None) -> JobHealth:
         """Report whether the job is overdue or cannot start, or else whether it is running or fine."""
@@ -210,14 +215,14 @@ class HealthCheck:
         blocked = self._check_start(job, waiting, workers)
         by_ms = expected_ms(job)
         is_overdue = 0 < by_ms < self._views.wall_ms()
+        if blocked is not None:
+            return blocked._replace(condition=_LATE, since_ms=by_ms) if is_overdue else blocked
         if is_overdue:
             newest = next(iter(self._machine.occurrences(job.tenant, job.name, before=None, limit=1)), None)
             # The job has met its expectation through ``met_ms``, so only a later occurrence can be the overdue one.
             about = newest if newest is not None and newest.due_ms > job.met_ms else None
-            overdue = blocked or JobHealth(job, _LATE, JobCause.JOB_CAUSE_OVERDUE, about)
-            return overdue._replace(condition=_LATE, since_ms=by_ms)
-        healthy = JobCondition.JOB_CONDITION_RUNNING if running else JobCondition.JOB_CONDITION_FINE
-        return blocked or JobHealth(job, healthy)
+            return JobHealth(job, _LATE, JobCause.JOB_CAUSE_OVERDUE, about, since_ms=by_ms)
+        return JobHealth(job, JobCondition.JOB_CONDITION_RUNNING if running else JobCondition.JOB_CONDITION_FINE)
 
     def _check_start(self, job: Job, waiting: Occurrence | None, workers: int) -> JobHealth | None:
         """Report a job that has no worker, or whose first queued occurrence has waited too long."""
@@ -257,8 +262,20 @@ class HealthCheck:
         return (row for row in newest if row.state in ENDED)
 
 
+def _describe_shortage(job: Job, shortage: Shortage | None, waiting: Occurrence | None) -> JobHealth | None:
+    """Return the problem for a budget that has too little left, or None if that needs no attention."""
+    if shortage is None:
+        return None
+    if not shortage.is_spent:
+        return None  # Only the reservations of other runs are in the way, and those end by themselves.
+    if shortage.budget.spec.when_spent is WhenSpent.ASK:
+        return None  # The overview lists approvals separately.
+    since_ms = 0 if waiting is None else waiting.due_ms
+    return JobHealth(job, _LATE, JobCause.JOB_CAUSE_BUDGET_EXHAUSTED, waiting, since_ms, shortage.budget.name, shortage)
+
+
 def _is_open_failure(row: Occurrence) -> bool:
-    """Return whether the occurrence ended badly. One that an operator has given up needs nobody any more."""
+    """Return whether the occurrence ended badly, and no operator has resolved it."""
     return row.state in _BAD_STATES and not row.is_resolved
 
 
@@ -286,4 +303,5 @@ def _describe_failure(
 def describe_reason(stored: str) -> str:
     """Describe why an occurrence ended, without the details that differ from job to job."""
     reason = reasons.parse(stored)
-    return describe(reason._replace(detail=reasons.parse(reason.detail).head))
+    detail_keyword = reasons.parse(reason.detail).head  # The detail can be a reason with details of its own.
+    return describe(reason._replace(detail=detail_keyword))

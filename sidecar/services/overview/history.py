@@ -49,19 +49,20 @@ class OccurrenceCounts:
     def update_job(self, job: Job, from_bucket: int) -> None:
         """Recount a job's occurrences if the job has changed."""
         key = (job.tenant, job.name)
-        seen, counts = self._by_job.get(key, (None, Counts()))
-        has_changed = seen is not job  # Rows are immutable, so each change makes a new object.
-        if has_changed:
-            total = self._by_tenant.setdefault(job.tenant, Counts())
-            total.subtract(counts)
-            counts = Counts()
-            for row in self._walk_since(job, from_bucket):
-                for bucket, count in _spread(row, from_bucket):
-                    counts[bucket, _KINDS.get(row.state, "open")] += count
-                    if row.held:
-                        counts[bucket, "held"] += count
-            total.update(counts)
-            self._by_job[key] = (job, counts)
+        counted_job, old_counts = self._by_job.get(key, (None, Counts()))
+        if counted_job is job:  # Rows are immutable, so each change makes a new object.
+            return
+        counts = Counts()
+        for row in self._walk_since(job, from_bucket):
+            for bucket, count in _spread(row, from_bucket):
+                counts[bucket, _KINDS.get(row.state, "open")] += count
+                if row.held:
+                    counts[bucket, "held"] += count
+
+        total = self._by_tenant.setdefault(job.tenant, Counts())
+        total.subtract(old_counts)
+        total.update(counts)
+        self._by_job[key] = (job, counts)
 
     def forget(self, from_bucket: int) -> None:
         """Drop the counts of deleted jobs and of time buckets before ``from_bucket``."""
@@ -113,10 +114,12 @@ def _spread(row: Occurrence, from_bucket: int) -> Iterator[tuple[int, int]]:
     newest_bucket = row.due_ms // EVERY_MS
     oldest_bucket = max(from_bucket, row.first_due_ms // EVERY_MS)
     for bucket in range(newest_bucket, oldest_bucket - 1, -1):
-        # Buckets are visited newest first. This many occurrences were due before the current one starts.
-        before = min(left, max(0, ceil((bucket * EVERY_MS - row.first_due_ms) / spacing_ms)))
-        yield bucket, left - before
-        left = before
+        # Of the occurrences that newer buckets have left, this bucket gets all but those due before its start.
+        bucket_start_ms = bucket * EVERY_MS
+        due_earlier = ceil((bucket_start_ms - row.first_due_ms) / spacing_ms)
+        due_earlier = min(left, max(0, due_earlier))
+        yield bucket, left - due_earlier
+        left = due_earlier
 
 
 class LostAgent(NamedTuple):
@@ -174,7 +177,7 @@ class AgentHistory:
     def _on_session_ended(self, event: Event) -> None:
         """Forget the session, and record an expired one as a lost agent.
 
-        A lost agent is *silent* unless the end of its stream shortened its session.
+        A lost agent is *silent* if its whole TTL ran out, rather than the short grace period after a disconnect.
         """
         agent, host, node = self._known.pop(event.subject, ("", "", ""))
         if event.kind is Kind.SESSION_EXPIRED:

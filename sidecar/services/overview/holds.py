@@ -34,9 +34,12 @@ class JobHolds:
     def add(self, row: Occurrence) -> None:
         """Count the occurrence once for each of its kinds, and keep the longest held occurrence of each kind."""
         kinds: list[DoubtKind | str] = [kind_of(each) for each in self._machine.doubts_of(row)]
-        for kind in dict.fromkeys(kinds or [describe_reason(row.reason)]):
+        if not kinds:
+            kinds = [describe_reason(row.reason)]
+        for kind in dict.fromkeys(kinds):
             self._counts[kind] += 1
-            if row.ended_ms <= self._oldest.get(kind, row).ended_ms:
+            oldest = self._oldest.get(kind)
+            if oldest is None or row.ended_ms <= oldest.ended_ms:
                 self._oldest[kind] = row
 
     def describe(self) -> Iterator[JobHealth]:
@@ -61,7 +64,7 @@ class JobHolds:
             )
 
     def _find_error(self, row: Occurrence, kind: DoubtKind | str) -> str:
-        """Return the error that an effect has raised. With other causes, the record's error only restates the cause."""
+        """Return the error that has put an effect of this kind in doubt, or "" if the hold has another cause."""
         if isinstance(kind, str) or kind.cause != DOUBT_CAUSE_ERROR:
             return ""
         return next((each.error for each in self._machine.doubts_of(row) if kind_of(each) == kind), "")

@@ -73,10 +73,12 @@ class Nodes:
 
     def limits(self, tenants: Collection[str]) -> list[overview_pb2.LimitUse]:
         """Return the cluster's fullest limits. Each names its largest user, if that is one of ``tenants``."""
-        usages = self._runtime.proposer.machine.usage.items()
-        fullest = sorted(usages, key=lambda item: (-item[1].total / max(1, item[1].limit), item[0]))
+        usages = self._runtime.proposer.machine.usage
+        fraction_used = {kind: usage.total / max(1, usage.limit) for kind, usage in usages.items()}
+        fullest = sorted(usages, key=lambda kind: (-fraction_used[kind], kind))
         found = []
-        for kind, usage in fullest[:LIMITS_MAX]:
+        for kind in fullest[:LIMITS_MAX]:
+            usage = usages[kind]
             largest_user = max(usage.used, key=lambda tenant: (usage.used[tenant], tenant), default="")
             tenant = largest_user if largest_user in tenants else ""
             found.append(overview_pb2.LimitUse(limit=kind, used=usage.total, of=usage.limit, tenant=tenant))

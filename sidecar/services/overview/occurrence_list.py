@@ -72,14 +72,14 @@ class _Query:
         self._state = OccurrenceState(request.state) if check.enum(request, "state", required=False) else None
         self._since_ms = check.wall_ms(request.ended_since_wall_ms, "ended_since_wall_ms")
         key = check.text(request.trigger_key, "trigger_key", field_bounds.KEY_BYTES_MAX)
-        self._key_hash = key and hash_trigger_key(key)
+        self._key_hash = hash_trigger_key(key) if key else ""
         # Keys are hidden from viewers, who could otherwise guess one word by word.
         self._words = b"" if caller.is_viewer else hash_words(key)
         self._doubt = _read_doubt(request.doubt) if request.HasField("doubt") else None
-        self._held = request.held_only or self._doubt is not None
+        self._held_only = request.held_only or self._doubt is not None
         self._by_time = request.newest_first
         # Unused filters are left out, so that nodes of earlier releases accept the same page tokens.
-        self.scope = [self._job, str(request.state), str(self._held)]
+        self.scope = [self._job, str(request.state), str(self._held_only)]
         if self._prefix or self._since_ms:
             self.scope += [self._prefix, str(self._since_ms)]
         if self._key_hash or self._doubt or self._by_time:
@@ -88,16 +88,19 @@ class _Query:
     def matches(self, row: Occurrence) -> bool:
         if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms:
             return False
-        if self._held and not row.held:
+        if self._held_only and not row.held:
             return False
-        # A trigger key matches by its words or as a whole. Without words this passes, and _walk does the filtering.
-        if self._words not in row.key_words and row_key(row) != self._find_by_whole_key(row.tenant, row.job):
+        if self._words and not self._matches_trigger_key(row):
             return False
         return self._doubt is None or bool(self.find_doubts(row))
 
+    def _matches_trigger_key(self, row: Occurrence) -> bool:
+        """Return whether the row's trigger key contains the searched words, or equals the whole searched key."""
+        return self._words in row.key_words or row_key(row) == self._find_by_whole_key(row.tenant, row.job)
+
     def find_doubts(self, row: Occurrence) -> list[Record]:
         """Return the row's effects in doubt of the requested kind. Only lists of held occurrences include any."""
-        doubts = self._machine.doubts_of(row) if self._held else ()
+        doubts = self._machine.doubts_of(row) if self._held_only else ()
         return [each for each in doubts if self._doubt in (None, kind_of(each))]
 
     def position_of(self, row: Occurrence) -> str:
@@ -115,28 +118,28 @@ class _Query:
     def walk_by_time(self, tenants: Sequence[str], after: str) -> Iterator[Occurrence]:
         """Yield the occurrences after a page position, newest first. Ties are ordered by tenant and job."""
         reached, before = _parse_position(after)
-        last = tuple(reached.split("/", 1))  # the tenant and job of the previous page's last item
-        including = None  # like the exclusive bound ``before``, but it includes that position
-        if before is not None:
-            due_ms, sequence = before
-            including = (due_ms, sequence + 1)
+        last_job = tuple(reached.split("/", 1))  # the tenant and job of the previous page's last item
         walks = []
         for tenant in tenants:
             names = [self._job] if self._job else self._list_jobs(tenant, "")
             for name in names:
-                # A job that sorts after the page's last one has not yet listed its occurrence at the same position.
-                start = including if (tenant, name) > last else before
-                walks.append(self._walk(tenant, name, start))
+                bound = before
+                if before is not None and (tenant, name) > last_job:
+                    # If this job has an occurrence that ties with that last item, it is still to be listed. The bound
+                    # is exclusive, so move it by one.
+                    due_ms, sequence = before
+                    bound = (due_ms, sequence + 1)
+                walks.append(self._walk(tenant, name, bound))
         return iter(heapq.merge(*walks, key=lambda row: (-row.due_ms, -row.sequence)))
 
     def _list_jobs(self, tenant: str, after: str) -> Iterator[str]:
-        return self._machine.jobs_with_history(tenant, self._prefix, after, held=self._held)
+        return self._machine.jobs_with_history(tenant, self._prefix, after, held=self._held_only)
 
     def _walk(self, tenant: str, job: str, before: tuple[int, int] | None) -> Iterator[Occurrence]:
-        """Return a job's candidates before a position. A search for a whole trigger key has at most one."""
+        """Return a job's occurrences before a position. In a search for a whole trigger key, return only its match."""
         wants_whole_key = self._key_hash and not self._words
         if not wants_whole_key:
-            return self._machine.walk_occurrences(tenant, job, before, held=self._held)
+            return self._machine.walk_occurrences(tenant, job, before, held=self._held_only)
         triggered = self._find_by_whole_key(tenant, job)
         row = self._machine.occurrence(*triggered) if triggered else None
         if row is None:

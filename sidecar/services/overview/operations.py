@@ -116,11 +116,11 @@ class Overviews(Resource):
         self._scan_task = None
 
     async def _scan_all(self) -> None:
-        """Scan all tenants and publish the results together. Only the time spent scanning lengthens the pause."""
+        """Scan all tenants, and publish the results together. The longer a scan takes, the later the next one is."""
         clock = self._runtime.clock
         from_bucket = first_bucket(self._views.wall_ms())
         scans = {tenant: _Scan() for tenant in self._runtime.settings.tenants}
-        took_s = 0.0
+        took_s = 0.0  # excludes the time in which other tasks run between the batches
         began_s = clock.monotonic_s()
         for tenant, scan in scans.items():
             for _ in self._scan_tenant(tenant, scan, from_bucket):
@@ -158,10 +158,11 @@ class Overviews(Resource):
         for name in list(self._machine.jobs_with_history(tenant, "", "", held=True)):
             holds = JobHolds(self._machine, tenant, name)
             before = None
-            # A batch spans jobs, so fetch only as many rows as the current batch still lacks.
-            while rows := self._machine.occurrences(
-                tenant, name, before, HOLDS_STEP - scan.held % HOLDS_STEP, held=True
-            ):
+            while True:
+                left_in_batch = HOLDS_STEP - scan.held % HOLDS_STEP  # A batch can span several jobs.
+                rows = self._machine.occurrences(tenant, name, before, left_in_batch, held=True)
+                if not rows:
+                    break
                 for row in rows:
                     holds.add(row)
                 before = (rows[-1].due_ms, rows[-1].sequence)
@@ -199,7 +200,8 @@ class Overviews(Resource):
         approvals_total = self._machine.count_approvals(tenants)
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
-        shared = [each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants)]
+        all_limits = self._machine.shared_limits(tenant=None)
+        shared = [(row, running) for row, running in all_limits if row.tenant in (FLEET, *tenants)]
         approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
         leases = self._leases.select_notable(tenants, LEASES_MAX + 1)  # The extra one shows that there are more.
         shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
@@ -231,7 +233,7 @@ class Overviews(Resource):
             budgets_total=len(budgets),
             approvals=[approval_views.approval(self._machine, row, listed=True) for row in approvals],
             approvals_total=approvals_total,
-            shared_limits=[self._limits.limit_message(*each) for each in shared[:SHOWN_MAX]],
+            shared_limits=[self._limits.limit_message(row, running) for row, running in shared[:SHOWN_MAX]],
             shared_limits_total=len(shared),
             costliest=[self._summary(health) for health in self._costliest(scan)],
             groups=[
@@ -248,12 +250,14 @@ class Overviews(Resource):
         costs = self._machine.estimates.costs
         if not costs:
             return []
-        totals = []
+        with_cost = []
+        totals = {}
         for health in scan:
             row = costs.get((health.job.tenant, health.job.name))
             if row and row.total:
-                totals.append((row.total.usd_micros, row.total.tokens, health))
-        return [health for _, _, health in heapq.nlargest(COSTLIEST_MAX, totals, key=lambda each: each[:2])]
+                with_cost.append(health)
+                totals[health.name] = (row.total.usd_micros, row.total.tokens)
+        return heapq.nlargest(COSTLIEST_MAX, with_cost, key=lambda health: totals[health.name])
 
     def _teams(self, tenants: Iterable[str]) -> Iterator[overview_pb2.Team]:
         at_work = self._machine.worker_counts()

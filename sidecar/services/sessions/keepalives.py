@@ -34,9 +34,9 @@ class Keepalives:
         self._timer: asyncio.TimerHandle | None = None
 
     def record_arrival(self, number: int, arrived_s: float) -> None:
-        """Track a keepalive until it is confirmed. A full list loses its newest, as the oldest times the warning."""
+        """Track a keepalive until it is confirmed."""
         if len(self._unconfirmed) >= UNCONFIRMED_MAX:
-            self._unconfirmed.pop()
+            self._unconfirmed.pop()  # Drop the newest entry. The oldest one determines when the agent is warned.
         self._unconfirmed.append((number, arrived_s))
         self._watch()
 
@@ -47,7 +47,10 @@ class Keepalives:
         """
         # A renewal also covers every keepalive that arrived before its request.
         self._confirmed_s = max(self._confirmed_s, arrived_s)
-        while self._unconfirmed and self._unconfirmed[0][1] <= arrived_s:
+        while self._unconfirmed:
+            _, oldest_arrived_s = self._unconfirmed[0]
+            if oldest_arrived_s > arrived_s:
+                break
             self._unconfirmed.popleft()
         if number is not None:
             self._acknowledge(session_pb2.KeepAliveAck(id=number, ttl_ms=self.ttl_ms))

@@ -42,13 +42,15 @@ class Sessions(Resource):
 
         def on_outcome(outcome: Outcome) -> None:
             # Each attempt has its own random suffix, so the session's id shows which attempt opened it.
-            if not isinstance(outcome, results.SessionOpened) or outcome.session.endswith(command.suffix):
-                respond_to_outcome(answer, lambda result: build_response(result.session))(outcome)
-                return
-            # An earlier attempt of this request opened the session, so part of its TTL has passed. Renew the session,
-            # because the client counts the full TTL from when it sent this retry.
-            on_renewed = respond_to_outcome(answer, lambda _: build_response(outcome.session))
-            self._proposer.renew(outcome.session, on_renewed, timeout_ms=caller.timeout_ms)
+            if isinstance(outcome, results.SessionOpened) and not outcome.session.endswith(command.suffix):
+                # An earlier attempt of this request opened the session, so part of its TTL has passed. Renew the
+                # session, because the client counts the full TTL from when it sent this retry.
+                session = outcome.session
+                on_renewed = respond_to_outcome(answer, lambda _: build_response(session))
+                self._proposer.renew(session, on_renewed, timeout_ms=caller.timeout_ms)
+            else:
+                respond = respond_to_outcome(answer, lambda result: build_response(result.session))
+                respond(outcome)
 
         self._proposer.submit(command, on_outcome, timeout_ms=caller.timeout_ms, key=caller.key(request.request_id))
 

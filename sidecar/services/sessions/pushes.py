@@ -37,7 +37,7 @@ _CAUSES = {
 }
 LOSSES = tuple(_CAUSES)
 _RELEVANT = frozenset((*_ENDS, *LOSSES, Kind.LEASE_GRANTED, Kind.RUN_ENDED))
-_OWN = ("released", "transferred", "cancelled", "session_closed")
+_OWN_CAUSES = ("released", "transferred", "cancelled", "session_closed")
 
 
 class Notifications:
@@ -55,11 +55,11 @@ class Notifications:
         self._by_session: dict[str, deque[Event]] = {}
         # The cluster time from which this node has every event. It is 0 if the whole history is retained.
         if first == 1:
-            self._since_ms = 0
+            self._complete_since_ms = 0
         elif held:
-            self._since_ms = held[0].cluster_ms
+            self._complete_since_ms = held[0].cluster_ms
         else:
-            self._since_ms = machine.stamp.cluster_ms
+            self._complete_since_ms = machine.stamp.cluster_ms
         self._revision = 0
         self.on_events(held)
 
@@ -88,8 +88,10 @@ class Notifications:
 
         held = {(lease.name, token): lease for lease, token in machine.session_leases(session.session)}
         delivered = [run for run in machine.session_runs(session.session) if not run.undelivered]
-        # Rule 4: any events that this node has missed are older than the session, or too old to be repeated.
-        has_every_event = session.opened_ms >= self._since_ms or self._since_ms + repeat_ms < now_ms
+        # Rule 4: events that this node has missed do not matter if they are older than the session, or have expired.
+        gap_precedes_session = self._complete_since_ms <= session.opened_ms
+        gap_has_expired = self._complete_since_ms + repeat_ms < now_ms
+        has_every_event = gap_precedes_session or gap_has_expired
         response = session_pb2.RenewSessionResponse(
             ttl_ms=session.ttl_ms,
             interrupted_runs=[build_run_interrupted(run, now_ms) for run in delivered if run.interrupt_cause],
@@ -103,7 +105,7 @@ class Notifications:
         for event in events:
             if event.kind is Kind.RUN_ENDED:
                 response.lost_runs.add(run_id=event.run, cause=event.cause)
-            elif event.kind is not Kind.LEASE_GRANTED:
+            elif event.kind in LOSSES:
                 response.lost_leases.append(build_lease_lost(machine, event))
             elif (event.subject, event.token) in held:  # A grant is reported only while the session still holds it.
                 response.granted_leases.add(name=event.subject, token=event.token)
@@ -116,7 +118,7 @@ def _needs_notification(event: Event) -> bool:
         return reasons.parse(event.reason).unacknowledged  # It ended without a report from its holder.
     if event.kind is Kind.LEASE_GRANTED:
         return event.cause == "transfer" and not event.waiter  # a waiting acquire call reports its own grant
-    return event.kind in LOSSES and event.cause not in _OWN
+    return event.kind in LOSSES and event.cause not in _OWN_CAUSES
 
 
 def build_run_interrupted(run: Run, now_ms: int) -> session_pb2.RunInterrupted:

@@ -59,7 +59,7 @@ class RunFeed:
         self._has_capacity = has_capacity
         self._deliver = deliver
         self._waiting: deque[tuple[str, str, str]] = deque()  # notification kind, run id, cause
-        self._known: dict[str, None] = {}  # ids of the runs that this stream has sent to the holder
+        self._sent_runs: dict[str, None] = {}  # ids of the runs that this stream has sent to the holder
         self._allowance_waiting: set[str] = set()  # ids of the runs with a queued _ALLOWANCE notification
 
     @property
@@ -89,7 +89,7 @@ class RunFeed:
                 run = job_pb2.Run(run_id=row.run, token=row.token)
                 self._queue_assignment(row)
             else:
-                self._known[row.run] = None
+                self._sent_runs[row.run] = None
             runs.append(run)
         return runs
 
@@ -108,8 +108,8 @@ class RunFeed:
                 self._queue_allowance(row)
         elif reasons.parse(event.reason).unacknowledged:  # RUN_ENDED, without a report from the holder
             self._waiting.append((_LOST, event.run, event.cause))
-        else:
-            self._known.pop(event.run, None)
+        else:  # The holder has ended the run itself, so it needs no notification (rule 3).
+            self._sent_runs.pop(event.run, None)
         self.send()
 
     def on_gap(self) -> None:
@@ -118,11 +118,11 @@ class RunFeed:
         Call this after this node has missed events.
         """
         rows = {row.run: row for row in self._machine.session_runs(self._session)}
-        for run in self._known:
+        for run in self._sent_runs:
             if run not in rows:
                 self._waiting.append((_LOST, run, "interrupted"))
         for row in rows.values():
-            if row.run not in self._known and not row.claimed:
+            if row.run not in self._sent_runs and not row.claimed:
                 self._queue_assignment(row)
             elif row.interrupt_cause:
                 self._waiting.append((_STOPPED, row.run, row.interrupt_cause))
@@ -131,7 +131,7 @@ class RunFeed:
 
     def _queue_allowance(self, row: Run) -> None:
         """Queue a changed allowance, once. A run that has not been sent yet will carry its allowance itself."""
-        was_sent = row.claimed or row.run in self._known
+        was_sent = row.claimed or row.run in self._sent_runs
         has_changed = row.change.version > 0
         if has_changed and was_sent and row.run not in self._allowance_waiting:
             self._allowance_waiting.add(row.run)
@@ -162,12 +162,12 @@ class RunFeed:
             if what == _ALLOWANCE:
                 self._allowance_waiting.remove(run)
             if what == _LOST:
-                self._known.pop(run, None)
+                self._sent_runs.pop(run, None)
                 self._push(session_pb2.Push(run_lost=session_pb2.RunLost(run_id=run, cause=cause)))
             elif row is None or row.session != self._session:  # The run has ended meanwhile (rule 2).
                 continue
             elif what == _ASSIGNED:
-                self._known[run] = None
+                self._sent_runs[run] = None
                 self._push(session_pb2.Push(run_assigned=session_pb2.RunAssigned(run=self._views.run(row))))
             elif what == _ALLOWANCE:
                 self._push(session_pb2.Push(share_changed=build_allowance_changed(self._machine, row)))

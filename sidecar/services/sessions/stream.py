@@ -26,7 +26,6 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-import math
 import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
@@ -109,7 +108,7 @@ class Streams:
         key = (tenant, machine.revision, machine.level)
         if key not in self._switch_pushes:
             self._switch_pushes[key] = session_pb2.Push(switches=self.views.switches_changed(tenant))
-            # It says how long each switch remains, so it is soon out of date.
+            # Cache the push only for this event loop iteration, because it contains each switch's remaining time.
             asyncio.get_running_loop().call_soon(self._switch_pushes.pop, key)
         return self._switch_pushes[key]
 
@@ -160,7 +159,7 @@ class AgentStream:
         self._own_ends: OrderedDict[tuple[str, int], None] = OrderedDict()
         # For each operation that was rejected with a retry delay, by id: the time at which the delay ends. If the agent
         # resends the operation after that time, it counts as a new attempt.
-        self._rejected: OrderedDict[int, float] = OrderedDict()
+        self._retry_allowed_at_s: OrderedDict[int, float] = OrderedDict()
         self._feed: RunFeed | None = None  # set once attached
         self._cleanups: list[Callable[[], None]] = []
 
@@ -237,11 +236,11 @@ class AgentStream:
         """Queue the attach response, followed by the pushes about killed leases and a draining node."""
         attached = self._build_attached(row, resumed=bool(attach.session_id))
         attached.ignored_field = find_unknown_field(attach)
-        if not self._peer.relayed:  # Only the relay knows its rule, because it can move the stream to an older voter.
+        if not self._peer.relayed:  # A relay fills in this field itself.
             attached.disconnect_rule = disconnects.rule_of(self._has_agreed_to_grace)
         self._outbox.reserve(attached).attached.CopyFrom(attached)
-        # The agent may never have seen the grant of a killed lease, and only the agent can free that slot. Limit these
-        # pushes, because an overfull outbox would end every new stream.
+        # A killed lease keeps its slot until the agent releases it, and the agent may never have seen the grant. So
+        # report each one, but only while the outbox has capacity: an overfull outbox would end every new stream.
         for push in self._list_killed_leases():
             if self._outbox.has_capacity:
                 self._push(push)
@@ -262,7 +261,11 @@ class AgentStream:
         )
 
     def _deliver(self, command: DeliverRun, then: Callable[[], None]) -> None:
-        propose_until_decided(self._proposer, command, lambda outcome: then() if isinstance(outcome, Done) else None)
+        def on_outcome(outcome: Outcome) -> None:
+            if isinstance(outcome, Done):
+                then()
+
+        propose_until_decided(self._proposer, command, on_outcome)
 
     def _build_attached(self, row: Session, *, resumed: bool) -> session_pb2.Attached:
         """Build the attach response. It omits leases whose fencing token a kill has made stale."""
@@ -397,10 +400,11 @@ class AgentStream:
         caller = self._streams.admission.admit(
             wanted, request, self._peer, timeout_ms, self._tenant, self._session, number, self._acknowledged
         )
-        retrying = self._received_s >= self._rejected.get(number, math.inf)  # resent after its retry delay (rule 7)
+        # Rule 7: the operation is a new attempt if this stream has rejected it, and its retry delay has passed.
+        retrying = number in self._retry_allowed_at_s and self._received_s >= self._retry_allowed_at_s[number]
         if given_up or retrying:
             caller = replace(caller, given_up=given_up, anew=retrying)
-        self._note_own(body, request)  # A lease that the agent gives up itself is not pushed as lost.
+        self._note_own_lease_end(body, request)  # A lease that the agent gives up itself is not pushed as lost.
         running: Running | None = wanted.serve(request, caller, answer)
         return running
 
@@ -416,12 +420,13 @@ class AgentStream:
             self._note_rejected(number, result)
             self._outbox.reserve(error).results.add(id=number, error=error)
             # If the release or transfer did not happen, a later loss of the lease must be pushed again.
-            if body in _ENDING and result.row.definite:
+            if body in _ENDS_LEASE and result.row.definite:
                 request = getattr(operation, body)
                 self._own_ends.pop((request.name, request.token), None)
         else:
             self._outbox.reserve(result).results.add(id=number, **{body: result})
-            self._closing = self._closing or body == "close_session"
+            if body == "close_session":
+                self._closing = True
         seconds = self._loop.time() - started_s
         self._runtime.observe_request("tenure.v1.SessionService", f"Connect/{body}", code, seconds)
         self._end_if_unread()
@@ -495,9 +500,9 @@ class AgentStream:
         if event.cause != "cancelled":  # "cancelled" undoes a grant that the agent never received
             self._push(session_pb2.Push(lease_lost=build_lease_lost(self._machine, event)))
 
-    def _note_own(self, body: str, request: Any) -> None:
+    def _note_own_lease_end(self, body: str, request: Any) -> None:
         """Remember a lease that this operation releases or transfers, so that its end is not pushed as a loss."""
-        if body in _ENDING:
+        if body in _ENDS_LEASE:
             self._own_ends[(request.name, request.token)] = None
             if len(self._own_ends) > OWN_ENDS_MAX:
                 self._own_ends.popitem(last=False)
@@ -505,9 +510,9 @@ class AgentStream:
     def _note_rejected(self, number: int, refusal: ApiError) -> None:
         """Remember from when a resend of a rejected operation counts as a new attempt (rule 7)."""
         if refusal.row.definite and refusal.retry_delay_ms:
-            self._rejected.setdefault(number, self._loop.time() + refusal.retry_delay_ms / 1000)
-            if len(self._rejected) > REJECTED_MAX:
-                self._rejected.popitem(last=False)
+            self._retry_allowed_at_s.setdefault(number, self._loop.time() + refusal.retry_delay_ms / 1000)
+            if len(self._retry_allowed_at_s) > REJECTED_MAX:
+                self._retry_allowed_at_s.popitem(last=False)
 
     def push_switches(self) -> None:
         self._push(self._streams.switch_push(self._tenant))
@@ -561,17 +566,21 @@ class AgentStream:
                     await self._context.write(self._outbox.take())
                     if self._feed is not None:
                         self._feed.send()  # The outbox has capacity again.
-            if self._agent_left and self._peer.checks_socket:
-                # The relay's requests have ended, either because it closed the stream or because the connection broke.
-                # Reading cannot tell which. Write an empty message to find out: the write fails if the connection
-                # broke.
-                await self._context.write(session_pb2.ConnectResponse())
-                # The relay closed the stream on purpose, so it vouches for its agent (rule 4).
-                self._has_agreed_to_grace = True
-                self._is_in_use = True
+            if self._agent_left and self._peer.checks_socket:  # Only a relay has ``checks_socket``.
+                await self._confirm_relay_closed()
         except grpc.aio.BaseError:  # the connection broke during the write
             self._agent_left = True
         self._over.set()
+
+    async def _confirm_relay_closed(self) -> None:
+        """Allow the session to be shortened if the relay has closed the stream on purpose (rule 4).
+
+        To the reading task, a broken connection looks the same. But then the write of an empty message raises an error.
+        """
+        await self._context.write(session_pb2.ConnectResponse())
+        # The relay closes a stream only after it has checked both conditions for its agent.
+        self._has_agreed_to_grace = True
+        self._is_in_use = True
 
     def _end(self, error: ApiError | None) -> None:
         """End the stream after flushing the outbox, waiting at most FLUSH_MAX_S."""
@@ -594,8 +603,10 @@ class AgentStream:
         if streams.get(self._session) is self:  # A newer stream of the session may have replaced this one.
             del streams[self._session]
         row = self._machine.session(self._session)
-        if row is None or row.connection != self._connection or not self._agent_left or self._runtime.stopping:
-            return
+        if row is None or row.connection != self._connection:
+            return  # The session has ended, or has moved to another stream.
+        if not self._agent_left or self._runtime.stopping:
+            return  # This sidecar has ended the stream, so the session keeps its full TTL.
         silent_s = self._loop.time() - self._received_s
         agent_knows = self._has_agreed_to_grace and self._is_in_use
         detach = build_detach_command(row, self._machine.level, agent_knows=agent_knows, silent_s=silent_s)
@@ -607,7 +618,7 @@ class AgentStream:
         return rejection(Reason.SESSION_TAKEN_OVER, message, session_id=self._session)
 
 
-_ENDING = ("release_lease", "transfer_lease")
+_ENDS_LEASE = ("release_lease", "transfer_lease")
 
 
 def build_detach_command(

@@ -23,7 +23,7 @@ OCCURRENCES_COMPARED_MAX = 200
 
 def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2.Approval:
     """Build an approval's message. With ``listed``, shorten long facts and mark what was left out."""
-    question = row.approval_request()[1]
+    _, question = row.approval_request()
     job = machine.job(row.tenant, row.job)
     assert job is not None, "a job that is deleted ends its questions"
     complete = machine.approval_facts(row)
@@ -37,7 +37,7 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
         due_wall_ms=row.due_ms,
         sequence=row.sequence,
         cause=approval_pb2.ApprovalCause.ValueType(question.cause),
-        # Below feature level 3, the stored text presents the unverified actor as the author.
+        # Describe a change anew. Below feature level 3, the stored text presents the unverified actor as the author.
         explanation=describe_change(job) if question.cause is ApprovalCause.CHANGE else question.text,
         asked_wall_ms=question.wall_ms,
         # ``start_by_ms`` is a cluster time, so convert it to wall time.
@@ -65,7 +65,7 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
 
 
 def _warn_of_twin(machine: Machine, row: Occurrence) -> list[str]:
-    """Name another occurrence that has asked for the same effect while this one was unfinished."""
+    """Return a warning if an overlapping occurrence has an open or approved request for the same effect as ``row``."""
     own = next((each for each in machine.actions_of(row) if each.question == row.question), None)
     if own is None or not own.effect or own.job_scope:  # With job scope, the effect happens only once anyway.
         return []
@@ -87,7 +87,8 @@ def _warn_of_twin(machine: Machine, row: Occurrence) -> list[str]:
 
 def _shorten_facts(facts: ApprovalFacts) -> ApprovalFacts:
     """Shorten the facts for a list: cut long texts, keep the first changes, and the first and last author."""
-    first_and_last = facts.changed_by[:1] + facts.changed_by[1:][-1:]
+    authors = facts.changed_by
+    first_and_last = (authors[0], authors[-1]) if len(authors) > 2 else authors
     return facts._replace(
         triggered_by=_shorten_reason(facts.triggered_by) if facts.triggered_by else None,
         arguments=_shorten(facts.arguments),

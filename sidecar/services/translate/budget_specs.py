@@ -48,7 +48,7 @@ def doubt_of(request: Any, level: int) -> Cost:
 
 
 def causes_of(request: Any, level: int) -> Causes:
-    """Return why a report's cost is unconfirmed. A cause that is not understood must not get the report rejected."""
+    """Return why a report's cost is unconfirmed. An invalid code becomes UNKNOWN, and does not fail the report."""
     in_doubt = request.in_doubt
     has_amount = in_doubt.usd_micros or in_doubt.tokens
     if level < Feature.COST_CAUSES or not has_amount:
@@ -83,12 +83,12 @@ def budget_of(message: budget_pb2.BudgetSpec, at: str) -> BudgetSpec:
     return BudgetSpec(
         caps=tuple(caps.values()),
         zone=zone.name,
-        parent=message.parent and check.job_name(message.parent, f"{at}.parent"),
+        parent=check.job_name(message.parent, f"{at}.parent") if message.parent else "",
         all_jobs=message.all_jobs,
         when_spent=WhenSpent(check_enum(message, "when_spent", at, WhenSpent.WAIT)),
         default_estimate=cost_of(message.default_estimate, f"{at}.default_estimate"),
         owner=check.text(message.owner, f"{at}.owner", s.TEXT_BYTES_MAX),
-        runbook_url=message.runbook_url and check.url(message.runbook_url, f"{at}.runbook_url"),
+        runbook_url=check.url(message.runbook_url, f"{at}.runbook_url") if message.runbook_url else "",
         notify=webhooks.target(message.notify, f"{at}.notify"),
     )
 
@@ -118,7 +118,9 @@ def offsets_of(name: str, wall_ms: int) -> windows.Offsets:
     zone = zones.zone(name)
     from_ms = max(1, wall_ms - PAST_MS)
     changes = zone.changes(from_ms, wall_ms + AHEAD_MS)
-    return ((0, zone.offset_ms(from_ms)), *((each.at_ms, zone.offset_ms(each.at_ms)) for each in changes))
+    initial = (0, zone.offset_ms(from_ms))
+    later = [(each.at_ms, zone.offset_ms(each.at_ms)) for each in changes]
+    return (initial, *later)
 
 
 def approval_of(message: job_pb2.ApprovalPolicy, at: str) -> s.ApprovalPolicy:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 
 from tenure.v1 import budget_pb2, job_pb2
 
@@ -47,19 +48,21 @@ def budgets(
 
     ``details`` adds the revisions and the most expensive runs.
     """
-    lost = _by_budget(row for tenant in tenants for row in machine.run_costs.unsettled.get(tenant, {}).values())
+    unsettled_runs = (run for tenant in tenants for run in machine.run_costs.unsettled.get(tenant, {}).values())
+    unsettled_by_budget = _by_budget(unsettled_runs)
     found = []
     for key, row in sorted(machine.budgets.table.items()):
-        if not row.tenant or row.tenant in tenants:
-            current = row.at(wall_ms, machine.revision)
-            unsettled = lost.get(key, ())
-            budget = _budget(machine, current, tenants, unsettled)
-            if details:
-                budget.costliest_runs.extend(_costliest_runs(machine, current, tenants, unsettled))
-                for each in row.revisions:
-                    facts = {"actor": each.actor, "reason": each.reason, "wall_ms": each.wall_ms}
-                    budget.revisions.add(revision=each.revision, spec=budget_message(each.spec), **facts)
-            found.append(budget)
+        if row.tenant and row.tenant not in tenants:
+            continue
+        current = row.at(wall_ms, machine.revision)  # with the windows that apply at ``wall_ms``
+        unsettled = unsettled_by_budget.get(key, ())
+        budget = _budget(machine, current, tenants, unsettled)
+        if details:
+            budget.costliest_runs.extend(_costliest_runs(machine, current, tenants, unsettled))
+            for each in row.revisions:
+                facts = {"actor": each.actor, "reason": each.reason, "wall_ms": each.wall_ms}
+                budget.revisions.add(revision=each.revision, spec=budget_message(each.spec), **facts)
+        found.append(budget)
     return found
 
 
@@ -89,14 +92,16 @@ def _costliest_runs(
         spenders = [row.tenant] if row.tenant else tenants  # A fleet budget has runs of all tenants.
         for tenant in spenders:
             runs += _costliest_candidates(machine, row, cap, tenant)
-        held = ((run.held_by(row.key, cap.window).spent.of(cap.unit), run) for run in runs if run.revision > opened)
-        largest = heapq.nlargest(RUNS_SHOWN_PER_CAP, held, key=lambda each: each[0])
-        found |= {run.run: run for amount, run in largest if amount}
+        in_window = (run for run in runs if run.revision > opened)
+        for run in heapq.nlargest(RUNS_SHOWN_PER_CAP, in_window, key=partial(_spent_in_window, row, cap)):
+            if _spent_in_window(row, cap, run):
+                found[run.run] = run
 
     for run in found.values():
+        tenant, job = run.occurrence[:2]
         yield budget_pb2.BudgetRun(
-            tenant=run.occurrence[0],
-            job=run.occurrence[1],
+            tenant=tenant,
+            job=job,
             run_id=run.run,
             spent=cost_message(run.booked.spent),
             in_doubt=unconfirmed_message([run.booked]),
@@ -104,39 +109,37 @@ def _costliest_runs(
         )
 
 
+def _spent_in_window(row: Budget, cap: Cap, run: RunCost) -> int:
+    """Return the part of a run's cost that counts toward ``cap`` in the window in which the run ended."""
+    return run.held_by(row.key, cap.window).spent.of(cap.unit)
+
+
 def urgency(budget: budget_pb2.Budget) -> tuple[bool, float]:
-    """Return whether the budget blocks work, and the fraction of it that is used."""
+    """Return a sort key: whether the budget blocks work, and the used fraction of its fullest cap."""
     used = max(1 - use.left / max(1, use.cap.amount + use.raised) for use in budget.uses)
     return used >= 1 or budget.waiting > 0, used
 
 
 def _costliest_candidates(machine: Machine, row: Budget, cap: Cap, tenant: str) -> Iterator[RunCost]:
-    """Yield a tenant's runs, most expensive first, until no further run can be among the costliest of a cap's window.
+    """Yield the tenant's runs that may be among the costliest of a cap's window, highest total cost first.
 
-    A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
+    An expensive run may have spent most of its cost in an earlier window. So stop only after RUNS_SHOWN_PER_CAP runs
+    whose entire cost is in this window.
     """
     entire_runs = 0
     for run in machine.run_costs.by_cost(row.key, tenant, cap.unit, row.account(cap).opened):
         yield run
-        in_window = run.held_by(row.key, cap.window).spent.of(cap.unit)
-        if in_window >= run.booked.spent.of(cap.unit):
+        if _spent_in_window(row, cap, run) >= run.booked.spent.of(cap.unit):
             entire_runs += 1
         if entire_runs == RUNS_SHOWN_PER_CAP:
             return
 
 
-def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Iterable[RunCost]) -> budget_pb2.Budget:
-    """Build a budget's message. Its first cap ranks the spenders.
-
-    ``lost`` holds its unsettled runs, of which only those in a current window are shown.
-    """
-    first = row.spec.caps[0]
+def _budget(machine: Machine, row: Budget, tenants: Collection[str], unsettled: Iterable[RunCost]) -> budget_pb2.Budget:
+    """Build a budget's message, with the latest unsettled runs of its current windows, and its top spenders."""
     opened = min(row.account(cap).opened for cap in row.spec.caps)  # the start of the oldest current window
-    spenders = machine.budgets.spenders[row.key].values() if row.account(first).spent else ()
-    seen = (each for each in spenders if each.job[0] in tenants)
-    counted = [each for each in lost if each.revision > opened]
+    counted = [each for each in unsettled if each.revision > opened]
     latest_unsettled = heapq.nlargest(UNSETTLED_SHOWN_MAX, counted, key=lambda each: each.revision)
-    top_spenders = heapq.nlargest(SPENDERS_SHOWN_MAX, seen, key=lambda each: each.spent.of(first.unit))
     return budget_pb2.Budget(
         tenant=row.tenant,
         name=row.name,
@@ -150,20 +153,36 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
         skipped_total=row.skipped,
         unsettled=map(unsettled_message, latest_unsettled),
         unsettled_total=len(counted),
-        spenders=[_spender(machine, row, each) for each in top_spenders],
+        spenders=[_spender(machine, row, each) for each in _top_spenders(machine, row, tenants)],
     )
+
+
+def _top_spenders(machine: Machine, row: Budget, tenants: Collection[str]) -> list[Spender]:
+    """Return the jobs of ``tenants`` that have spent the most in the current window of the budget's first cap."""
+    first_cap = row.spec.caps[0]
+    if not row.account(first_cap).spent:
+        return []
+    visible = []
+    for spender in machine.budgets.spenders[row.key].values():
+        tenant, _ = spender.job
+        if tenant in tenants:
+            visible.append(spender)
+    return heapq.nlargest(SPENDERS_SHOWN_MAX, visible, key=lambda each: each.spent.of(first_cap.unit))
 
 
 def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.BudgetSpender:
     """Build a job's spending in the window of the budget's first cap, with its runs' unconfirmed costs."""
     first = row.spec.caps[0]
     tenant, job = spender.job
-    ended = (each for each in machine.run_costs.unconfirmed_of_job(spender.job) if row.key in each.charge.budgets)
-    # Collect the costs of the runs that ended in this window, then those of the active runs.
-    held = [each.held_by(row.key, first.window) for each in ended if each.revision > row.account(first).opened]
-    held += (booked_by(run) for run in machine.runs_of_job(tenant, job) if row.key in run.share.budgets)
+    costs = []
+    for ended in machine.run_costs.unconfirmed_of_job(spender.job):
+        if row.key in ended.charge.budgets and ended.revision > row.account(first).opened:
+            costs.append(ended.held_by(row.key, first.window))
+    for active in machine.runs_of_job(tenant, job):
+        if row.key in active.share.budgets:
+            costs.append(booked_by(active))
     return budget_pb2.BudgetSpender(
-        tenant=tenant, job=job, spent=cost_message(spender.spent), in_doubt=unconfirmed_message(held)
+        tenant=tenant, job=job, spent=cost_message(spender.spent), in_doubt=unconfirmed_message(costs)
     )
 
 
@@ -192,7 +211,7 @@ def _use(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]) -> b
         in_doubt=account.in_doubt.of(cap.unit),
         causes=cause_messages(account.causes) if account.in_doubt.of(cap.unit) else (),
         reserved=reserved.of(cap.unit),
-        left=row.seen_by("").remaining_under(cap, reserved),
+        left=row.seen_by("").remaining_under(cap, reserved),  # without any tenant's overruns
         shortfall=_shortfall(machine, row, cap, tenants),
         overrun=overruns.total(account.overruns).of(cap.unit),
         overruns=[
@@ -221,25 +240,34 @@ def allowance(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost)
 
 
 def run_allowance(machine: Machine, run: Run) -> job_pb2.Share | None:
-    """Build the message for a run's current allowance. A changed allowance has one even if no budget is left."""
+    """Build the message for a run's current allowance. Return None if nothing limits the run or has limited it."""
     message = allowance(machine, run.share.budgets, run.allowance, run.share.cap)
     if message is not None:
-        if fallback := _fallback(machine, run):
-            message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
-            if not run.share.granted:
-                # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
-                message.usd_micros = 0
-                message.tokens = 0
+        _add_fallback(message, _fallback(machine, run), run)
         message.free = machine.estimates.is_free((run.tenant, run.job))
     budgets_have_changed = run.change.version > 0
     if budgets_have_changed:
+        # The holder must learn of the change, even if the change has removed the run's last budget.
         message = message or job_pb2.Share()
         message.MergeFrom(job_pb2.Share(version=run.change.version, reserved=cost_message(run.share.granted)))
     return message
 
 
+def _add_fallback(message: job_pb2.Share, fallback: Cost, run: Run) -> None:
+    if not fallback:
+        return
+    message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
+    if not run.share.granted:
+        # Allow 0 of both units. The run must then ask the cluster before its first paid call, whichever unit it needs.
+        message.usd_micros = 0
+        message.tokens = 0
+
+
 def _fallback(machine: Machine, run: Run) -> Cost:
-    """Return the cost that a run reports for a limited unit in which it has no reservation and knows no amount."""
+    """Return the cost that the run should assume if it cannot tell what it has spent.
+
+    The result covers only the units (money or model tokens) that a budget limits and the run has not reserved.
+    """
     if machine.estimates.is_free((run.tenant, run.job)):
         return NOTHING
     return machine.estimates.fallback(run.share.budgets, run.share.granted).at_most(run.share.cap)
@@ -286,8 +314,11 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
         yield missing(spec.budget)
     rows = machine.budgets.rows(machine.budgets.covering(tenant, spec.budget))
     known = machine.estimates.history((tenant, name))
+    # The units that are missing from the job's costs, if it has reported any.
+    never_reported = [unit for unit in Unit if not known.total.of(unit)] if known.total else []
     for unit, option in OPTIONS.items():
-        if getattr(spec, option) and known.total and not known.total.of(unit):
+        has_own_cap = getattr(spec, option)
+        if has_own_cap and unit in never_reported:
             yield f"{option}: its runs never report {UNIT_NAMES[unit]}, so this cap does not limit them"
     if not rows:
         return
@@ -310,5 +341,5 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
             # The stated estimate matters only until the job has reported costs.
             if not known.recent and stated.of(cap.unit) > cap.amount:
                 yield f"budget: its estimate is more than the {most} of {row.name}; lower it, or raise the budget"
-            elif known.total and not known.total.of(cap.unit):
+            elif cap.unit in never_reported:
                 yield f"budget: its runs never report {what}, so they do not count toward the {most} of {row.name}"

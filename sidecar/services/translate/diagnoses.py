@@ -27,7 +27,7 @@ def diagnose(
     for row in rows:
         facts = json.loads(row.facts or b"{}")
         occurrence = _find_occurrence(machine, row)
-        # A request for approval has its own lines for the decision.
+        # An approval request needs no advice, because its message already says how to decide.
         if occurrence is not None and not row.approval and len(rows) <= STORIES_MAX:
             facts["diagnosis"] = _summarize(tell(occurrence).story)
         found = _find_unconfirmed(machine, row, occurrence)
@@ -47,11 +47,11 @@ def _summarize(story: Story) -> dict[str, object]:
 
 
 def _find_occurrence(machine: Machine, row: Notification) -> Occurrence | None:
-    """Return the occurrence that a notification is about, unless it has moved on."""
+    """Return the occurrence that a notification is about, or None if there is none or its state has changed."""
     if row.budget or row.is_ending or row.what == kinds.LATE:
         return None
     found = list(machine.occurrences_at(row.tenant, row.job, row.due_ms))
-    # A notification that counts repeats has the due time of the last one, and the sequence of the first.
+    # If the notification merges several events, its sequence and its due time belong to different occurrences.
     if row.times == 1:
         found = [each for each in found if (each.sequence, each.attempt) == (row.sequence, row.attempt)]
     if row.what == kinds.NEEDS_REVIEW:

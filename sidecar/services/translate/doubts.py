@@ -31,5 +31,6 @@ def cause_of(record: Record) -> job_pb2.DoubtCause.ValueType:
         return job_pb2.DOUBT_CAUSE_CHANGED_CALL
     if record.error == UNRECORDED:
         return job_pb2.DOUBT_CAUSE_RESTORED
-    # Below feature level 5, only the missing report shows that the session has ended.
-    return job_pb2.DOUBT_CAUSE_AGENT_LOST if record.orphaned or not record.error else job_pb2.DOUBT_CAUSE_ERROR
+    # Below feature level 5, ``orphaned`` is never set. A lost agent then shows only in that it has reported no error.
+    agent_was_lost = record.orphaned or not record.error
+    return job_pb2.DOUBT_CAUSE_AGENT_LOST if agent_was_lost else job_pb2.DOUBT_CAUSE_ERROR

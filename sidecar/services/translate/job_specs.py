@@ -61,10 +61,11 @@ def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
 def _read(kind: Callable[..., T], message: Message, at: str) -> T:
     """Validate a message and convert it to the core's struct. A field that is unset keeps the struct's default."""
     values = {}
-    for field, name, read, unset_if_absent in _readers(kind, message.DESCRIPTOR):
-        if unset_if_absent and not message.HasField(field):
+    for field, name, read, may_be_absent in _readers(kind, message.DESCRIPTOR):
+        if may_be_absent and not message.HasField(field):
             continue
-        if (value := read(getattr(message, field), f"{at}.{field}")) is not None:
+        value = read(getattr(message, field), f"{at}.{field}")
+        if value is not None:  # An unset enum reads as None.
             values[name] = value
     return kind(**values)
 
@@ -76,9 +77,11 @@ def _readers(kind: type, descriptor: Any) -> list[tuple[str, str, Reader, bool]]
     found = []
     for field in descriptor.fields:
         name = CORE_NAMES.get(field.name, field.name)
-        read = _OWN_READERS.get((kind, name)) or _plain_reader(field, types[name], s.bounds_of(kind).get(name))
-        # A schedule is required, so its reader must also run, and raise, if it is absent.
-        found.append((field.name, name, read, field.has_presence and name != "schedule"))
+        read = _OWN_READERS.get((kind, name))
+        if read is None:
+            read = _plain_reader(field, types[name], bound=s.bounds_of(kind).get(name))
+        may_be_absent = field.has_presence and name != "schedule"  # The reader must reject a missing schedule.
+        found.append((field.name, name, read, may_be_absent))
     return found
 
 
@@ -92,14 +95,16 @@ def _plain_reader(field: Any, holds: type, bound: field_bounds.Bound | None) -> 
         return lambda value, at: check.number(value, at, bound.low, bound.high)
     if holds is bytes:
         return lambda value, at: check.payload(value, at, bound.high)
-    if bound.low:
+    if bound.low:  # a text with a minimum length
         return lambda value, at: check.required_text(value, at, bound.high)
     return lambda value, at: check.text(value, at, bound.high)
 
 
 def _choice(value: int, at: str, enum: Any) -> int:
     """Validate an enum value. 0 means unset, and is allowed."""
-    return value and check.choice(value, at, {each.number: each.name for each in enum.values})
+    if not value:
+        return 0
+    return check.choice(value, at, {each.number: each.name for each in enum.values})
 
 
 def _at_most_once(spec: JobSpec, message: job_pb2.JobSpec, at: str) -> JobSpec:
@@ -446,7 +451,8 @@ def _has_next(spec: JobSpec, wall_ms: int) -> bool:
     """
     schedule = spec.schedule
     if schedule.kind is ScheduleKind.ONCE:
-        return schedule.after_ms >= 0 or schedule.at_ms > wall_ms - spec.catch_up_window_ms
+        is_given_as_delay = schedule.after_ms >= 0
+        return is_given_as_delay or schedule.at_ms > wall_ms - spec.catch_up_window_ms
     try:
         return schedules.compile_schedule(schedule).next_after(wall_ms) is not None
     except schedules.ScheduleError:  # possible if this node's time zone data differs from its peers'

@@ -161,8 +161,8 @@ class Views:
     def occurrence(self, row: Occurrence, *, listed: bool = False) -> job_pb2.Occurrence:
         """Build an occurrence's message. With ``listed``, omit the result and the steps."""
         run = self._machine.run(row.run) if row.run else None
-        # ``succeeded_token`` marks a success with effects not done, which leaves work for a retry.
-        all_done = row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token
+        has_undone_effects = bool(row.succeeded_token)  # Only a success that left effects undone sets this token.
+        all_done = row.state is OccurrenceState.SUCCEEDED and not has_undone_effects
         left_work = row.state in ENDED and not all_done
         no_retry = self._machine.why_no_retry(row) if left_work else None
         result_type = job_pb2.ResultType.ValueType(row.result_type)
@@ -245,7 +245,7 @@ class Views:
             deadline_ms=row.deadline_ms,
             remaining_ms=max(0, row.deadline_ms - now_ms),
             traceparent=traceparent,
-            # The parent must be an exported span. If this node exports none, only the trigger's can be.
+            # The agent's spans need an exported parent. If this node exports no spans, that is the trigger's span.
             parent_traceparent=trigger if self._spans is None else traceparent,
             sidecar_started_trace=self._spans is not None and not trigger,
             interrupted=bool(row.interrupt_cause),
@@ -289,8 +289,8 @@ class Views:
     def switches_changed(self, tenant: str) -> session_pb2.SwitchesChanged:
         """List the active switches that affect a tenant, widest scope and strongest mode first.
 
-        A client considers a job active unless a switch covers it. So if some switches do not fit, the strongest of them
-        is sent with the scope of the whole tenant.
+        If the list gets too large, its last switch is widened to the whole tenant, so that it covers the omitted ones.
+        Otherwise a client would consider their jobs active.
         """
         rows = sorted(self._machine.switches_concerning(tenant), key=lambda row: (bool(row.job), -row.mode, row.job))
         shown = list[switch_pb2.Switch]()
@@ -364,7 +364,7 @@ def _brief_switch(row: Switch) -> switch_pb2.Switch:
 
 
 def _lacks_result(row: Occurrence) -> bool:
-    """Return whether the reason of a success shows that its empty result is not what the handler returned."""
+    """Return whether the occurrence has succeeded, but the cluster does not have what its handler returned."""
     lost = (Why.RESULT_NOT_KEPT, Why.RESOLVED, Why.RECORD_COMPLETED)
     return row.state is OccurrenceState.SUCCEEDED and not row.result and parse(row.reason).why in lost
 

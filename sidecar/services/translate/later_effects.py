@@ -30,18 +30,21 @@ def find_later_effects(machine: Machine, row: Occurrence) -> EffectList | None:
     start = len(machine.idempotency_key(row))
     own = {each.key[start:]: each for each in machine.effects_of(row)}
     later = [(record.key[start:], record, effect) for record, effect in _list_later(machine, row)]
-    sharing = {effect.occurrence for key, _, effect in later if key in own}  # those with an effect in common
+    with_common_effect = {effect.occurrence for key, _, effect in later if key in own}
 
     found: dict[str, ListedEffect] = {}
     for key, record, effect in later:
-        is_related = row.payload is None or effect.occurrence in sharing
+        if row.payload is not None and effect.occurrence not in with_common_effect:
+            continue  # A trigger with its own payload usually has its own work.
+        # ``row`` may replay an old work list, and so reach a keyed effect that it has never begun.
         is_keyed = bool(effect.placement.key_definition)
         may_recur = key in own or is_keyed
-        if is_related and may_recur and key not in found:
+        if may_recur and key not in found:
             found[key] = ListedEffect(name=effect.name, detail=effect.detail, note=_note(record, effect, own.get(key)))
     if not found:
         return None
-    # Only the first few are shown, so start with those that can still be prevented.
+
+    # Only the first few are shown. Start with those that ``row`` has begun, and end with those that it has finished.
     finished = {key for key, each in own.items() if each.state is RecordState.COMPLETED}
     order = sorted(found, key=lambda key: (key in finished, key not in own))
     text = "Later occurrences have already made {} that this one may make too"
@@ -49,26 +52,29 @@ def find_later_effects(machine: Machine, row: Occurrence) -> EffectList | None:
 
 
 def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]]:
-    """Return the effects of later occurrences that may have happened, and that no scope protects, oldest first."""
+    """Return the effects of later occurrences that may have happened and could be repeated, oldest first."""
     own = progress_key(row)
     name, has_due_time, _ = machine.idempotency_key(row).rpartition(f"-{row.due_ms}-")
     if not has_due_time:
         return []  # The keys of release 0.1.0 have another form.
     prefix = f"{name}-"
     # The scan starts at this occurrence's own records, which must not use up the limit.
-    most = RECORDS_READ_MAX + machine.effect_counts(row)[0]
+    own_count, _ = machine.effect_counts(row)
+    limit = RECORDS_READ_MAX + own_count
     found = []
-    for record in machine.records(row.tenant, prefix, f"{prefix}{row.due_ms}", most, None):
+    for record in machine.records(row.tenant, prefix, after=f"{prefix}{row.due_ms}", limit=limit, state=None):
         effect = record.effect
         if effect is None:
             continue
         is_same_job = effect.occurrence[:2] == own[:2]  # Another job's keys can have the same prefix.
-        if not is_same_job or effect.occurrence <= own:
+        is_later = effect.occurrence > own
+        if not (is_same_job and is_later):
             continue
-        # An effect with ``stands_for`` was held before it started.
-        is_not_done = record.state in (RecordState.FAILED, RecordState.RETRYABLE) or effect.placement.stands_for
-        if is_not_done or effect.placement.job_scope:
+        was_held_before_start = bool(effect.placement.stands_for)
+        if was_held_before_start or record.state in (RecordState.FAILED, RecordState.RETRYABLE):
             continue
+        if effect.placement.job_scope:
+            continue  # The effect happens only once for the whole job.
         found.append((record, effect))
     return sorted(found, key=lambda each: each[0].begun_ms)
 

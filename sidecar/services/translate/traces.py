@@ -25,13 +25,15 @@ def context(row: OccurrenceRef, key: str, trigger: str, run: str = "") -> str:
     ``key`` is the occurrence's idempotency key, which is unique across clusters. ``trigger`` is the traceparent that
     the trigger supplied, if any.
     """
-    # The ids are hashes, so every node computes the same ones. A legacy key is not unique across clusters, so it adds
-    # nothing.
+    # The ids are hashes, so every node computes the same ones. The key makes them differ between clusters. A legacy key
+    # is the same in every cluster, so it is left out.
     key_prefix = "" if key == legacy_idempotency_key(row) else f"{key}/"
     due = f"{key_prefix}{row.tenant}/{row.job}/{row.due_ms}/{row.sequence}"
-    trace = blake2b(due.encode(), digest_size=16).hexdigest()
-    flags = "01"  # sampled
     if trigger:
         _, trace, _, flags = trigger.split("-")
-    span = blake2b((f"{key_prefix}{row.tenant}/{run}" if run else due).encode(), digest_size=8).hexdigest()
+    else:
+        trace = blake2b(due.encode(), digest_size=16).hexdigest()
+        flags = "01"  # sampled
+    span_name = f"{key_prefix}{row.tenant}/{run}" if run else due
+    span = blake2b(span_name.encode(), digest_size=8).hexdigest()
     return f"00-{trace}-{span}-{flags}"

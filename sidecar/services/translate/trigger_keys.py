@@ -24,7 +24,10 @@ def trigger_record_key(job: str, key_hash: str) -> str:
 
 
 def hash_words(text: str) -> bytes:
-    """Join the hashes of the text's words. The result for consecutive words of a key is a part of that for the key."""
+    """Join the hashes of the text's words.
+
+    This allows a search: the result for "order 17" is a substring of the result for "shop/order-17".
+    """
     words = _WORD.findall(unicodedata.normalize("NFC", text).casefold())
     return b"".join(blake2b(word.encode(), digest_size=_WORD_HASH_BYTES).digest() for word in words)
 

@@ -87,7 +87,7 @@ def find_blocking(machine: Machine, row: Occurrence, job: Job) -> Settlement | N
 
 
 def add_to_story(machine: Machine, row: Occurrence, story: story_pb2.Story) -> None:
-    """Give each attempt its corrected and its unconfirmed cost. The reports of its calls know neither."""
+    """Add each attempt's unconfirmed cost to the story, and apply any correction of the attempt's total cost."""
     for period in story.periods:
         ended = machine.run_costs.get(row.tenant, period.run_id)
         active = machine.run(period.run_id)

@@ -38,8 +38,9 @@ def target(text: str, field: str) -> str:
     reject_placeholder(text, field)
     if wrong := webhook_urls.check_url(text) or check_options(text):
         allowed = f"an http or https URL, or the name of a job; {wrong}"
-        # A password with a '/' would be taken for a part of the host.
-        raise check.invalid(Problem.FIELD_INVALID, field, HIDDEN if "@" in text else hide_url(text), allowed)
+        # Hide a URL with credentials entirely. ``hide_url`` would take a password with a '/' for a part of the host.
+        shown = HIDDEN if "@" in text else hide_url(text)
+        raise check.invalid(Problem.FIELD_INVALID, field, shown, allowed)
     return text
 
 
@@ -58,7 +59,7 @@ def warnings(runtime: Runtime, tenant: str, targets: Mapping[str, str]) -> Itera
         if not target_name:
             continue
         if is_job(target_name):
-            # The fleet's target job is another one in each tenant.
+            # A target of the fleet (no tenant) cannot be checked, because each tenant has its own job of that name.
             if tenant and machine.job(tenant, target_name) is None:
                 yield f"{name}: there is no job {target_name} yet"
             continue
@@ -72,8 +73,9 @@ def job_warnings(runtime: Runtime, tenant: str, name: str, spec: JobSpec) -> Ite
     notify = notify_of(spec)
     yield from warnings(runtime, tenant, spec.hooks._asdict() | {"approval.notify": notify})
     yield from (f"{hook}: no job notifies itself" for hook, each in spec.hooks._asdict().items() if each == name)
-    # The target of a fleet budget is hidden from tenants.
-    if (budget := runtime.proposer.machine.budgets.table.get((tenant, spec.budget))) is not None:
+    # Check only the tenant's own budget, because the target of a fleet budget is hidden from tenants.
+    budget = runtime.proposer.machine.budgets.table.get((tenant, spec.budget))
+    if budget is not None:
         yield from budget_warnings(runtime, tenant, budget.name, budget.spec.notify)
     if receiver_of(notify) in CHATS:
         yield from no_link_warnings(runtime, notify)
@@ -89,13 +91,14 @@ def no_link_warnings(runtime: Runtime, notify: str) -> Iterator[str]:
 
 
 def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
-    """Yield a warning if the job's ``approval.notify`` gets no approval links, or is not the operator's."""
+    """Yield warnings if no operator has confirmed the job's ``approval.notify``."""
     notify = notify_of(spec)
-    takes_links = notify and not is_job(notify) and receiver_of(notify) not in PAGERS
-    # Only the target that the job has stored can be judged. In a dry run, ``spec`` may name another.
-    if job is None or notify != notify_of(job.spec) or notify == job.trusted_notify:
+    could_get_links = notify and not is_job(notify) and receiver_of(notify) not in PAGERS
+    if job is None or notify != notify_of(job.spec):
+        return  # The target is not stored yet, as in a dry run.
+    if notify == job.trusted_notify:
         return
-    if takes_links:
+    if could_get_links:
         yield (
             "approval.notify: this address gets no approval links and no payloads, because it was set by an agent, "
             "from code, or under an older release. An operator can confirm the address: "

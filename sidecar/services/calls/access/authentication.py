@@ -125,14 +125,14 @@ class RelayAuthenticator(CertificateAuthenticator):
         node = self._consensus
         if metadata.get(RELAYED_CLUSTER) not in (None, node.cluster_identity()):
             return "this voter does not have the identity of the relay's cluster"
-        # The relay's history can rule out only a voter that has always run alone.
-        seen = str(metadata.get(RELAYED_COMMIT_INDEX, ""))
-        has_commit_index = re.fullmatch("[0-9]{1,20}", seen)
-        if not (has_commit_index and node.is_alone()):
-            return ""
+        relay_commit_index = str(metadata.get(RELAYED_COMMIT_INDEX, ""))
+        if not re.fullmatch("[0-9]{1,20}", relay_commit_index):
+            return ""  # The relay has not described its cluster's history.
+        if not node.is_alone():
+            return ""  # A voter with peers may only be catching up, so missing entries prove nothing.
         if RELAYED_SEVERAL_MEMBERS in metadata:
             return f"this voter has always run alone, but the relay's cluster has had several members. {RELAY_REMEDY}"
-        if node.last_index() < int(seen):
+        if node.last_index() < int(relay_commit_index):
             return f"this voter runs alone, and lacks entries that the relay's cluster has committed. {RELAY_REMEDY}"
         return ""
 

@@ -54,6 +54,7 @@ def _has_sentences(kind: Descriptor) -> bool:
 
 def _rewrite(message: Message, rewrite: Rewrite) -> None:
     """Rewrite every text in a message and in its nested messages, in place."""
+    is_for_viewer = rewrite is _hide
     for field, value in message.ListFields():
         if field.message_type is None:  # a scalar, or a list of them
             is_text = field.type in (field.TYPE_STRING, field.TYPE_BYTES)
@@ -61,11 +62,12 @@ def _rewrite(message: Message, rewrite: Rewrite) -> None:
                 _rewrite_text_field(message, field, value, rewrite)
         elif field.message_type.GetOptions().map_entry:
             # A map is hidden as a whole or not at all.
-            if rewrite is _hide and visibility_of(field) is not Visibility.PUBLIC:
+            if is_for_viewer and visibility_of(field) is not Visibility.PUBLIC:
                 message.ClearField(field.name)
-        elif rewrite is _hide or _has_sentences(field.message_type):
+        elif is_for_viewer or _has_sentences(field.message_type):
             # A nested message. Unless the caller is a viewer, only its sentences change.
-            for each in value if field.is_repeated else (value,):
+            nested = value if field.is_repeated else (value,)
+            for each in nested:
                 _rewrite(each, rewrite)
 
 
@@ -101,7 +103,8 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
 def _is_public_job_key(key: str) -> bool:
     """Return whether a viewer may read the value of a job file's key, such as ``approval.within``.
 
-    A diff does not even show a webhook's host, because a shortened URL may end within its credentials.
+    The key is hidden if it contains the name of any non-public field of JobSpec. That hides even a webhook's host: a
+    diff may truncate a URL inside its credentials, which would then be taken for the host.
     """
     hidden = (each for each in text_fields(job_pb2.JobSpec.DESCRIPTOR) if visibility_of(each) is not Visibility.PUBLIC)
     return not any(each.name in key for each in hidden)

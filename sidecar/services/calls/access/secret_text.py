@@ -33,7 +33,10 @@ def secret(text: str, instead: str = HIDDEN) -> str:
 def mark_stored(reason: str) -> str:
     """Mark the agent's text in a reason that comes from the state machine."""
     prefix = _STORED_PREFIX.match(reason)
-    return prefix[0] + secret(reason[prefix.end() :]) if prefix else reason
+    if prefix is None:
+        return reason
+    agent_text = reason[prefix.end() :]
+    return prefix.group() + secret(agent_text)
 
 
 def conceal(sentence: str) -> str:

@@ -177,7 +177,10 @@ def text_fields(kind: Descriptor) -> Iterator[FieldDescriptor]:
     for field in kind.fields:
         if field.message_type == kind:  # a type that contains itself adds no fields
             continue
-        if field.message_type is not None and not field.message_type.GetOptions().map_entry:
-            yield from text_fields(field.message_type)
-        elif field.type in (field.TYPE_STRING, field.TYPE_BYTES, field.TYPE_MESSAGE):  # A message here is a map.
+        if field.message_type is None:
+            if field.type in (field.TYPE_STRING, field.TYPE_BYTES):
+                yield field
+        elif field.message_type.GetOptions().map_entry:
             yield field
+        else:
+            yield from text_fields(field.message_type)
