@@ -217,7 +217,7 @@ class RelayedStream:
 
     async def _relay_through(self, voter: Voter) -> bool:
         """Relay the stream through ``voter``. Return True if the voter ended it normally, or False on a failover."""
-        call = voter.call("stream_stream", CONNECT, request=None, timeout_s=None, agent_context=self._context)
+        call = voter.call("stream_stream", CONNECT, None, None, self._context)  # no request yet, and no timeout
         exchange = asyncio.create_task(self._exchange(call))
         try:
             # ``voter.left`` completes when the relay switches away from this voter.
