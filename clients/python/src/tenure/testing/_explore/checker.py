@@ -15,7 +15,7 @@ from typing import Any
 
 from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Problem
-from tenure.testing._explore.scenario import Event, Finding, Plan, Scenario
+from tenure.testing._explore.scenario import Event, Finding, Line, Plan, Scenario
 from tenure.testing._explore.world import Call
 
 FIELD_DEPTH_MAX = 4
@@ -62,71 +62,83 @@ class Expectation:
     def __init__(
         self, name: str, key: Callable[..., object] | None, baselines: Sequence[Scenario], others: Sequence[Scenario]
     ) -> None:
+        """``baselines`` are undisturbed runs. ``others`` are interrupted runs, which reveal further varying fields."""
         self.name = name
         self._key = key
         self._fields_of = functools.cache(lambda event: dict(list_fields(event.value)))
         runs = [scenario.events[name] for scenario in baselines]
         self._runs = runs
-        self._example = runs[0]
+        self._first_run = runs[0]
         self.has_fixed_count = len({len(events) for events in runs}) == 1
-        self._paths: list[str] | None = None  # of the identifying fields. None means all fields.
+        self._paths: list[str] | None = None  # the paths of the identifying fields, or None for all fields
         if key is None and self.has_fixed_count:
-            same_count = [each.events[name] for each in others if len(each.events[name]) == len(self._example)]
-            self._paths = self._identifying_paths(runs, same_count)
+            interrupted = [each.events[name] for each in others if len(each.events[name]) == len(self._first_run)]
+            self._paths = self._identifying_paths(runs, interrupted)
         counts = [Counter(map(self._identify, events)) for events in runs]
-        self._most = functools.reduce(operator.or_, counts)  # each instance's highest count in any run
+        self._highest_counts = _highest_of(counts)
         runs_agree = all(each == counts[0] for each in counts)
-        self._required = counts[0] if runs_agree else Counter()
+        self._required_counts = counts[0] if runs_agree else Counter()
 
-    def _identifying_paths(self, runs: list[list[Event]], same_count: list[list[Event]]) -> list[str]:
+    def _identifying_paths(self, runs: list[list[Event]], interrupted: list[list[Event]]) -> list[str]:
         """Choose the fields that tell instances apart, the most distinctive first, among those that never vary.
 
-        ``runs`` has the events of the undisturbed runs, and ``same_count`` those of interrupted runs with as many.
+        ``runs`` has the events of each undisturbed run. ``interrupted`` has those of each interrupted run in which the
+        effect has happened equally often.
         """
-        candidates = dict.fromkeys(path for event in self._example for path in self._fields_of(event))
+        candidates = dict.fromkeys(path for event in self._first_run for path in self._fields_of(event))
         chosen: list[str] = []
         for path in sorted(candidates, key=lambda path: -self._count_instances([path])):
             wider = [*chosen, path]
             tells_more_apart = self._count_instances(wider) > self._count_instances(chosen)
-            if tells_more_apart and self._are_stable(wider, runs, same_count):
+            if tells_more_apart and self._are_stable(wider, runs, interrupted):
                 chosen = wider
         return chosen
 
     def _count_values(self, events: list[Event], paths: Sequence[str]) -> Counter[object]:
+        """Count the events by their combination of values in the fields ``paths``."""
         return Counter(tuple(self._fields_of(event).get(path) for path in paths) for event in events)
 
     def _count_instances(self, paths: list[str]) -> int:
-        return len(self._count_values(self._example, paths))
+        """Return how many instances the fields ``paths`` tell apart in the first undisturbed run."""
+        return len(self._count_values(self._first_run, paths))
 
-    def _are_stable(self, paths: list[str], runs: list[list[Event]], same_count: list[list[Event]]) -> bool:
+    def _are_stable(self, paths: list[str], runs: list[list[Event]], interrupted: list[list[Event]]) -> bool:
         """Return whether fields have equal values in all undisturbed runs, and no new values after an interruption."""
-        expected = self._count_values(self._example, paths)
+        expected = self._count_values(self._first_run, paths)
         if any(self._count_values(events, paths) != expected for events in runs):
             return False
         # New values come from the attempt number, the clock or a scripted model.
-        return all(self._count_values(events, paths).keys() <= expected.keys() for events in same_count)
+        return all(self._count_values(events, paths).keys() <= expected.keys() for events in interrupted)
 
     def _identify(self, event: Event) -> object:
         """Return the instance that an event belongs to, by the test's key function or by the identifying fields."""
         value = event.value
         if self._key is not None:
-            return repr(self._key(*value.args, **value.kwargs) if isinstance(value, Call) else self._key(value))
+            if isinstance(value, Call):  # the arguments of a mock
+                return repr(self._key(*value.args, **value.kwargs))
+            return repr(self._key(value))
         fields = self._fields_of(event)
-        return tuple(fields.items() if self._paths is None else map(fields.get, self._paths))
+        if self._paths is None:
+            return tuple(fields.items())
+        return tuple(fields.get(path) for path in self._paths)
 
     def find_repeat(self, scenario: Scenario) -> Finding | None:
-        """Return an instance that has happened too often, in a scenario that may rightly have other instances."""
+        """Return a finding if an instance has happened too often. Unlike `check`, accept missing and new instances."""
         groups: dict[object, list[Event]] = {}
         for event in scenario.events[self.name]:
             groups.setdefault(self._identify_fully(event), []).append(event)
         for instance, group in groups.items():
             # An instance that no undisturbed run has may still happen once.
-            if len(group) > max(self._most_by_full_identity[instance], 1):
+            if len(group) > max(self._highest_counts_by_full_identity[instance], 1):
                 return Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
         return None
 
     def _identify_fully(self, event: Event) -> object:
-        """Like `_identify`, but by all fields that do not vary, which also tells unexpected instances apart."""
+        """Return the instance that an event belongs to, by all fields that are equal in the undisturbed runs.
+
+        `_identify` uses only enough fields to tell the expected instances apart, so it could mistake a new instance,
+        such as a fallback's email, for a repeat.
+        """
         if self._key is not None or not self.has_fixed_count:
             return self._identify(event)
         fields = self._fields_of(event)
@@ -138,16 +150,16 @@ class Expectation:
         first, *others = map(self._collect_fields, self._runs)
         varying: set[str] = set()
         for fields in others:
-            varying.update(path for path, _ in fields ^ first)
+            varying.update(path for path, _ in fields.symmetric_difference(first))
         return varying
 
     def _collect_fields(self, events: list[Event]) -> set[tuple[str, str]]:
         return {field for event in events for field in self._fields_of(event).items()}
 
     @functools.cached_property
-    def _most_by_full_identity(self) -> Counter[object]:
+    def _highest_counts_by_full_identity(self) -> Counter[object]:
         """Each instance's highest count in any undisturbed run, by `_identify_fully`."""
-        return functools.reduce(operator.or_, (Counter(map(self._identify_fully, events)) for events in self._runs))
+        return _highest_of([Counter(map(self._identify_fully, events)) for events in self._runs])
 
     def check(self, scenario: Scenario) -> Iterator[Finding]:
         events = scenario.events[self.name]
@@ -163,31 +175,36 @@ class Expectation:
         """Return a finding if an instance, or the effect as a whole, has happened more often than expected."""
         for instance, group in groups.items():
             # An instance that no undisturbed run has may still happen once.
-            most = max(self._most[instance], 1)
+            most = max(self._highest_counts[instance], 1)
             if len(group) <= most:
                 continue
             if most == 1:
                 return Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
             return Finding("twice", self.name, f"{self.name} happened {len(group)} times instead of {most}.", group)
-        if self.has_fixed_count and len(events) > len(self._example):
+        if self.has_fixed_count and len(events) > len(self._first_run):
             return Finding("twice", self.name, self._describe_miscount(events), events)
         return None
 
     def _find_loss(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
         """Return a finding if an instance, or the effect as a whole, has happened less often than expected."""
-        for instance, required in self._required.items():
+        for instance, required in self._required_counts.items():
             if len(groups.get(instance, ())) >= required:
                 continue
             if required == 1:
-                example = next(event for event in self._example if self._identify(event) == instance)
+                example = next(event for event in self._first_run if self._identify(event) == instance)
                 return Finding("never", self.name, f"{example} never happened.")
             return Finding("never", self.name, self._describe_miscount(events), events)
-        if self.has_fixed_count and len(events) < len(self._example):
+        if self.has_fixed_count and len(events) < len(self._first_run):
             return Finding("never", self.name, self._describe_miscount(events), events)
         return None
 
     def _describe_miscount(self, events: list[Event]) -> str:
-        return f"{self.name} happened {_times(len(events))} instead of {_times(len(self._example))}."
+        return f"{self.name} happened {_times(len(events))} instead of {_times(len(self._first_run))}."
+
+
+def _highest_of(counts: list[Counter[object]]) -> Counter[object]:
+    """Return each instance's highest count in any of the counters."""
+    return functools.reduce(operator.or_, counts)
 
 
 def _times(count: int) -> str:
@@ -207,7 +224,7 @@ class Checker:
         # Group the scenarios by the undisturbed run that is closest to them.
         followers: dict[Plan, list[Scenario]] = {plan: [] for plan in references.runs}
         for scenario in scenarios:
-            followers[references.list_plans(scenario)[0]].append(scenario)
+            followers[references.closest_plan(scenario)].append(scenario)
         self._expectations = {plan: self._expect(runs, followers[plan]) for plan, runs in references.runs.items()}
         self.failing: list[Scenario] = []
         self._found: dict[tuple[str, str, str], list[tuple[Scenario, Finding]]] = {}
@@ -226,8 +243,7 @@ class Checker:
     def _check(self, scenario: Scenario) -> list[Finding]:
         """Return a scenario's problems: those noted while it ran, and its differences from the undisturbed runs."""
         differences = self._find_differences(scenario)
-        has_fallbacks = len(self._expectations) > 1
-        if has_fallbacks:
+        if self._references.has_fallbacks:
             differences = [
                 each._replace(hint=FALL_BACK_WITH_CARE) if each.kind == "twice" else each for each in differences
             ]
@@ -237,14 +253,15 @@ class Checker:
         return findings
 
     def _find_differences(self, scenario: Scenario) -> list[Finding]:
+        """Return how a scenario differs from the closest undisturbed run, or [] if it matches any comparable one."""
+        # The closest run comes first.
         candidates = [self._expectations[plan] for plan in self._references.list_plans(scenario)]
         if self._references.has_own_fallback(scenario) or self._references.has_changed_answer(scenario):
             # No undisturbed run has taken this path, so other effects may be right, and only repeats are wrong.
             return self._find_repeats(scenario, candidates[0])
-        # It is enough to match one candidate. Otherwise, report the differences from the closest one.
         differences = [self._compare(scenario, each) for each in candidates]
-        differs_from_all = all(differences)
-        return differences[0] if differs_from_all else []
+        matches_a_candidate = any(not each for each in differences)
+        return [] if matches_a_candidate else differences[0]
 
     def _compare(self, scenario: Scenario, expectations: Sequence[Expectation]) -> list[Finding]:
         # Report missing effects only if the scenario should have completed. After a kill, missing effects are normal.
@@ -264,10 +281,16 @@ class Checker:
         return [each for each in repeats if each is not None]
 
     def compare_overlaps(self, in_sequence: Sequence[Scenario], overlaps: Sequence[Scenario]) -> list[list[Finding]]:
-        """Return, for each pair of overlapping occurrences, the effects that two in sequence do not repeat."""
+        """Return the repeated effects of each scenario in ``overlaps``, in which two occurrences overlap.
+
+        The scenarios ``in_sequence`` run the two occurrences one after the other, and so show the correct counts.
+        """
         expectations = self._expect(in_sequence, others=())
-        repeats = (self._find_repeats(each, expectations) for each in overlaps)
-        return [[each._replace(hint=USE_JOB_SCOPE) for each in findings] for findings in repeats]
+        findings_by_scenario = []
+        for scenario in overlaps:
+            repeats = self._find_repeats(scenario, expectations)
+            findings_by_scenario.append([each._replace(hint=USE_JOB_SCOPE) for each in repeats])
+        return findings_by_scenario
 
     def problems(self) -> tuple[Problem, ...]:
         problems = []
@@ -300,12 +323,14 @@ def _rank_by_length(case: tuple[Scenario, Finding]) -> tuple[int, ...]:
 
 def format_story(scenario: Scenario, events: Collection[Event] = ()) -> tuple[str, ...]:
     """Return the scenario's events as sentences. If there are many, replace the unimportant ones with a count."""
-    short = len(scenario.story) <= FULL_STORY_LINES_MAX
+    is_short_story = len(scenario.story) <= FULL_STORY_LINES_MAX
     required = set(events)
+
+    def is_important(line: Line) -> bool:
+        return is_short_story or line.essential or line.text in required
+
     sentences = []
-    for matters, group in itertools.groupby(
-        scenario.story, lambda line: short or line.essential or line.text in required
-    ):
+    for matters, group in itertools.groupby(scenario.story, is_important):
         lines = list(group)
         if matters or len(lines) <= 2:
             sentences += [text if isinstance(text, str) else f"{text} happens." for text, _ in lines]

@@ -62,13 +62,14 @@ class InlineIOThread(threading.local):
         return asyncio.get_running_loop().create_task(work()), None
 
     def start(self, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        with suppress(NotImplementedError):  # An effect that has to wait for a thread ends with the attempt instead.
+        """Run background work now. Drop it if it has to wait, because the attempt's end finishes its open effects."""
+        with suppress(NotImplementedError):
             self.run(work)
 
     def run(self, work: Callable[[], Coroutine[Any, Any, T]], undo: object = None) -> T:
         """Run a coroutine to its end without an event loop. Raise NotImplementedError if it has to wait."""
         coroutine = work()
-        before = self.blocking
+        was_blocking = self.blocking
         self.blocking = True
         try:
             coroutine.send(None)
@@ -76,7 +77,7 @@ class InlineIOThread(threading.local):
             value: T = stop.value
             return value
         finally:
-            self.blocking = before
+            self.blocking = was_blocking
             coroutine.close()
         raise NotImplementedError("explore cannot simulate this call; test it with tenure.testing.sidecar()")
 
@@ -116,7 +117,10 @@ class MemoryConnection:
         self.io_thread.run(lambda: work)
 
     async def unary(self, call: object, **options: object) -> dedup_pb2.ListRecordsResponse:
-        """List the effects. A run's only other unary call holds a shared limit, and ignores the response."""
+        """Answer every unary call with the occurrence's effects.
+
+        A run makes only two such calls. One lists its effects. The other holds a limit, and ignores the response.
+        """
         return dedup_pb2.ListRecordsResponse(records=self._store.effects(self._run.idempotency_key))
 
     async def call(
@@ -158,7 +162,10 @@ class MemoryConnection:
         return value
 
     def _apply_to_journal(self, request: job_pb2.GetStepRequest | job_pb2.SaveStepRequest) -> Any:
-        """Read or write a page at once. The caller holds a lock that the thread whose turn it is may need."""
+        """Read or write a page of the journal without waiting for `_turn`.
+
+        Waiting could deadlock, because the caller holds a lock that the owner of `_turn` may need.
+        """
         if self._scenario.crashed:
             raise Crash
         if isinstance(request, job_pb2.GetStepRequest):
@@ -167,8 +174,8 @@ class MemoryConnection:
         return job_pb2.SaveStepResponse()
 
     def _apply_in_turn(self, operation: str, request: Any) -> Any:
-        """Apply a thread's operation. The thread keeps its turn from the start of an effect to its end."""
-        has_turn = self._turn.acquire(timeout=THREAD_TURN_S)
+        """Apply a thread's operation under the lock `_turn`, which stays held from an effect's start to its end."""
+        must_release = self._turn.acquire(timeout=THREAD_TURN_S)  # After a timeout, continue without the lock.
         thread = threading.get_ident()
         ends_own_effect = (
             operation in ("complete_record", "fail_record") and self._holding_turn.get(request.key) == thread
@@ -179,12 +186,13 @@ class MemoryConnection:
             self._turn.release()
         try:
             response = self._apply(operation, request)
-            if has_turn and operation == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_NEW:
+            starts_effect = operation == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_NEW
+            if must_release and starts_effect:
                 self._holding_turn[request.key] = thread
-                has_turn = False  # The effect now owns the lock, so `finally` must not release it.
+                must_release = False  # The end of the effect releases the lock.
             return response
         finally:
-            if has_turn:
+            if must_release:
                 self._turn.release()
 
     def _apply(self, operation: str, request: Any) -> Any:
@@ -212,6 +220,7 @@ class MemoryConnection:
         return job_pb2.CheckpointRunResponse()
 
     def _get_step(self, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
+        """Look up a step. Without a result, its function runs next, so the scenario can interrupt before that."""
         step = self._store.get_step(self._run, request.key)
         if step.HasField("result"):
             self._scenario.poll()
@@ -268,10 +277,13 @@ class MemoryConnection:
 
     def _report_whole_path_hold(self, hold: dedup_pb2.Record) -> None:
         """Report a hold of the whole occurrence as a problem, with the hint that fits its cause."""
-        about = self._store.find(hold.placement.stands_for)  # the earlier effect that has caused the hold
-        has_happened = about is not None and about.state == dedup_pb2.RECORD_STATE_COMPLETED
-        follows_loss = about is not None and about.placement.after_loss
-        hint = FALLBACK_LIMIT if has_happened and not follows_loss else STORE_ANSWERS
+        earlier = self._store.find(hold.placement.stands_for)  # the effect that has caused the hold
+        if earlier is None or earlier.placement.after_loss:  # `after_loss`: a step before it has lost its result
+            hint = STORE_ANSWERS
+        elif earlier.state == dedup_pb2.RECORD_STATE_COMPLETED:
+            hint = FALLBACK_LIMIT
+        else:
+            hint = STORE_ANSWERS
         self._scenario.report(Finding("held", hold.name, f"The occurrence is held: {hold.error}.", hint=hint))
         self._scenario.add_sentence("Tenure holds the occurrence for review.", essential=True)
         self._scenario.path_hold = PathHold(hold.name, in_thread=False)
@@ -302,8 +314,9 @@ class MemoryConnection:
             return dedup_pb2.FailRecordResponse()
         effect = self._scenario.latest_calls[request.key]
         effect.running = False
-        rejected = effect.rejected and not effect.events and not self._scenario.stopped_by
-        if record.state == dedup_pb2.RECORD_STATE_UNKNOWN and record.placement.decorated and rejected:
+        was_clearly_rejected = effect.rejected and not effect.events and not self._scenario.stopped_by
+        is_in_doubt = record.state == dedup_pb2.RECORD_STATE_UNKNOWN
+        if was_clearly_rejected and is_in_doubt and record.placement.decorated:
             summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
             self._scenario.report(Finding("held", effect.name, summary, hint=LET_REJECTIONS_PASS))
         # A mock without a return_value returns another mock, which cannot be stored. Ignore that error, so that it does
@@ -316,5 +329,7 @@ class MemoryConnection:
 
 
 def _label(name: str, detail: str) -> str:
-    arguments = detail[1:-1] if detail.startswith(("[", "{")) and detail.endswith(("]", "}")) else detail
+    """Name a call in a story, as in ``"send" (1, 2)``. ``detail`` has its arguments, usually as JSON."""
+    is_in_brackets = detail.startswith(("[", "{")) and detail.endswith(("]", "}"))
+    arguments = detail[1:-1] if is_in_brackets else detail
     return f'"{name}" ({shorten(arguments)})' if arguments else f'"{name}"'

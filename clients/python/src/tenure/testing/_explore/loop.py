@@ -72,7 +72,7 @@ class SimulationLoop(asyncio.SelectorEventLoop):
         if isinstance(executor, concurrent.futures.ThreadPoolExecutor | None):
             context = contextvars.copy_context()
             work = (executor or self._pool).submit(self._work, context, func, args)
-        else:
+        else:  # such as a process pool, whose work cannot be watched
             work = executor.submit(func, *args)
         try:
             error = work.exception(THREAD_TURN_S)
@@ -83,10 +83,12 @@ class SimulationLoop(asyncio.SelectorEventLoop):
             slow.add_done_callback(lambda _: self._skipping.threads.discard(work))
             return slow
         outcome = self.create_future()
-        super().call_soon(_deliver, outcome, work.result() if error is None else None, error)
+        result = work.result() if error is None else None
+        super().call_soon(_deliver, outcome, result, error)
         return outcome
 
     def _work(self, context: contextvars.Context, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+        """Call the function in a pool's thread. Then observe its effects in the submitting task's ``context``."""
         try:
             return self.in_thread(lambda: function(*args))
         finally:

@@ -53,7 +53,10 @@ def explain(suspects: Sequence[Suspect]) -> str:
 
 
 def choose_plans(scenarios: Sequence[Scenario]) -> list[Plan]:
-    """Return the crashes between calls. One inside a call would take another answer from a scripted fake."""
+    """Return an even sample of the plans whose only fault is a crash after a step or an effect.
+
+    A crash inside a call is left out. The repeated call would get a scripted fake's next answer, and so differ anyway.
+    """
     interrupted_once = [each.plan for each in scenarios if len(each.plan) == 1]
     crashes = [point for (point,) in interrupted_once if point.fault == "crash"]
     plans = [(point,) for point in crashes if point.site in ("after step", "after effect")]
@@ -81,7 +84,8 @@ class LostState:
             # Rule out chance: the same data must be missing in every repeat, and present in every reference.
             self._add_references(CONFIRMING_PAIRS)
             outcomes = [self._play(plan) for _ in range(REPEATS)]
-            if missing := set.intersection(*map(self._list_missing, outcomes)):
+            missing = set.intersection(*map(self._list_missing, outcomes))
+            if missing:
                 return outcomes[0].scenario, self._describe(outcomes[0], missing)
         return None
 
@@ -89,23 +93,27 @@ class LostState:
         """Play undisturbed runs until there are this many pairs of them."""
         while len(self._references) < 2 * pairs:
             first = self._play((), is_undisturbed=True)
-            # A crash before any work shows which fields depend only on the attempt.
-            at_start = tuple(first.scenario.further[:1])
-            self._references += [first, self._play(at_start, is_undisturbed=True)]
+            # The second run is interrupted at its first point, before any work. It differs from the first run only in
+            # fields that depend on the attempt, which are then not expected.
+            interrupt_at_start = tuple(first.scenario.further[:1])
+            self._references += [first, self._play(interrupt_at_start, is_undisturbed=True)]
 
     def _list_missing(self, outcome: _Outcome) -> set[Fact]:
         """Return the facts that every reference has more often than this outcome."""
-        if outcome.scenario.ending in ("stopped", "held"):  # A hold may only be due to the hurried wait for tasks.
+        # A stopped occurrence rightly lacks effects. A hold may only be due to the short wait `search.HURRIED_S`.
+        if outcome.scenario.ending in ("stopped", "held"):
             return set()
-        expected = functools.reduce(operator.and_, (each.count_facts() for each in self._references))
-        return set(expected - outcome.count_facts())
+        counts = [each.count_facts() for each in self._references]
+        lowest_counts = functools.reduce(operator.and_, counts)  # `&` of two counters keeps each lower count
+        return set(lowest_counts - outcome.count_facts())
 
     def _describe(self, outcome: _Outcome, missing: set[Fact]) -> Finding:
         """Return the finding for one lost effect. Edit the story to show the effects that were sent in its place."""
         reference = self._references[0].sent
         arrived = [each.facts for each in outcome.sent.values()]
-        concerned = (event for event, sent in reference.items() if not missing.isdisjoint(sent.facts))
-        lost = min(concerned, key=lambda event: reference[event].facts in arrived)  # Prefer one that has not arrived.
+        with_missing_fact = [event for event, sent in reference.items() if missing.intersection(sent.facts)]
+        not_arrived = [event for event in with_missing_fact if reference[event].facts not in arrived]
+        lost = not_arrived[0] if not_arrived else with_missing_fact[0]
         summary = f"{reference[lost].text} never happened, because a replay has lost data."
         _show_sent_in_story(outcome, lost.source)
         return Finding("never", lost.source, summary, hint=explain(self._suspects))
@@ -117,7 +125,7 @@ class LostState:
 
         def start_process(scenario: Scenario) -> None:
             self._collect(scenario, sent)
-            if not at_start:  # The test's setup has run by now.
+            if not at_start:  # This is the first process. Take the snapshots only now, after the test's setup has run.
                 at_start.extend(Snapshot(each.variable.read()) for each in self._lasting)
             self._restore(at_start)
 
@@ -127,7 +135,7 @@ class LostState:
         return _Outcome(scenario, sent)
 
     def _restore(self, snapshots: list[Snapshot]) -> None:
-        # Two variables may share data. The snapshot that was taken first goes last.
+        # Two variables may share data. Restore in reverse order, so that the earliest snapshot of that data wins.
         for suspect, snapshot in reversed(list(zip(self._lasting, snapshots, strict=True))):
             suspect.variable.restore(snapshot)
 
@@ -153,5 +161,5 @@ def _list_facts(name: str, event: Event) -> list[Fact]:
     facts: list[Fact] = [(name, "", None)]  # The effect has happened at all.
     for path, value in list_fields(event.value):
         facts.append((name, path, value))
-        facts.append((name, path, None))
+        facts.append((name, path, None))  # The field is present, whatever its value.
     return list(dict.fromkeys(facts))

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from types import CodeType, FrameType
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from tenure._replay.calls import current_call
 from tenure.run import current
@@ -35,8 +35,8 @@ class _Actor(NamedTuple):
     """User code that a library has called, with all the user code that it calls itself."""
 
     call: str  # the name of its step, tool or effect. It is empty for plain code, which a replay runs again.
-    acts_outside: bool = False
-    is_durable: bool = False
+    acts_outside: bool = False  # True for a mock or an effect, whose changes may stand for those of a service
+    is_durable: bool = False  # True if the variables that it uses count as surviving a crash
 
 
 @dataclass
@@ -45,8 +45,8 @@ class Suspect:
     initial: Snapshot
     latest: Snapshot
     is_local: bool  # True if each attempt creates it
-    # For each actor that has changed it: whether it has ever done more than to remove items.
-    writers: dict[_Actor, bool] = field(default_factory=dict)
+    # The actors that have changed it. An actor "removes" if it has never done more than to remove items.
+    writers: dict[_Actor, Literal["adds", "removes"]] = field(default_factory=dict)
     is_of_stand_in: bool = False  # True if a test's function uses it on behalf of the application
 
     @property
@@ -55,7 +55,7 @@ class Suspect:
             return False
         if self.initial.has_methods or self.is_of_stand_in:
             return True
-        return any(each.acts_outside and adds for each, adds in self.writers.items())
+        return any(actor.acts_outside and change == "adds" for actor, change in self.writers.items())
 
     def __str__(self) -> str:
         call = next(each.call for each in self.writers if each.call)
@@ -87,7 +87,10 @@ class MemoryWatch:
             self._is_over = True
 
     def list_suspects(self) -> list[Suspect]:
-        """Call this before the world is reset, which replaces the contents of its containers."""
+        """Return the variables that pass data, except those that contain durable state.
+
+        Call this before the world is reset, which replaces the contents of its containers.
+        """
         durable: set[int] = set()
         for container in self._world.containers:
             durable.add(id(container))
@@ -101,13 +104,14 @@ class MemoryWatch:
         """Undo what the block does to the variables that the handler changes. The test may keep its records there."""
         with self._lock:
             changed = [each for each in self._watched.values() if each.writers and not self._has_durable_user(each)]
-        # A variable may have been assigned since, and the test may still have its first containers.
-        first = Snapshot([part for each in changed for part, _ in each.initial.containers.values()], sys.maxsize)
-        latest = [(each.variable, Snapshot(each.variable.read(), sys.maxsize)) for each in changed]
+        # If a variable was reassigned, the test may still refer to its original containers. So preserve both.
+        original_containers = [container for each in changed for container, _ in each.initial.containers.values()]
+        originals = Snapshot(original_containers, items_max=sys.maxsize)
+        latest = [(each.variable, Snapshot(each.variable.read(), items_max=sys.maxsize)) for each in changed]
         try:
             yield
         finally:
-            first.refill()
+            originals.refill()
             for variable, snapshot in latest:
                 variable.restore(snapshot)
 
@@ -115,20 +119,24 @@ class MemoryWatch:
         return any(each.is_durable for each in (*self._users[suspect.variable.name], *suspect.writers))
 
     def _list_parts(self, container: object) -> list[int]:
-        """Return the ids of the containers inside durable state. An effect's list contributes none."""
-        # An effect's entry may be the handler's own object.
-        return [] if id(container) in self._world.lists else list(Snapshot(container).containers)
+        """Return the ids of the durable containers that are nested in one of the world's containers."""
+        is_list_of_effects = id(container) in self._world.lists
+        if is_list_of_effects:  # Its entries may be the handler's own objects, which are not durable.
+            return []
+        return list(Snapshot(container).containers)
 
     def _passes_data(self, suspect: Suspect) -> bool:
         """Return whether a recorded call changes the variable, and other code uses it in another way."""
-        users = {*self._users[suspect.variable.name], *suspect.writers}
-        if self._has_durable_user(suspect) or not any(each.call for each in suspect.writers):
+        is_changed_by_recorded_call = any(each.call for each in suspect.writers)
+        if self._has_durable_user(suspect) or not is_changed_by_recorded_call:
             return False
-        kinds_of_use = {suspect.writers.get(each) for each in users}  # None reads, False only removes, True adds
+        users = {*self._users[suspect.variable.name], *suspect.writers}
+        kinds_of_use = {suspect.writers.get(each, "reads") for each in users}
         return len(kinds_of_use) > 1
 
     def _profile(self, frame: FrameType, event: str, _: object) -> None:
-        if self._is_over:
+        """Handle an event of ``sys.setprofile``: track the calls and returns of user code in this thread."""
+        if self._is_over:  # A thread that outlives `watching` must remove the hook itself.
             sys.setprofile(None)
         elif event in ("call", "return") and is_user_file(frame.f_code.co_filename):
             with self._lock:
@@ -139,7 +147,7 @@ class MemoryWatch:
                     self._leave(frame, stack)
 
     def _leave(self, frame: FrameType, stack: list[tuple[FrameType, _Actor]]) -> None:
-        """Handle a function that returns, or a coroutine that is suspended."""
+        """Handle a return or a coroutine's suspension. If the frame started the current actor, end that actor."""
         first_frame, actor = stack[-1]
         if first_frame is frame:
             stack.pop()
@@ -150,16 +158,22 @@ class MemoryWatch:
         code = frame.f_code
         # Libraries generate code, such as the methods of dataclasses, whose file is "<string>".
         is_generated = code.co_filename == "<string>" and code.co_name.startswith(("__", "<"))
-        if is_generated or frame.f_back is None or current.get(None) is None:
+        is_outside_run = current.get(None) is None
+        if is_generated or is_outside_run or frame.f_back is None:
             return
-        if not stack or not is_user_file(frame.f_back.f_code.co_filename):
-            outer_actor = stack[-1][1] if stack else _Actor(call="")
+        is_called_by_library = not is_user_file(frame.f_back.f_code.co_filename)
+        if is_called_by_library or not stack:
+            # The changes so far belong to the actor that was running until now.
+            outer_actor = _Actor(call="")
+            if stack:
+                _, outer_actor = stack[-1]
             self._attribute_changes(outer_actor)
             stack.append((frame, _identify_actor(code, frame.f_back)))
         first_frame, actor = stack[-1]
         if (code, actor) not in self._seen:
             self._seen.add((code, actor))
-            self._discover(frame, actor, is_stand_in=_is_in_test(frame) and not _is_in_test(first_frame))
+            application_calls_test = _is_in_test(frame) and not _is_in_test(first_frame)
+            self._discover(frame, actor, is_stand_in=application_calls_test)
 
     def _discover(self, frame: FrameType, actor: _Actor, *, is_stand_in: bool) -> None:
         """Note the actor as a user of each variable that a function names, and start to watch the new ones."""
@@ -173,7 +187,7 @@ class MemoryWatch:
             if variable.key not in self._watched:
                 snapshot = Snapshot(variable.read())
                 is_local = variable.name in code.co_freevars and (code.co_filename, variable.name) in self._locals
-                self._watched[variable.key] = Suspect(variable, snapshot, snapshot, is_local)
+                self._watched[variable.key] = Suspect(variable, initial=snapshot, latest=snapshot, is_local=is_local)
             self._watched[variable.key].is_of_stand_in |= is_stand_in
 
     def _attribute_changes(self, actor: _Actor) -> None:
@@ -183,8 +197,10 @@ class MemoryWatch:
             if not each.latest.is_current(value):
                 before = each.latest
                 each.latest = Snapshot(value)
-                has_only_removed = each.latest.size < before.size
-                each.writers[actor] = each.writers.get(actor, False) or not has_only_removed
+                if each.latest.size < before.size:
+                    each.writers.setdefault(actor, "removes")
+                else:
+                    each.writers[actor] = "adds"
 
 
 def _is_in_test(frame: FrameType) -> bool:
@@ -193,8 +209,10 @@ def _is_in_test(frame: FrameType) -> bool:
 
 def _identify_actor(code: CodeType, caller: FrameType) -> _Actor:
     """Return the actor for user code that a library has just called, from the enclosing step, tool or effect."""
-    # A new process imports its modules again, which a simulated one cannot do.
-    if caller.f_code is FunctionSource.read_new.__code__ or code.co_name == "<module>":
+    reads_effects_for_test = caller.f_code is FunctionSource.read_new.__code__
+    # A real new process would import a module again, and so refill its variables. A simulated process cannot.
+    is_import = code.co_name == "<module>"
+    if reads_effects_for_test or is_import:
         return _Actor(call="", is_durable=True)
     call = current_call.get()
     if call is None:
@@ -202,4 +220,5 @@ def _identify_actor(code: CodeType, caller: FrameType) -> _Actor:
     # Only a decorated effect has a digest of its arguments.
     is_undecorated_tool = call.parent is not None and call.parent.is_tool and not call.arguments
     is_mock = caller.f_globals.get("__name__") == "unittest.mock"
-    return _Actor(call.name, acts_outside=is_mock or (call.has_begun and not is_undecorated_tool))
+    is_effect = call.has_begun and not is_undecorated_tool
+    return _Actor(call.name, acts_outside=is_mock or is_effect)

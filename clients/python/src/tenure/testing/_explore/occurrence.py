@@ -84,7 +84,10 @@ class _Callers(dict[str, Caller]):
     def setdefault(self, key: str, caller: Caller) -> Caller:
         first = super().setdefault(key, caller)
         record = self._records.get(key)
-        if record is not None and record.detail in ("", "{}", "[]") and first.difference(caller):
+        if record is None:
+            return first
+        has_no_arguments = record.detail in ("", "{}", "[]")
+        if has_no_arguments and first.difference(caller):
             summary = f'Different calls of effect "{record.name}" share one record, so only the first one is made.'
             self._scenario.report(Finding("never", record.name, summary, hint="Pass what differs as an argument."))
         return first
@@ -110,8 +113,10 @@ class Occurrence:
         """Run attempts until the occurrence ends, and set the scenario's ``ending``."""
         self._loop.observe = self._scenario.observe
         self._loop.in_thread = self._watch_thread
-        # Each attempt runs on a later day, unless an overlap or lost state is examined, where texts must stay equal.
-        self._fixed_day = None if next_occurrence == "never" and self.trial is None else 0
+        # Normally each attempt runs on a later day. The checks of two occurrences and of lost state compare texts,
+        # which may contain the date, so there all attempts of this occurrence run on day 0.
+        compares_texts = next_occurrence != "never" or self.trial is not None
+        self._fixed_day = 0 if compares_texts else None
         ending = self._run_attempts(runs_next=next_occurrence == "during_wait")
         if next_occurrence == "afterwards" and ending == "succeeded":
             ending = self._run_next_occurrence("The job's next occurrence is due.")
@@ -139,7 +144,8 @@ class Occurrence:
             needs_person = bool(doubts) or last.waits
             is_first_wait_after_faults = needs_person and not scenario.pending and scenario.first_wait is None
             if is_first_wait_after_faults:
-                scenario.first_wait = (len(scenario.effects), *map(len, scenario.events.values()))
+                event_counts = [len(events) for events in scenario.events.values()]
+                scenario.first_wait = (len(scenario.effects), *event_counts)
                 if runs_next:
                     self._run_next_occurrence("The occurrence waits for a person, and the job's next one is due.")
                     scenario.add_sentence("The first occurrence gets its answer.", essential=True)
@@ -181,7 +187,7 @@ class Occurrence:
         return last.report is None or last.waits
 
     def _end(self) -> str:
-        """Return the ending. After "stopped", missing effects are what an operator or the job's options asked for."""
+        """Return "succeeded", "failed", or "stopped" if a kill or the job's own options have ended the occurrence."""
         history = self._history
         last = history.attempts[-1]
         outcome = history.outcome
@@ -219,7 +225,8 @@ class Occurrence:
     def _resolve_doubt(self, record: dedup_pb2.Record) -> None:
         """Settle an effect as an operator would who knows what has happened. Report one that happened only in part."""
         tries = [each for each in self._scenario.effects if each.key == record.key]
-        effect = next((each for each in reversed(tries) if each.events), tries[-1])
+        tries_that_acted = [each for each in tries if each.events]
+        effect = tries_that_acted[-1] if tries_that_acted else tries[-1]
         record.resolved = True
 
         may_have_acted = effect.result is not None or effect.events
@@ -241,7 +248,8 @@ class Occurrence:
         if omits_result:
             record.result = b""
 
-        if effect.result is None and len(effect.events) < expected:
+        is_partial = effect.result is None and len(effect.events) < expected
+        if is_partial:
             summary = f"{effect.label} stopped after {len(effect.events)} of its {expected} real-world effects."
             self._scenario.report(Finding("partially", effect.name, summary, effect.events))
             return f'An operator finds that {effect.label} happened in part. Neither "completed" nor "retry" is right.'
@@ -295,8 +303,9 @@ class Occurrence:
             run.decisions = _Approvals()
 
     def _enter_handler_context(self, view: Run, token: int) -> None:
-        # Fencing tokens count the attempts from 1.
-        day = token - 1 if self._fixed_day is None else self._fixed_day
+        """Set the context variables that the handler sees: its wall clock, a tracker for its tasks, and its run."""
+        earlier_attempts = token - 1  # Fencing tokens count the attempts from 1.
+        day = earlier_attempts if self._fixed_day is None else self._fixed_day
         wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
         SpawnTracker().enter()
         enter(view if is_async(self._job.handler) else SyncRun.of(view))
@@ -323,13 +332,13 @@ class Occurrence:
 
     def _call_handler(self, run: RunState) -> Any:
         """Call the handler with the current run, and drive it on the simulated loop if it is async."""
-        seen: Any = current.get()
+        view: Any = current.get()
         if len(self._history.attempts) > 1:
             note_older_objects(run, self._job.handler)
-        value = self._job.handler(seen)
+        value = self._job.handler(view)
         if not inspect.isawaitable(value):
             return value
-        make_asynchronous(seen)
+        make_asynchronous(view)
         return self._run_in_loop(run, value)
 
     def _run_in_loop(self, run: RunState, work: Awaitable[Any]) -> Any:
@@ -343,10 +352,12 @@ class Occurrence:
 
     def _finish_tasks(self) -> None:
         """Wait for leftover tasks for a grace period, as a worker does, and then cancel them."""
-        if leftover := asyncio.all_tasks(self._loop):
+        leftover = asyncio.all_tasks(self._loop)
+        if leftover:
             self._loop.run_until_complete(asyncio.wait(leftover, timeout=GRACE_MS / 1000))
-        if leftover := set(self._loop.cancel_tasks()):
-            self._loop.run_until_complete(asyncio.wait(leftover, timeout=GRACE_MS / 1000))
+        cancelled = self._loop.cancel_tasks()
+        if cancelled:
+            self._loop.run_until_complete(asyncio.wait(cancelled, timeout=GRACE_MS / 1000))
 
     def _watch_thread(self, work: Callable[[], Any]) -> Any:
         with self._scenario.tripwire.watch_thread():
@@ -369,6 +380,7 @@ class Occurrence:
             self._task.cancel()
 
     def _in_loop(self, function: Callable[[], object]) -> None:
+        """Call a function on the simulated loop, from any thread. Do nothing if that loop is not running."""
         if asyncio._get_running_loop() is self._loop:
             function()
         elif self._loop.is_running():

@@ -25,16 +25,30 @@ class References:
     def baselines(self) -> list[Scenario]:
         return self.runs[()]
 
+    @property
+    def has_fallbacks(self) -> bool:
+        """True if there are references besides the baselines."""
+        return len(self.runs) > 1
+
     def list_plans(self, scenario: Scenario) -> list[Plan]:
-        """Return the plans of the runs whose answers the scenario has got before its last fault, longest first."""
+        """Return the plans of the references that a scenario can be compared with, the closest first.
+
+        For the faults (a, b, c), those are (a, b), (a,) and (), as far as they have undisturbed runs.
+        """
         prefixes = (scenario.plan[:length] for length in reversed(range(len(scenario.plan))))
         return [plan for plan in prefixes if plan in self.runs]
 
+    def closest_plan(self, scenario: Scenario) -> Plan:
+        return self.list_plans(scenario)[0]
+
     def add_if_fallback(self, scenario: Scenario) -> bool:
         """Keep the scenario as a reference, and return True, if it is undisturbed and has taken another fallback."""
-        if scenario.ending != "succeeded" or scenario.findings or scenario.pending or not all(scenario.answers):
+        if scenario.ending != "succeeded" or scenario.findings:
             return False
-        runs = self.runs[self.list_plans(scenario)[0]]
+        all_faults_were_answers = not scenario.pending and all(scenario.answers)
+        if not all_faults_were_answers:
+            return False
+        runs = self.runs[self.closest_plan(scenario)]
         needs_more_attempts = scenario.failures > max(each.failures for each in runs)
         if needs_more_attempts or not _does_more(scenario, runs):
             return False
@@ -42,25 +56,39 @@ class References:
         return True
 
     def has_changed_answer(self, scenario: Scenario) -> bool:
-        """Return whether a call that the undisturbed runs give up was tried again before anything depended on that."""
+        """Return whether a call that fails in every baseline has succeeded at a later try in this scenario.
+
+        That counts only if no real-world effect has happened between the tries (the last rule above).
+        """
+        # `effects_before` has one number for each try of the call: the real-world effects that had happened by then.
         for call, effects_before in scenario.tries.items():
             is_retried_before_any_effect = len(effects_before) > 1 and effects_before[0] == effects_before[-1]
             if not is_retried_before_any_effect:
                 continue
             has_acted = any(each.key == call.key and each.events for each in scenario.effects)
-            is_given_up = all(call in each.tries and call not in each.finished for each in self.baselines)
-            if is_given_up and (has_acted or call in scenario.finished):
+            fails_in_baselines = all(call in each.tries and call not in each.finished for each in self.baselines)
+            if fails_in_baselines and (has_acted or call in scenario.finished):
                 return True
         return False
 
     def has_own_fallback(self, scenario: Scenario) -> bool:
         """Return whether the scenario has taken a fallback for an answer that none of its references has got."""
-        plan = self.list_plans(scenario)[0]
-        has_new_answer = any(scenario.answers[len(plan) :])
-        may_fall_back = scenario.plan in self.runs or (len(self.runs) > 1 and len(scenario.plan) > 1)
-        return may_fall_back and has_new_answer and _does_more(scenario, self.runs[plan])
+        closest = self.closest_plan(scenario)
+        has_new_answer = any(scenario.answers[len(closest) :])
+        if not has_new_answer:
+            return False
+        is_known_fallback = scenario.plan in self.runs
+        # A handler that is known to fall back may also do so in a scenario with several faults.
+        may_be_further_fallback = self.has_fallbacks and len(scenario.plan) > 1
+        if not is_known_fallback and not may_be_further_fallback:
+            return False
+        return _does_more(scenario, self.runs[closest])
 
 
 def _does_more(scenario: Scenario, runs: Sequence[Scenario]) -> bool:
     """Return whether the scenario has more of some call or real-world effect than each of ``runs``."""
-    return any(count > max(each.work[what] for each in runs) for what, count in scenario.work.items())
+    for what, count in scenario.work.items():
+        highest_in_runs = max(each.work[what] for each in runs)
+        if count > highest_in_runs:
+            return True
+    return False

@@ -104,7 +104,7 @@ class Event:
     def __str__(self) -> str:
         text = repr(self.value)
         if isinstance(self.value, tuple) and text.startswith("("):
-            text = text[1:-1].rstrip(",")
+            text = text[1:-1].rstrip(",")  # Print email('ann'), not email(('ann',)).
         return f"{self.source}({shorten(text)})"
 
 
@@ -196,7 +196,8 @@ class Scenario:
         """The numbers of different calls and of real-world effects by name, once the scenario has ended."""
         work = Counter(("call", call.name) for call in self.tries)
         for name, events in self.events.items():
-            work["event", name] = bool(events) if name in self._may_repeat else len(events)
+            # For an effect that may repeat, it only matters whether it has happened at all.
+            work["event", name] = min(len(events), 1) if name in self._may_repeat else len(events)
         return work
 
     def note_try(self, call: CallId) -> None:
@@ -256,8 +257,9 @@ class Scenario:
             return
 
         del self.pending[0]
-        is_harmless = fault in ("timeout", "unreadable") and point.source in self._may_repeat
-        self.answers.append(is_harmless or fault in ("rejection", "deferral"))
+        fails_repeatable_call = fault in ("timeout", "unreadable") and point.source in self._may_repeat
+        allows_fallback = fails_repeatable_call or fault in ("rejection", "deferral")
+        self.answers.append(allows_fallback)
         self._arm()
         self.add_sentence(_SENTENCES[fault].format(where), essential=True)
 
@@ -279,7 +281,8 @@ class Scenario:
             deferral = NotNow("simulated deferral")
             call = current_call.get()
             if site != "after checkpoint" and call is not None:
-                call.own_error = deferral  # A real one comes from the call's function, so a replay raises it again.
+                # Treat the deferral as raised by the call's function, as a real one is, so that replays raise it again.
+                call.own_error = deferral
             raise deferral
 
     def _stop_attempt(self, fault: Fault) -> None:
@@ -344,6 +347,7 @@ class Scenario:
         # A rejection after an effect's first real-world effect would only show again that the effect can be partial.
         is_first = effect is None or not effect.events
         if can_stop_before and is_first:
+            # Inside an effect, the site "inside effect" already offers a crash at this moment.
             self._offer(f"before:{source}", visit, ("rejection",) if effect else ("crash", "rejection"))
         if effect is not None and source not in self._may_repeat:
             effect.events.append(event)
@@ -355,8 +359,11 @@ class Scenario:
             return
         _, site, visit = self.pending[0]
         when, _, source = site.partition(":")
-        if when == "after" and len(self.events[source]) >= visit:
-            self._inject(site, visit, f"after {self.events[source][visit - 1]} has happened", faults)
+        if when != "after":
+            return
+        events = self.events[source]
+        if len(events) >= visit:
+            self._inject(site, visit, f"after {events[visit - 1]} has happened", faults)
 
     def _after_user_call(self) -> None:
         with self._lock:

@@ -119,7 +119,8 @@ def explore(
     spec = spec_of(handler, given)
     spec.retry.attempts_max = attempts
     gap_ms = shortest_gap_ms(spec.schedule)
-    if payload is not None and gap_ms is None:  # The next trigger would have a payload that only the test knows.
+    is_triggered_with_payload = payload is not None and gap_ms is None
+    if is_triggered_with_payload:  # The next occurrence would have another payload, which only the test knows.
         faults = [each for each in faults if each != "next_occurrence"]
 
     world = World(effects, state, setup)
@@ -196,10 +197,11 @@ class _Search:
                 if not scenarios:
                     raise AssertionError(f"the handler has no point for these faults: {', '.join(self.faults)}")
                 checker = self._check(scenarios)
-                count = len(scenarios) + self._check_next_occurrence(checker, scenarios)
+                overlap_count = self._check_next_occurrence(checker, scenarios)
                 if suspects:
                     with memory.preserving(), self._noting_failed_setup():
                         self._check_variables(checker, scenarios, suspects)
+        count = len(scenarios) + overlap_count
         used_seed = seed if is_sampled else None
         return Exploration(checker.problems(), count, len(checker.failing), used_seed, (*checker.notes(), *self.notes))
 
@@ -238,7 +240,7 @@ class _Search:
 
     @contextmanager
     def _noting_failed_setup(self) -> Iterator[None]:
-        """A test's setup may examine the records of the previous scenario, which have been reset."""
+        """Turn an error of the test's ``setup`` into a note. It may read variables that the block has just reset."""
         try:
             yield
         except (AssertionError, LookupError) as error:
@@ -258,7 +260,7 @@ class _Search:
             self.references.add_if_fallback(self._play(plan))
 
     def _check_next_occurrence(self, checker: Checker, scenarios: list[Scenario]) -> int:
-        """Run the next occurrence at each point where a correct scenario waits for a person. Return their number."""
+        """Run the next occurrence wherever a correct scenario waits for a person. Return how many scenarios ran."""
         plans = self._choose_waiting_plans(scenarios, set(checker.failing))
         if "next_occurrence" not in self.faults or not plans:
             return 0
@@ -268,7 +270,7 @@ class _Search:
         if not in_sequence:
             self.notes.append(NEXT_OCCURRENCE_FAILS)
             return 0
-        # Each occurrence is meant to make all the effects, so an overlap cannot repeat one wrongly.
+        # If each occurrence is meant to make all the effects, an overlap cannot repeat one wrongly.
         if all(map(self._repeats_all_effects, in_sequence)):
             return 0
 
@@ -292,12 +294,14 @@ class _Search:
 
     def _repeats_all_effects(self, pair: Scenario) -> bool:
         """Return whether the second of two undisturbed occurrences makes each effect of the first again."""
-        first = self.job.template.idempotency_key
-        second = self.job.next_template.idempotency_key
-        return all(key.replace(first, second, 1) in pair.latest_calls for key in pair.latest_calls)
+        # A record's key starts with the key of its occurrence.
+        first_prefix = self.job.template.idempotency_key
+        second_prefix = self.job.next_template.idempotency_key
+        keys_in_second = [key.replace(first_prefix, second_prefix, 1) for key in pair.latest_calls]
+        return all(key in pair.latest_calls for key in keys_in_second)
 
     def _play_in_sequence(self, count: int) -> list[Scenario]:
-        """Run pairs of undisturbed occurrences. Return none if the test's fakes or assertions allow only one."""
+        """Play ``count`` scenarios of two undisturbed occurrences each. Return [] if any of them fails."""
         try:
             pairs = [self._play((), "afterwards") for _ in range(count)]
         except (AssertionError, ExceptionGroup):
@@ -311,8 +315,8 @@ class _Search:
             if scenario.ending != "succeeded":
                 story = "\n".join(format_story(scenario))
                 raise AssertionError(f"the handler fails without any interruption:\n{story}") from scenario.error
-            is_early_repeat = 0 < len(self.baselines) < BASELINES
-            if is_early_repeat and _has_events(self.baselines[0]):
+            is_second_run = len(self.baselines) == 1
+            if is_second_run and _has_events(self.baselines[0]):
                 self._check_reset(scenario)
             self.baselines.append(scenario)
             self.job.reference.extend(effect for effect in scenario.effects if effect.result is not None)
@@ -322,8 +326,11 @@ class _Search:
 
         Such a handler would pass every scenario by doing nothing.
         """
+        if _has_events(second):
+            return
+        # A handler that acts at random may have had no effects by chance, so try further runs.
         later = (self._play(()) for _ in range(CONFIRMING_BASELINES))
-        if not _has_events(second) and not any(map(_has_events, later)):
+        if not any(map(_has_events, later)):
             raise AssertionError(
                 "the handler has effects only in its first run, so it keeps state that explore does not reset. "
                 "Pass that state in state=[...], or reset it in setup="
@@ -334,7 +341,9 @@ class _Search:
         scenarios: list[Scenario] = []
         previous = self.baselines
         is_sampled = False
-        last_level = max(interruptions, 2)  # Fallbacks need a second level in any case.
+        # The plans of level N have N faults. A fault that only leads to a fallback does not count as an interruption,
+        # so even with one interruption, a second level extends those plans.
+        last_level = max(interruptions, 2)
         for level in range(1, last_level + 1):
             plans = self._extend_plans(previous)
             if len(plans) > limit:
@@ -346,17 +355,24 @@ class _Search:
             previous = [scenario for scenario in played if not scenario.pending]
             scenarios += previous
             if level < last_level:
-                fallbacks = [each for each in previous if self.references.add_if_fallback(each)]
-                for each in fallbacks:
-                    self._repeat_fallback(each.plan, BASELINES - 1)
-                if level == interruptions:  # A run that has taken a fallback has not been interrupted yet.
+                fallbacks = self._add_fallbacks(previous)
+                if interruptions == 1:
                     previous = fallbacks
         return scenarios, is_sampled
 
+    def _add_fallbacks(self, scenarios: list[Scenario]) -> list[Scenario]:
+        """Keep the scenarios that have taken a fallback as references, repeat each, and return them."""
+        fallbacks = [each for each in scenarios if self.references.add_if_fallback(each)]
+        for each in fallbacks:
+            self._repeat_fallback(each.plan, BASELINES - 1)
+        return fallbacks
+
     def _extend_plans(self, scenarios: list[Scenario]) -> list[Plan]:
         """Return the distinct plans that add one interruption to the plan of one of the scenarios."""
-        extended = ((*each.plan, point) for each in scenarios for point in each.further)
-        return list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
+        extended: list[Plan] = []
+        for scenario in scenarios:
+            extended += [(*scenario.plan, point) for point in scenario.further if point.fault in self.faults]
+        return list(dict.fromkeys(extended))
 
     def _play(self, plan: Plan, next_occurrence: NextOccurrence = "never") -> Scenario:
         """Play a scenario with the hurried wait. Repeat it with a longer wait if that may have caused a hold."""

@@ -71,8 +71,8 @@ class Tripwire:
         elif event == "return":
             # Python also sends a "return" event when a coroutine is suspended or a function raises. Check the last
             # opcode, to react only to real returns.
-            user = _is_user_code(frame) or _is_user_code(frame.f_back)
-            if user and frame.f_code.co_code[frame.f_lasti] in _RETURNS:
+            involves_user_code = _is_user_code(frame) or _is_user_code(frame.f_back)
+            if involves_user_code and frame.f_code.co_code[frame.f_lasti] in _RETURNS:
                 self._after()
         elif id(getattr(argument, "__self__", None)) in self._lists and argument.__name__ in _ADDING:
             # A method such as ``append`` is called on a watched list.
@@ -80,5 +80,5 @@ class Tripwire:
                 self._before(self._lists[id(argument.__self__)])
             elif event == "c_return":
                 self._after()
-        elif event == "c_return" and _is_user_code(frame):
+        elif event == "c_return" and _is_user_code(frame):  # Any other built-in may have changed a fake service.
             self._after()

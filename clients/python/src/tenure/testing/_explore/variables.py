@@ -45,7 +45,8 @@ class Snapshot:
         # Without ``__dictoffset__``, an instance has no ``__dict__``.
         if not is_data or issubclass(kind, type) or not kind.__dictoffset__:
             return []
-        self.has_methods |= any(type(each) is FunctionType and name[0] != "_" for name, each in vars(kind).items())
+        methods = [name for name, member in vars(kind).items() if type(member) is FunctionType]
+        self.has_methods |= any(not name.startswith("_") for name in methods)
         return [vars(value)]
 
     def _note_items(self, value: Any) -> list[Any]:
@@ -58,12 +59,15 @@ class Snapshot:
         return items
 
     def is_current(self, value: object) -> bool:
-        return value is self.value and all(itertools.starmap(_has_items, self.containers.values()))
+        """Return whether ``value`` is still the same object, with the same items in all its containers."""
+        if value is not self.value:
+            return False
+        return all(_has_items(container, items) for container, items in self.containers.values())
 
     def refill(self) -> None:
         """Put the noted items back into each container that has changed."""
         for container, items in self.containers.values():
-            if _has_items(container, items):  # It may be read-only.
+            if _has_items(container, items):  # Do not touch an unchanged container, which may be read-only.
                 continue
             container.clear()
             if isinstance(container, dict):
@@ -92,18 +96,24 @@ class Variable:
 def list_variables(frame: FrameType) -> Iterator[Variable]:
     """Yield the variables that a function names, other than its locals."""
     code = frame.f_code
+    # `co_names` has the globals and the attributes that the code names. So `state.cache` is found by looking for
+    # "cache" in the user's module `state`.
     named = (frame.f_globals.get(name) for name in code.co_names)
     module_scopes = [vars(each) for each in named if _is_user_module(each)]
     for scope in (frame.f_globals, *module_scopes):
         for name in scope.keys() & code.co_names:
             yield Variable(name, scope, functools.partial(scope.get, name), functools.partial(scope.__setitem__, name))
-    for name in code.co_freevars:
+    for name in code.co_freevars:  # the variables of enclosing functions
         if name in _list_assigned(code):
             yield from _list_cells(code, name)
         else:
             # The function never assigns this variable, so its value is enough, and its cell need not be found.
             value = frame.f_locals.get(name)
-            yield Variable(name, value, functools.partial(lambda same: same, value))
+            yield Variable(name, owner=value, read=_always(value))
+
+
+def _always(value: object) -> Callable[[], object]:
+    return lambda: value
 
 
 @functools.lru_cache(maxsize=1_000)

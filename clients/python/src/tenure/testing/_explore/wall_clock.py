@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
+from types import ModuleType
 
 from tenure._base.runtime.host_process.builtin_classes import replace_builtin_method
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
@@ -49,18 +50,25 @@ _METHODS: list[tuple[type, str, Callable[..., object]]] = [
 @contextmanager
 def movable() -> Iterator[None]:
     """Make the functions that tell the time follow ``ahead_s`` during the block."""
-    modules = [time]
-    for module in list(sys.modules.values()):
-        file = getattr(module, "__dict__", {}).get("__file__")
-        if isinstance(file, str) and is_user_file(file):
-            modules.append(module)
+    # The user's modules have their own references after `from time import time`.
+    modules = [time, *_list_user_modules()]
     with ExitStack() as stack:
         for module in modules:
             for name, value in list(vars(module).items()):
                 if id(value) in _FUNCTIONS:
                     stack.callback(setattr, module, name, value)
-                    setattr(module, name, staticmethod(_FUNCTIONS[id(value)]))  # like a built-in, it never binds
+                    # With `staticmethod`, the replacement gets no `self` if a class stores it, just like a built-in.
+                    setattr(module, name, staticmethod(_FUNCTIONS[id(value)]))
         for kind, name, method in _METHODS:
             stack.callback(replace_builtin_method, kind, name, vars(kind)[name])
             replace_builtin_method(kind, name, classmethod(method))
         yield
+
+
+def _list_user_modules() -> list[ModuleType]:
+    modules = []
+    for module in list(sys.modules.values()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        if isinstance(file, str) and is_user_file(file):
+            modules.append(module)
+    return modules

@@ -123,7 +123,7 @@ class World:
             elif isinstance(container, MutableMapping):
                 container.update(contents)
             else:
-                container.__ior__(contents)
+                container.__ior__(contents)  # `|=`, because a MutableSet need not have `update`
 
     def reset(self) -> None:
         """Prepare for the next scenario."""

@@ -63,7 +63,8 @@ class History:
         """Derive the next run from the latest one, and return it."""
         run = copy.deepcopy(self.run)
         self.run = run
-        if run.token:  # the first run has its number already
+        has_run_before = run.token != 0
+        if has_run_before:
             run.attempt += 1
         run.run_id = f"r{token}"
         run.token = token
@@ -88,7 +89,8 @@ class History:
         last.over_cap = self.cap.reached
         last.cap_error = self.cap.error
         last.in_doubt = bool(self.store.effects_in_doubt(key))
-        recent = self.attempts[-RESTARTS_MAX - 1 : -1]  # those before ``last``
+        earlier = self.attempts[:-1]
+        recent = earlier[-RESTARTS_MAX:]
         last.may_restart = sum(each.only_replayed for each in recent) < RESTARTS_MAX
         last.not_done = self._count_not_done()
         last.progress = (self.run.checkpoint_revision, len(self.store.steps.get(key, ())), len(effects))
@@ -116,11 +118,12 @@ class History:
     def _count_not_done(self) -> int:
         """Count the effects that have failed, or were approved and never begun, unless another occurrence has them."""
         effects = self.store.effects(self.run.idempotency_key)
-        # A hold that was never tried does not count.
-        left = {each.key for each in effects if each.state in _NOT_DONE and not each.placement.stands_for}
+        # An effect with `stands_for` was held before its function ran, so it has not failed.
+        failed = {each.key for each in effects if each.state in _NOT_DONE and not each.placement.stands_for}
         approved = {each.effect for each in self.run.decisions if each.approved and each.effect}
-        left |= approved - {each.key for each in effects if each.state not in _NOT_DONE}
-        return sum(not self.store.scope.is_taken_over(self.run, key) for key in left)
+        possibly_done = {each.key for each in effects if each.state not in _NOT_DONE}
+        not_done = failed | (approved - possibly_done)
+        return sum(not self.store.scope.is_taken_over(self.run, key) for key in not_done)
 
     def retry(self) -> None:
         """Give an occurrence that has ended all its attempts again, as ``job retry`` does."""

@@ -43,8 +43,9 @@ class JobScope:
         return min(found, key=lambda each: _PRECEDENCE.index(each.state), default=None)
 
     def find_claim(self, run: job_pb2.Run, key: str) -> Rejected | None:
-        """Return the error for a call whose effect needs a person in another occurrence."""
-        if answer := self.find_answer(run, key):
+        """Return EFFECT_CLAIMED if another occurrence has the effect in doubt, or has asked for its approval."""
+        answer = self.find_answer(run, key)
+        if answer is not None:
             return _claimed("doubt") if answer.state == dedup_pb2.RECORD_STATE_UNKNOWN else None
         has_own_decision = any(each.effect == key for each in run.decisions)
         if has_own_decision:
@@ -59,11 +60,13 @@ class JobScope:
         return None
 
     def count_unclear_tries(self, run: job_pb2.Run, key: str) -> int:
-        """Return the number after which a new try continues, so that the client calls the effect's lookup."""
-        with_lookup = (
-            each for each in self.list_records(run, key) if each.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_RETRY
-        )
-        return max((each.attempt for each in with_lookup if not each.rejected), default=0)
+        """Return the highest attempt number with which another occurrence may have done the effect, or 0.
+
+        A new try continues from that number, because the client calls an effect's lookup only after the first attempt.
+        """
+        records = self.list_records(run, key)
+        repeatable = [each for each in records if each.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_RETRY]
+        return max((each.attempt for each in repeatable if not each.rejected), default=0)
 
     def is_taken_over(self, run: job_pb2.Run, key: str) -> bool:
         """Return whether another occurrence has done this effect for the whole job, or may be doing it."""
@@ -71,12 +74,13 @@ class JobScope:
         return other is not None and other.placement.job_scope and other.state != dedup_pb2.RECORD_STATE_FAILED
 
     def list_records(self, run: job_pb2.Run, key: str) -> list[Record]:
-        """Return the other occurrences' records of an effect. A deploy may add job scope to one that can continue."""
+        """Return the other occurrences' records of an effect."""
         records = []
         for other, other_key in self._list_others(run, key):
             record = self._records.get(other_key)
             if record is None:
                 continue
+            # A record without job scope counts while its occurrence can continue. A deploy may have added the scope.
             if record.placement.job_scope or other.can_continue:
                 records.append(record)
         return records

@@ -200,7 +200,7 @@ class FakeJobs(FakeRuns):
 
     def _is_plain_success(self, occurrence: job_pb2.Occurrence) -> bool:
         """Return whether the occurrence has succeeded with all its effects done, which leaves nothing to retry."""
-        history = self._triggered[occurrence.sequence - 1].history
+        history = self._triggered[occurrence.sequence - 1].history  # Sequence numbers count the triggers from 1.
         return occurrence.state == SUCCEEDED and not history.attempts[-1].not_done
 
     def _find_retry_obstacle(self, occurrence: job_pb2.Occurrence) -> Exception | None:
@@ -226,7 +226,8 @@ class FakeJobs(FakeRuns):
         if (obstacle := self._find_retry_obstacle(occurrence)) is not None:
             raise obstacle
         spec = self.jobs[request.job]
-        if spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE and occurrence.attempt and not request.repeat_at_most_once:
+        has_run = occurrence.attempt > 0
+        if spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE and has_run and not request.repeat_at_most_once:
             raise _not_retryable("at_most_once", "the job is at-most-once, so a retry must be confirmed")
 
         if not request.dry_run:
@@ -269,7 +270,8 @@ class FakeJobs(FakeRuns):
         """Find an occurrence by its trigger's key or its due time, and wait up to ``wait_ms`` for its end."""
         wanted = (request.due_wall_ms, request.sequence)
         if request.HasField("key"):
-            if (known := self._keys.get((request.tenant, request.job, request.key))) is None:
+            known = self._keys.get((request.tenant, request.job, request.key))
+            if known is None:
                 raise not_found("RECORD_NOT_FOUND", f"job {request.job} has no trigger with this key")
             _, occurrence = known
             wanted = (occurrence.due_wall_ms, occurrence.sequence)
@@ -286,9 +288,13 @@ class FakeJobs(FakeRuns):
         spec = self._spec(request.name)
         check_sizes(request, payload=65_536)
         check_can_trigger(spec)
-        if (switch := self._strongest_switch(name)) is not None:
-            raise unsupported_error("despite_pause") if request.despite_pause else self._switched_off_error(switch)
-        run = first_run(name, spec, self.wall_ms(), len(self._triggered) + 1)
+        switch = self._strongest_switch(name)
+        if switch is not None:
+            if request.despite_pause:
+                raise unsupported_error("despite_pause")
+            raise self._switched_off_error(switch)
+
+        run = first_run(name, spec, self.wall_ms(), sequence=len(self._triggered) + 1)
         run.tenant = tenant
         shared = ("tenant", "job", "due_wall_ms", "sequence", "origin", "idempotency_key")
         occurrence = job_pb2.Occurrence(state=PENDING, **{key: getattr(run, key) for key in shared})
@@ -305,7 +311,7 @@ class FakeJobs(FakeRuns):
 
     def _dispatch(self) -> None:
         """Start every queued occurrence that can start."""
-        unfinished: dict[str, int] = {}  # by job: the occurrences up to this one that have a slot or wait for one
+        unfinished: dict[str, int] = {}  # the number of each job's unfinished occurrences that the loop has seen
         # Occurrences that have started come first, because they keep their slots between attempts.
         for each in sorted(self._triggered, key=lambda each: each.occurrence.state == PENDING):
             occurrence = each.occurrence
@@ -314,17 +320,19 @@ class FakeJobs(FakeRuns):
             if occurrence.state not in _UNFINISHED:
                 continue
             unfinished[job] = unfinished.get(job, 0) + 1
-            if occurrence.state not in _QUEUED or each.backing_off or self._strongest_switch(job) is not None:
+            is_ready = occurrence.state in _QUEUED and not each.backing_off
+            if not is_ready or self._strongest_switch(job) is not None:
                 continue
-            free = [session_id for session_id, slots in self._workers(job).items() if slots]
+            free_workers = [session_id for session_id, slots in self._workers(job).items() if slots]
             concurrent_max = history.spec.concurrent_max or 1
-            if free and unfinished[job] <= concurrent_max:
-                history.cap.start_attempt(self.jobs.get(job, history.spec))
-                if history.cap.error:
-                    self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
-                    unfinished[job] -= 1
-                    continue
-                self._start_occurrence(each, session_id=free[0])
+            if not free_workers or unfinished[job] > concurrent_max:
+                continue
+            history.cap.start_attempt(self.jobs.get(job, history.spec))
+            if history.cap.error:  # Earlier attempts have used up the job's cap.
+                self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
+                unfinished[job] -= 1
+            else:
+                self._start_occurrence(each, session_id=free_workers[0])
 
     def _start_occurrence(self, triggered: _Triggered, session_id: str) -> None:
         run = self.start_run(session_id, triggered.history)
@@ -414,6 +422,7 @@ def _not_retryable(cause: str, message: str) -> Exception:
 def _comparable(payload: bytes | None) -> object:
     """Return a form that ignores the spacing and the order of keys in a JSON object or array."""
     with suppress(ValueError, RecursionError):
+        # Numbers become bytes, so that they keep their spelling and still differ from strings.
         value = json.loads((payload or b"").decode(), parse_int=str.encode, parse_float=str.encode)
         if isinstance(value, dict | list):
             return value

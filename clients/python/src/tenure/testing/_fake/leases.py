@@ -62,7 +62,8 @@ class FakeLeases(FakeSwitches):
 
     def _capacity(self, name: str) -> int:
         """Return a lease's capacity. A lease without holders or waiters is back at the default of 1."""
-        return self._capacities.get(name, 1) if name in self.leases or self.waiting.get(name) else 1
+        is_in_use = name in self.leases or self.waiting.get(name)
+        return self._capacities.get(name, 1) if is_in_use else 1
 
     def _current_token(self, name: str) -> int:
         return max((held.token for held in self.holders(name) if not held.killed), default=0)
@@ -194,11 +195,12 @@ class FakeLeases(FakeSwitches):
             raise conflict("TRANSFER_TARGET_INVALID", f"session {target} does not exist, or holds the lease already")
         self._remove(name, held)
         waiter = next((each for each in self.waiting.get(name, []) if each.session.session_id == target), None)
-        if waiter is not None:
+        if waiter is not None:  # The target is queued, so it gets the lease as the response to its request.
             self.waiting[name].remove(waiter)
             self._perform(waiter.session, waiter.number, "acquire_lease", waiter.request)
         else:
-            self.tell(target, granted=session_pb2.LeaseGranted(name=name, token=self._grant(name, target)))
+            token = self._grant(name, target)
+            self.tell(target, granted=session_pb2.LeaseGranted(name=name, token=token))
         return lease_pb2.TransferLeaseResponse(token=self.last_token)
 
     def _check_lease(self, session: Session, number: int, request: lease_pb2.CheckLeaseRequest) -> Any:
@@ -264,7 +266,10 @@ class FakeLeases(FakeSwitches):
 
     def _kill(self, job: str) -> None:
         """Make the fencing tokens of the lease named ``job`` stale, and notify its holders. "" means all leases."""
-        for name in [name for name in self.leases if job in ("", name) and self._find_kill(name)]:
+        named = [name for name in self.leases if job in ("", name)]
+        for name in named:
+            if self._find_kill(name) is None:  # The switch is for a job that has the same name as the lease.
+                continue
             for held in self.holders(name):
                 held.killed = True
                 self._notify_lost(name, held, causes.KILLED)

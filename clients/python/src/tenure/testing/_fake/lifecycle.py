@@ -144,11 +144,11 @@ def _after_failure(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
 
     # The occurrence ends. Without a report, the worker has never acknowledged its interrupt.
     if last.report is None:
-        held = last.in_doubt or (_is_at_most_once(spec) and spec.on_holder_loss != _SKIP)
-        return Outcome(UNKNOWN, f"{last.cause}: no acknowledgement", held)
+        job_wants_review = _is_at_most_once(spec) and spec.on_holder_loss != _SKIP
+        return Outcome(UNKNOWN, f"{last.cause}: no acknowledgement", held=last.in_doubt or job_wants_review)
     if last.cause:
         return Outcome(FAILED if last.cause == TIMEOUT else CANCELLED, last.cause)
-    # The attempt has failed for another reason, so its own error does not mention the cap.
+    # If the cap only prevents the retry of an ordinary failure, the attempt's own error does not mention the cap.
     if reason == OVER_CAP and not last.over_cap:
         return Outcome(FAILED, reason, error=last.cap_error)
     return Outcome(FAILED, reason)
@@ -162,27 +162,32 @@ def _after_doubts(spec: job_pb2.JobSpec, last: Attempt) -> Outcome:
         return Outcome(UNKNOWN, reason, held=True, awaits_effects=True)
     if cancelled:
         return Outcome(CANCELLED, last.cause)
-    return Outcome(UNKNOWN, "effects_settled: at most once", held=True) if _is_at_most_once(spec) else Outcome(RETRYING)
+    if _is_at_most_once(spec):
+        return Outcome(UNKNOWN, "effects_settled: at most once", held=True)
+    return Outcome(RETRYING)
 
 
 def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
     """Return what follows a deferral, a stopped worker or a lost holder."""
     last = attempts[-1]
-    failure = attempts[-1].failure
+    failure = last.failure
+    is_holder_lost = last.report is None
 
     # The occurrence ends if another attempt is forbidden, or if the cap is used up.
     held = last.in_doubt or spec.on_holder_loss != _SKIP
     may_rerun_after_loss = not _is_at_most_once(spec) and spec.on_holder_loss not in (_SKIP, _HOLD)
-    if last.report is None and not may_rerun_after_loss:
+    if is_holder_lost and not may_rerun_after_loss:
         return Outcome(UNKNOWN, "holder_lost", held)
     if _is_at_most_once(spec) and not failure.nothing_done:
         return Outcome(UNKNOWN, f"at most once: {'deferred' if failure.not_now else 'stopped'}", held)
-    if last.cap_error and last.report is None:
-        return Outcome(UNKNOWN, f"holder_lost: {OVER_CAP}", last.in_doubt, error=last.cap_error)
     if last.cap_error:
-        return _after_doubts(spec, last) if last.in_doubt else Outcome(FAILED, OVER_CAP, error=last.cap_error)
+        if is_holder_lost:
+            return Outcome(UNKNOWN, f"holder_lost: {OVER_CAP}", held=last.in_doubt, error=last.cap_error)
+        if last.in_doubt:
+            return _after_doubts(spec, last)
+        return Outcome(FAILED, OVER_CAP, error=last.cap_error)
 
-    # Otherwise it is retried. Only deferrals without progress between them back off.
+    # Otherwise it is retried. The delay of a deferral grows with the number of deferrals since the last progress.
     if not failure.not_now:
         return Outcome(RETRYING, delay_ms=failure.retry_after_ms)
     in_a_row = sum(each.failure.not_now and each.progress == last.progress for each in attempts)
@@ -196,7 +201,7 @@ def _why_no_retry(spec: job_pb2.JobSpec, last: Attempt, failures: int) -> str:
         retries_timeouts = retry.on_timeout if retry.HasField("on_timeout") else True
         if last.cause != TIMEOUT or not retries_timeouts:
             return last.cause
-    elif last.failure.not_now:  # the cap stopped the attempt
+    elif last.failure.not_now:  # A deferral counts as a failure only if the cap has caused it.
         return OVER_CAP
     elif not last.failure.retryable:
         return "not retryable"
@@ -233,4 +238,5 @@ def _deferral_ms(retry: job_pb2.RetryPolicy, report: job_pb2.FailRunRequest, in_
         return named_ms
     # The backoff has an upper limit, but never shortens the named delay.
     doubled_ms = DELAY_MIN_MS << min(in_a_row - 1, DOUBLINGS_MAX)
-    return max(named_ms, min(doubled_ms, max(BACKOFF_MAX_MS, _longest_backoff_ms(retry))))
+    upper_limit_ms = max(BACKOFF_MAX_MS, _longest_backoff_ms(retry))
+    return max(named_ms, min(doubled_ms, upper_limit_ms))

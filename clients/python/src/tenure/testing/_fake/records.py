@@ -107,7 +107,7 @@ class FakeRecords(FakeLeases):
         if response.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS and request.wait_ms:
             self._waiting_begins[session, number] = (request, response.record.key)
             self._schedule_after(request.wait_ms, lambda: self._stop_waiting(session, number))
-            return None
+            return None  # `_wake_waiters` or `_stop_waiting` responds later.
         return response
 
     def _complete_record(self, session: Session, number: int, request: dedup_pb2.CompleteRecordRequest) -> Any:
@@ -118,7 +118,8 @@ class FakeRecords(FakeLeases):
             if record.result != request.result:
                 raise conflict("RECORD_RESULT_MISMATCH", "this attempt was completed before, with another result")
             return dedup_pb2.CompleteRecordResponse(already_completed=True)
-        self._check_fence(self._require_running_record(session, request.key, request.attempt).fence)
+        running = self._require_running_record(session, request.key, request.attempt)
+        self._check_fence(running.fence)
         self.store.finish(record, RECORD_STATE_COMPLETED, request.result)
         return dedup_pb2.CompleteRecordResponse()
 
@@ -135,10 +136,12 @@ class FakeRecords(FakeLeases):
         response = dedup_pb2.ListRecordsResponse()
         for key in sorted(self.records):
             record = self.store.find(key)
-            wanted = key.startswith(request.prefix) and self._is_visible(request.tenant, "key", key)
-            if wanted and record is not None and request.state in (dedup_pb2.RECORD_STATE_UNSPECIFIED, record.state):
+            if record is None:  # expired
+                continue
+            has_wanted_state = request.state in (dedup_pb2.RECORD_STATE_UNSPECIFIED, record.state)
+            if has_wanted_state and key.startswith(request.prefix) and self._is_visible(request.tenant, "key", key):
                 response.records.append(record)
-                response.records[-1].result = b""
+                response.records[-1].result = b""  # Lists omit results. `append` has copied the record.
         return response
 
     async def _call_resolve_record(self, request: dedup_pb2.ResolveRecordRequest, context: Any) -> Any:

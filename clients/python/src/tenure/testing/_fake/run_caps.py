@@ -45,14 +45,17 @@ class RunCap:
         return job_pb2.Share(usd_micros=amounts.get("usd_micros"), tokens=amounts.get("tokens")) if amounts else None
 
     def extend(self, share: job_pb2.Share, request: budget_pb2.ExtendShareRequest) -> tuple[str, str]:
-        """Count a report, and extend ``share``. Return who has denied that and why, or two empty strings."""
+        """Record the cost so far, and raise the allowance ``share`` to the amount that the request needs.
+
+        Return ("", "") on success. Otherwise return the name of the exhausted cap or budget, and an explanation.
+        """
         needed = {unit: getattr(request.needed, unit) for unit in _OPTIONS}
         self.count(request.spent)
         for unit, left in self.left.items():
             if needed[unit] > left:
                 self.reached = True
                 return _OPTIONS[unit], _describe(_OPTIONS[unit])
-        # A mere report leaves an earlier denial standing. A larger request that fits the cap clears it.
+        # A request that only reports a cost keeps `reached` as it is. One that asks for more within the cap resets it.
         asks_for_more = any(needed[unit] > amount for unit, amount in amounts_of(share).items())
         if asks_for_more:
             self.reached = False
@@ -66,7 +69,8 @@ class RunCap:
     def count(self, amount: job_pb2.Cost, *, final: bool = False) -> None:
         """Record the most that the current attempt may have spent so far or, if ``final``, its real cost."""
         for unit in _OPTIONS:
-            self._current[unit] = max(getattr(amount, unit), 0 if final else self._current[unit])
+            at_least = 0 if final else self._current[unit]
+            self._current[unit] = max(getattr(amount, unit), at_least)
 
 
 def amounts_of(share: job_pb2.Share) -> dict[str, int]:

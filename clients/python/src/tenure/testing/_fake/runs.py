@@ -39,7 +39,7 @@ class FakeRuns(FakeRecords):
     def end_session(self, session_id: str) -> None:
         super().end_session(session_id)
         for run in [run for run in self.runs.values() if run.session_id == session_id]:
-            self._end_run(run, None)
+            self._end_run(run, report=None)
 
     def _end_run(self, run: job_pb2.Run, report: Report | None) -> None:
         del self.runs[run.run_id]
@@ -127,6 +127,7 @@ class FakeRuns(FakeRecords):
     def _extend_share(self, session: Session, number: int, request: budget_pb2.ExtendShareRequest) -> Any:
         run = self._find_run(request.run_id)
         history = self._histories.get(request.run_id)
+        # A run from `assign` has no history. Its first allowance is then all that it may spend.
         cap = RunCap(budget=amounts_of(run.share)) if history is None else history.cap
         refused_by, explanation = cap.extend(run.share, request)
         return budget_pb2.ExtendShareResponse(share=run.share, refused_by=refused_by, explanation=explanation)
@@ -176,7 +177,7 @@ class FakeRuns(FakeRecords):
     def lose(self, run: job_pb2.Run, cause: str = "timeout") -> None:
         """End a run without a report from its holder."""
         self.tell(run.session_id, run_lost=session_pb2.RunLost(run_id=run.run_id, cause=cause))
-        self._end_run(run, None)
+        self._end_run(run, report=None)
 
     def reported(self, run: job_pb2.Run) -> list[str]:
         return [what for what, request in self.reports if request.run_id == run.run_id]

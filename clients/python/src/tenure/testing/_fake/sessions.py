@@ -104,7 +104,8 @@ class FakeSessions:
                 request_deserializer=session_pb2.ConnectRequest.FromString,
                 response_serializer=session_pb2.ConnectResponse.SerializeToString,
             )
-        call = getattr(self, "_call" + re.sub("[A-Z]", lambda letter: f"_{letter[0].lower()}", name), None)
+        snake_case = re.sub("[A-Z]", lambda letter: f"_{letter[0].lower()}", name)  # such as "_list_leases"
+        call = getattr(self, f"_call{snake_case}", None)
 
         async def respond(data: bytes, context: Any) -> Any:
             try:
@@ -181,7 +182,10 @@ class FakeSessions:
                 return session
         number = len(self.sessions) + len(self.closed_sessions) + 1
         session = Session(
-            f"s{number}", attach.open.request_id, attach.open.ttl_ms or 15_000, attach.open.disconnect_grace_ms or 1_000
+            session_id=f"s{number}",
+            request_id=attach.open.request_id,
+            ttl_ms=attach.open.ttl_ms or 15_000,
+            grace_ms=attach.open.disconnect_grace_ms or 1_000,
         )
         session.tenant = attach.tenant or session.tenant
         session.info = attach.open.info
@@ -251,6 +255,7 @@ class FakeSessions:
             raise unsupported_error(f"two tenants that both use the {kind} {name!r}")
 
     def _is_visible(self, tenant: str, kind: str, name: str) -> bool:
+        """Return whether a name is this tenant's or unclaimed. The tenant "" sees all names."""
         return not tenant or self._tenants.get((kind, name), tenant) == tenant
 
     # ---- the end of a session ----------------------------------------------------------------------------------

@@ -54,9 +54,13 @@ class Store:
     def find(self, key: str) -> Record | None:
         record = self.records.get(key)
         # The record of a job's effect does not expire here, because its occurrence may still continue.
-        if record is not None and not record.job and 0 < record.expires_ms <= self._now_ms():
+        if record is None or record.job:
+            return record
+        has_expired = 0 < record.expires_ms <= self._now_ms()  # 0 means never
+        if has_expired:
             del self.records[key]
-        return self.records.get(key)
+            return None
+        return record
 
     def begin(
         self, request: dedup_pb2.BeginRecordRequest, tenant: str, session_id: str, run: job_pb2.Run | None
@@ -79,12 +83,14 @@ class Store:
         # With job scope, another occurrence of the job may answer or block it.
         tries_elsewhere = 0
         if run is not None and request.placement.job_scope:
-            if claim := self.scope.find_claim(run, request.key):
-                raise claim
-            if other := self.scope.find_answer(run, request.key):
+            claim_error = self.scope.find_claim(run, request.key)
+            if claim_error is not None:
+                raise claim_error
+            other = self.scope.find_answer(run, request.key)
+            if other is not None:
                 return _answer_with(other)
             tries_elsewhere = self.scope.count_unclear_tries(run, request.key)
-        if request.peek:
+        if request.peek:  # The caller only asks for an outcome, and must not start an attempt.
             raise not_found("RECORD_NOT_FOUND", "no occurrence of the job has an outcome for this effect")
 
         before = record or Record()
@@ -163,12 +169,13 @@ class Store:
         if state != RECORD_STATE_COMPLETED or record.placement.whole_path:
             self.finish(record, state, error=request.error)
             return
-        # A held effect that is settled as done, without a result, gets that of the effect that it stands for.
+
+        # A held effect may be the repeat of an earlier effect. If the operator gives no result, use that effect's.
         earlier = self.records.get(record.placement.stands_for)
-        if request.result or earlier is None or earlier.state != RECORD_STATE_COMPLETED:
-            self.finish(record, state, result=request.result)
-        else:
+        if not request.result and earlier is not None and earlier.state == RECORD_STATE_COMPLETED:
             self.finish(record, state, result=earlier.result, error=earlier.error)
+        else:
+            self.finish(record, state, result=request.result)
 
     def lose_owner(self, record: Record) -> None:
         """Apply the ``on_owner_loss`` policy to a record, if it is in progress."""
@@ -225,18 +232,23 @@ class Store:
             del steps[key]
 
     def _require_effects_after(self, occurrence: str, lost_revision: int) -> None:
-        """Make later attempts reach the effects that may rest on lost steps, and all effects without a key."""
+        """Put effects on the path, because the steps from ``lost_revision`` on are being removed.
+
+        A step that runs again may return another result. So later attempts must reach each effect that may depend on a
+        lost step, and also each effect without a key.
+        """
         for record in self.effects(occurrence):
             may_be_inside_step = bool(record.placement.inside and self.steps.get(occurrence))
-            has_ended_before = 0 < record.ended_revision < lost_revision
-            after_loss = may_be_inside_step or not has_ended_before
-            if after_loss or not record.placement.key_definition:
-                _require_on_path(record, after_loss=after_loss)
+            ended_before_lost_steps = 0 < record.ended_revision < lost_revision  # 0 means not ended
+            may_depend_on_lost_step = may_be_inside_step or not ended_before_lost_steps
+            if may_depend_on_lost_step or not record.placement.key_definition:
+                _require_on_path(record, after_loss=may_depend_on_lost_step)
 
     def save_checkpoint(self, run: job_pb2.Run, state: bytes) -> None:
         if run.interrupted:
             raise conflict("RUN_INTERRUPTED", f"run {run.run_id} was interrupted")
-        if state != run.checkpoint or not run.checkpoint_revision:
+        is_first = run.checkpoint_revision == 0
+        if is_first or state != run.checkpoint:  # Saving the same state again is no progress.
             run.checkpoint = state
             run.checkpoint_revision = self._next_revision()
 
