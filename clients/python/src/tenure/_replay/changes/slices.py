@@ -104,6 +104,8 @@ class _Slices:
         outer = _current.get()
         _current.set(self)
         leave = self._spawned.enter()
+        with self._tracker.lock:
+            self.watch.has_task_threads = self._has_task_threads
         _switch(self._tracker, self.watch, in_slice=self._budget > 0, in_threads=self._budget <= 0)
         error: BaseException | None = None
         try:
@@ -124,7 +126,9 @@ class _Slices:
         finally:
             error = None  # Its traceback refers to this frame.
             self.has_ended = True
-            _switch(self._tracker, self.watch)
+            with self._tracker.lock:
+                _switch(self._tracker, self.watch)
+                self.watch.has_task_threads = None
             leave()
             _current.set(outer)
 
@@ -133,18 +137,27 @@ class _Slices:
         if self._budget <= 0:
             return
         self._budget -= 2 * sum(each.cost for each in self.watch.roots)
-        in_threads = self._budget <= 0 or self._awaits_anyio_thread() or bool(self._spawned.calls())
+        in_threads = self._budget <= 0 or _awaits_anyio_thread(self._coroutine) or bool(self._spawned.calls())
         in_tasks = any(each is not asyncio.current_task() for each in self._spawned.tasks())
         _switch(self._tracker, self.watch, in_tasks=in_tasks, in_threads=in_threads)
 
-    def _awaits_anyio_thread(self) -> bool:
-        """Return whether the coroutine waits in ``anyio.to_thread``.
+    def _has_task_threads(self) -> bool:
+        """Return whether one of the call's tasks has work in a thread."""
+        if not self.watch.in_tasks:
+            return False
+        if self._spawned.calls():
+            return True
+        return any(_awaits_anyio_thread(each.get_coro()) for each in self._spawned.tasks())
 
-        `SpawnTracker` can miss a call that its thread is just picking up.
-        """
-        awaited: Any = self._coroutine
-        while (frame := getattr(awaited, "cr_frame", None)) is not None:
-            if frame.f_globals.get("__name__") == "anyio.to_thread":
-                return True
-            awaited = awaited.cr_await
-        return False
+
+def _awaits_anyio_thread(coroutine: Any) -> bool:
+    """Return whether a coroutine waits in ``anyio.to_thread``.
+
+    `SpawnTracker` misses a call that its thread is just picking up, or has just finished.
+    """
+    awaited = coroutine
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        if frame.f_globals.get("__name__") == "anyio.to_thread":
+            return True
+        awaited = awaited.cr_await
+    return False

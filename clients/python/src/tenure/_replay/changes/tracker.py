@@ -21,7 +21,7 @@ from __future__ import annotations
 import itertools
 import re
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from weakref import ref
@@ -113,6 +113,8 @@ class Watch:
     in_slice: bool = False
     in_tasks: bool = False
     in_threads: bool = False
+    # Its tasks can start threads while it is suspended, so this has to be asked when a change is found.
+    has_task_threads: Callable[[], bool] | None = None
 
     def with_parents(self) -> Iterator[Watch]:
         each: Watch | None = self
@@ -408,7 +410,7 @@ def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Itera
 def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
     """Return the innermost calls whose code can have made a change."""
     if any(each.in_slice for each in watches):  # No task can run during a slice of another.
-        running = [each for each in watches if each.in_slice or each.in_threads]
+        running = [each for each in watches if each.in_slice or _may_act_in_thread(each, is_counter=is_counter)]
     else:
         running = [each for each in watches if each.in_tasks or each.in_threads]
     if is_counter:
@@ -418,6 +420,14 @@ def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
     likely = [each for each in running if _rank_as_owner(each) == best]
     enclosing = {outer for each in likely for outer in each.with_parents() if outer is not each}
     return [each for each in likely if each not in enclosing]
+
+
+def _may_act_in_thread(watch: Watch, *, is_counter: bool) -> bool:
+    if watch.in_threads:
+        return True
+    if is_counter:  # A sub-agent counts usage in its tasks. Their threads only run its tools.
+        return False
+    return watch.has_task_threads is not None and watch.has_task_threads()
 
 
 def _may_own_count(watch: Watch) -> bool:
