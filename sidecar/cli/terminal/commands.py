@@ -207,7 +207,7 @@ class Command(click.Command):
 
     def _find_missing(self, ctx: click.Context, args: list[str]) -> list[click.Parameter]:
         """Return the required parameters that have no value."""
-        values, _, _ = self.make_parser(ctx).parse_args(args)
+        values, _, _ = self.make_parser(ctx).parse_args(list(args))  # The parser empties its list.
         missing = []
         for parameter in self.params:
             if parameter.required:

@@ -19,3 +19,11 @@ async def test_unstorable_or_unreadable_result_error_explains_why() -> None:
     with pytest.raises(ValueError, match="Expecting value") as caught:
         Idempotency(str, None, JsonSerializer(), "retry", ()).replay(by_hand)
     assert "stored result of attempt 1 at 'k'" in caught.value.__notes__[0]
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_released_members_of_the_options_still_work(strict) -> None:
+    options = Idempotency(str, None, JsonSerializer(), "unknown", (), strict=strict, is_tool=False)
+    assert options.store((1,)) == ([1], b"[1]", "")
+    assert options.error_in("sent", None) is None
+    assert options.failure(ValueError("no"), None).in_doubt is strict

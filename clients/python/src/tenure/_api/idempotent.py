@@ -11,8 +11,11 @@ from typing import Any, ParamSpec, TypeVar, cast
 from tenure import errors
 from tenure._api.older_error_policy import OlderErrorPolicy
 from tenure._base.serialization import JsonSerializer, ResultSerializer, Serializer
+from tenure._replay.calls import Call
 from tenure._replay.drivers import IN_LOOP, IN_THREAD, run_blocking
+from tenure._replay.error_policy import ProofPolicy
 from tenure._replay.idempotency import EffectOptions, perform, reject_generator
+from tenure._session.records.attempts import Failure
 from tenure.dedup import (
     Attempt,
     BeginResult,
@@ -44,10 +47,13 @@ class Idempotency:
     final_errors: tuple[type[BaseException], ...]
     classify: Classify | None = None
     other_errors: ErrorOutcome = "not_done"
+    strict: bool = False  # True for the rules of `tenure.effect`, which needs proof that an effect did not happen
+    is_tool: bool = False  # see `ProofPolicy`
     options: EffectOptions = field(init=False, repr=False, compare=False)  # the same in the engine's terms
 
     def __post_init__(self) -> None:
-        policy = OlderErrorPolicy(self.owner_loss, self.classify, self.other_errors, self.final_errors)
+        older_policy = OlderErrorPolicy(self.owner_loss, self.classify, self.other_errors, self.final_errors)
+        policy = ProofPolicy(is_tool=self.is_tool) if self.strict else older_policy
         object.__setattr__(self, "options", EffectOptions(self.serializer, self.owner_loss, policy))
 
     def of(self, function: Callable[..., Any]) -> Idempotency:
@@ -56,12 +62,15 @@ class Idempotency:
         Raises TypeError if the function is a generator, or has parameters whose values cannot be fingerprinted.
         """
         reject_generator(function)
-        found = incomparable(function) if self.payload is None else []
-        if found:
-            message = f"{function.__qualname__}: calls cannot be compared by {', '.join(found)}"
+        compares_all_arguments = self.payload is None
+        incomparable_parameters = incomparable(function) if compares_all_arguments else []
+        if incomparable_parameters:
+            message = f"{function.__qualname__}: calls cannot be compared by {', '.join(incomparable_parameters)}"
             raise errors.UnsupportedType(f"{message}; pass payload=lambda ...: to select the arguments to compare")
-        has_default_serializer = type(self.serializer) is JsonSerializer
-        return replace(self, serializer=ResultSerializer(function, exact=False)) if has_default_serializer else self
+        has_own_serializer = type(self.serializer) is not JsonSerializer
+        if has_own_serializer:
+            return self
+        return replace(self, serializer=ResultSerializer(function, exact=self.strict))
 
     def identify(
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -74,7 +83,8 @@ class Idempotency:
             return key, fingerprint_of(self.payload(*args, **kwargs))
         bound = inspect.signature(function).bind(*args, **kwargs)
         bound.apply_defaults()
-        if next(iter(bound.arguments), "") == "self":  # the instance of a method is not part of the payload
+        first_parameter = next(iter(bound.arguments), "")
+        if first_parameter == "self":  # the instance of a method is not part of the payload
             del bound.arguments["self"]
         try:
             return key, fingerprint_of(bound.arguments)
@@ -84,6 +94,17 @@ class Idempotency:
 
     def replay(self, begun: Known) -> Any:
         return self.options.replay(begun)
+
+    # Only released programs call these three.
+
+    def store(self, value: Any) -> tuple[Any, bytes | None, str]:
+        return self.options.store(value)
+
+    def failure(self, error: BaseException, handled: BaseException | None, call: Call | None = None) -> Failure:
+        return self.options.failure(error, handled, call)
+
+    def error_in(self, value: object, call: Call | None) -> BaseException | None:
+        return self.options.policy.error_in(value, call)
 
 
 def decorate(

@@ -188,9 +188,9 @@ class Account:
 
     def charge(
         self,
-        usd_micros: int | None,
+        usd: int | None,
         tokens: int | None,
-        freed_usd_micros: int = 0,
+        freed_usd: int = 0,
         freed_tokens: int = 0,
         *,
         in_doubt: bool = False,
@@ -198,23 +198,23 @@ class Account:
     ) -> None:
         """Record a cost, free its reservation, and report the new total in the background.
 
-        ``failed`` means that the call got no usable response.
+        ``usd`` and ``freed_usd`` are in micro-dollars. ``failed`` means that the call got no usable response.
         """
         with self._lock:
-            if usd_micros is not None:
-                self._usd = self._usd + usd_micros
+            if usd is not None:
+                self._usd = self._usd + usd
                 self._has_stated_usd = True
             if tokens is not None:
                 self._tokens = self._tokens + tokens
                 self._has_stated_tokens = True
-            self._open_usd -= freed_usd_micros
+            self._open_usd -= freed_usd
             self._open_tokens -= freed_tokens
-            cost = Cost(usd_micros or 0, tokens or 0)
+            cost = Cost(usd or 0, tokens or 0)
             if in_doubt:
                 self._in_doubt = Cost(self._in_doubt.usd_micros + cost.usd_micros, self._in_doubt.tokens + cost.tokens)
             if not failed:
                 self._answered = Cost(self._answered.usd_micros + cost.usd_micros, self._answered.tokens + cost.tokens)
-        if usd_micros or tokens:
+        if usd or tokens:
             self._schedule_report()
 
     def count_cause(self, code: str) -> None:
