@@ -430,8 +430,8 @@ class Reader:
 
     def _fill_schedule(self, job: Located, entries: dict[str, Entry], interval: dict[str, Entry]) -> None:
         schedule = job.definition.spec.schedule
-        # Read the zone first, because the schedule's local times depend on it.
-        zone = Fields(self._report, {}).text(entries["zone"], "zone") if "zone" in entries else None
+        # Read the zone first, because the schedule's local times depend on it. `fill` reports its errors.
+        zone = Fields(Report(self._report.file), {}).text(entries["zone"], "zone") if "zone" in entries else None
         fields = Fields(self._report, job.lines, zone)
         fields.fill(schedule, entries, path="schedule.", where="a schedule", elsewhere={})
         if interval:

@@ -298,3 +298,10 @@ def test_non_utf8_argument_is_rejected() -> None:
         "\udce4".encode()
     failure = explain(raised.value)
     assert failure is not None and (failure.status, failure.message) == (2, "'\\udce4' is not UTF-8")
+
+
+def test_dry_run_without_its_argument_does_not_ask_for_a_reason(capsys: Out) -> None:
+    assert run(["job", "delete", "--dry-run"]) == 2
+    said = capsys.readouterr().err
+    assert "missing argument 'JOB'" in said
+    assert "option '--reason'" not in said

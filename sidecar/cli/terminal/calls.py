@@ -218,7 +218,7 @@ def _make_readable(descriptor: Any, value: dict[str, Any]) -> dict[str, Any]:
         result[name] = item
         if field.enum_type is not None and isinstance(item, str):
             result[f"{name}_text"] = display.enum_word(field.enum_type, item)
-        elif name.endswith("wall_ms") and not repeated:
+        elif name.endswith("wall_ms") and not isinstance(item, list):
             result[f"{name.removesuffix('wall_ms')}time"] = times.rfc3339(item) if item else None
     return result
 

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
+from sidecar.services.calls import fields
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.calls.pages import (
@@ -34,8 +35,10 @@ def list_across_tenants(field: str) -> Callable[[Listing], Listing]:
         def serve(self: Any, request: Any, caller: Caller, answer: Answer) -> None:
             if caller.tenant:
                 list_page(self, request, caller, answer)
-            else:
-                _TenantPager(functools.partial(list_page, self), field, request, caller, answer).query_tenant()
+                return
+            if not caller.tenants:  # The caller is confined to a tenant that this node lacks, which this reports.
+                fields.tenant(caller.peer.access.tenant, caller.tenants)
+            _TenantPager(functools.partial(list_page, self), field, request, caller, answer).query_tenant()
 
         return allows_empty_tenant(serve)
 

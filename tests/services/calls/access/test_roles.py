@@ -8,11 +8,12 @@ import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from tenure.v1 import budget_pb2, session_pb2
+from tenure.v1 import budget_pb2, job_pb2, session_pb2
 
 from sidecar.core.kernel.identity import Role
 from sidecar.observability.metrics import Metrics
 from sidecar.services.calls.access import roles
+from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Access, Caller, Peer
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.registration import API
@@ -118,3 +119,11 @@ def test_each_part_of_a_file_needs_its_own_rights(part):
     with pytest.raises(ApiError) as caught:
         operation.serve(request, let_in(operation.method, Role.OPERATOR, "default"), None)
     assert caught.value.reason == "NOT_ALLOWED"
+
+
+def test_list_for_a_tenant_that_the_node_lacks_names_that_tenant() -> None:
+    method = job_pb2.DESCRIPTOR.services_by_name["JobService"].methods_by_name["ListJobs"]
+    caller = let_in(method, Role.VIEWER, "gone", named="")
+    serve = list_across_tenants("jobs")(lambda *_: pytest.fail("a tenant was listed"))
+    with pytest.raises(ApiError, match="no tenant 'gone'"):
+        serve(None, job_pb2.ListJobsRequest(), caller, pytest.fail)

@@ -141,7 +141,8 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
         raise rejected.for_caller() from None
     if returns_awaitable(handler):
         return case.run()  # The caller awaits it.
-    return call_in_thread(asyncio.run, case.run())
+    ended: Ended = call_in_thread(asyncio.run, case.run())
+    return ended
 
 
 def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:

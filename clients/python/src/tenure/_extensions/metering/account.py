@@ -506,7 +506,7 @@ class Account:
         has_stated_cost = self._has_stated_usd or self._has_stated_tokens
         if self.has_replayed and not has_stated_cost:
             # This run has only continued an earlier one. State a cost of 0, or the cluster would add another estimate.
-            self.charge(usd_micros=0, tokens=0)
+            self.charge(usd=0, tokens=0)
         request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
         is_cost_known = self.close(request)
         if not is_cost_known:

@@ -229,7 +229,7 @@ class Exchange:
         is_poll = self._call is None and reader.background
         if is_poll and self._run is not None:
             # A run that reports no cost would be charged an estimate.
-            account_of(self._run).charge(usd_micros=0, tokens=0)
+            account_of(self._run).charge(usd=0, tokens=0)
         if reader.complete and reader.answer is not None:
             background.count(key, reader.answer, self._meter, self._run, self._url)
 

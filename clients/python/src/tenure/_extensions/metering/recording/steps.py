@@ -133,7 +133,7 @@ class RequestStep:
         """Account for a stored response. Show a notice if its system prompt had other dates."""
         self.reach()
         # A run that reports no cost would be charged its allowance.
-        account_of(self.run).charge(usd_micros=0, tokens=0)
+        account_of(self.run).charge(usd=0, tokens=0)
         if stored["dates"] != self.identity.dates:
             self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{stored['dates']}")
 
