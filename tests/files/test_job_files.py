@@ -433,4 +433,4 @@ def test_python_client_parses_durations_identically(text: str) -> None:
 
 
 def test_invalid_zone_is_reported_once() -> None:
-    assert len(wrong_with("cron: '0 3 * * *'\nzone: [a]").splitlines()) == 1
+    assert len(wrong_with("schedule: {cron: '0 3 * * *', zone: [a]}").splitlines()) == 1
