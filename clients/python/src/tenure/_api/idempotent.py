@@ -95,15 +95,17 @@ class Idempotency:
     def replay(self, begun: Known) -> Any:
         return self.options.replay(begun)
 
-    # Only released programs call these three.
+    # Tenure itself no longer calls the next three methods. They remain for programs written for earlier releases.
 
     def store(self, value: Any) -> tuple[Any, bytes | None, str]:
         return self.options.store(value)
 
     def failure(self, error: BaseException, handled: BaseException | None, call: Call | None = None) -> Failure:
+        """Return how to record an error of the function, including whether the effect may have happened."""
         return self.options.failure(error, handled, call)
 
     def error_in(self, value: object, call: Call | None) -> BaseException | None:
+        """Return the error that a function reports through its return value, such as an HTTP 500 response, or None."""
         return self.options.policy.error_in(value, call)
 
 

@@ -8,7 +8,7 @@ that only adds up usage.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
@@ -69,13 +69,14 @@ class Footprint:
         self._above.update(place[:end] for end in range(len(place)))
 
     def meets(self, edit: Edit) -> bool:
-        """Return whether the outcome depends on whether ``edit`` came first, apart from the order of added items."""
+        """Return whether ``edit`` conflicts with the edits here, so that their order changes the outcome."""
         place = edit.place
         if edit.operation in ("count", "omit"):
             return False
         # Additions to one collection can come in any order, and do not disturb a reference to that collection.
         harmless = {"link", edit.operation} if edit.operation in ("append", "add") else set()
-        if place in self._above or self._has_other_use(place, harmless):
+        contains_used_place = place in self._above
+        if contains_used_place or self._has_other_use(place, harmless):
             return True
         # A change to an enclosing object matters too, unless it leaves the existing parts where they are.
         outer_places = (place[:end] for end in range(len(place)))
@@ -153,8 +154,9 @@ def _compare_fields(
         old = before.get(key)
         if key in before and is_same(old, value):
             continue
-        # Setting a client to None, as after closing it, is no change of data either.
-        if is_client(old if value is None else value):
+        # Neither ``deps.db = connect()`` nor a later ``deps.db = None`` changes data.
+        assigned_or_cleared = old if value is None else value
+        if is_client(assigned_or_cleared):
             continue
         if is_secret(key, value):
             is_surely_credential = has_named_fields and isinstance(value, str | bytes)
@@ -172,23 +174,45 @@ def _compare_fields(
 
 
 def _find_addition(old: Any, new: Any) -> Any:
-    """Return what a longer copy adds, as after ``items = [*items, item]``. Storing each copy would be quadratic."""
-    if type(old) is not type(new) or type(old) not in (str, list, tuple, dict) or not old:
+    """Return what ``new`` adds to ``old``, or None if it does not start with ``old``.
+
+    After ``items = [*items, item]``, that is ``[item]``. Storing the whole list each time would take quadratic space.
+    """
+    cls = type(old)
+    if cls is not type(new):
         return None
-    if type(old) is str:
-        return new[len(old) :] if len(old) >= GROWING_TEXT_MIN and new.startswith(old) else None
-    starts_with_old = _count_same(list(old), list(new)) >= len(old)
-    if not starts_with_old:
-        return None
-    if type(old) is dict:
-        return {key: each for key, each in list(new.items()) if key not in old or not is_same(old[key], each)}
-    return new[len(old) :]
+    if cls is str:
+        return _find_added_text(old, new)
+    if cls in (list, tuple) and _starts_with(new, old):
+        return new[len(old) :]
+    if cls is dict and _starts_with(new, old):
+        return _find_updates(old, new)
+    return None
+
+
+def _find_added_text(old: str, new: str) -> str | None:
+    if len(old) >= GROWING_TEXT_MIN and new.startswith(old):
+        return new[len(old) :]
+    return None
+
+
+def _starts_with(items: Collection[object], prefix: Collection[object]) -> bool:
+    """Return whether ``items`` starts with a non-empty ``prefix``. Dicts are compared by their keys."""
+    if not prefix:
+        return False
+    return _count_same(list(prefix), list(items)) >= len(prefix)
+
+
+def _find_updates(old: dict[Any, Any], new: dict[Any, Any]) -> dict[Any, Any]:
+    """Return the items of ``new`` that were added or replaced."""
+    return {key: each for key, each in list(new.items()) if key not in old or not is_same(old[key], each)}
 
 
 def _compare_orders(before: dict[Any, Any], now: dict[Any, Any]) -> Iterator[Found]:
     """Yield the moves that give a dict its new order of keys."""
-    # ``in`` consumes the iterator, so this drops the leading keys that are already in the right order.
+    # Without any move, the old keys would keep their order, and the new keys would follow them.
     unmoved = iter(before | now)
+    # Skip the leading keys that are in that order (``in`` consumes the iterator). Each other key moves to the end.
     for key in itertools.dropwhile(lambda each: each in unmoved, now):
         yield "move", key, None
 
@@ -197,7 +221,7 @@ def _compare_orders(before: dict[Any, Any], now: dict[Any, Any]) -> Iterator[Fou
 
 
 def apply(target: Any, edit: Edit, value: Any) -> None:
-    """Repeat an edit. Raise if the object is not as the edit has found it."""
+    """Repeat an edit. Raise if ``target`` lacks the key or the length that the original object had."""
     key = edit.key
     parts = target if isinstance(target, dict) else read_parts(target)
     match edit.operation:

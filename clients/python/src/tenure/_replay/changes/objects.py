@@ -146,7 +146,7 @@ def is_client(value: object) -> bool:
 
 @functools.lru_cache(maxsize=1_024)
 def _is_client_class(cls: type) -> bool | None:
-    """Return None if the answer depends on the instance."""
+    """Return whether all instances of a class are clients, or None if that depends on the instance."""
     if str(cls.__module__).partition(".")[0] in _MACHINERY or cls.__module__ == "tenure.run":
         return True
     if cls in BY_CLASS or declares_fields(cls):
@@ -155,7 +155,7 @@ def _is_client_class(cls: type) -> bool | None:
 
 
 def is_secret(name: object, value: object) -> bool:
-    """Return whether a part is a credential. A number is none, even with a name such as ``cookies``."""
+    """Return whether a part is a credential. A number never is, even with a name such as ``cookies``."""
     return isinstance(name, str) and is_credential(name) and not isinstance(value, int | float | None)
 
 
@@ -213,17 +213,20 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
     """
     found: dict[int, tuple[Any, Path, Any]] = {}
     order = itertools.count()
-    # An entry's fan-out is the product of the sizes of the collections on its path. Only the root has no path above it.
+    # A heap of (fan-out, tiebreaker, an object's path, its parts). The fan-out is the product of the sizes of the
+    # collections on that path. The first entry only wraps the root, so it has no path.
     pending: list[tuple[int, int, Path | None, Any]] = [(1, next(order), None, [root])]
     while pending:
         fan_out, _, parent_path, siblings = heapq.heappop(pending)
+        is_root = parent_path is None
         for key, value in list_parts(siblings):
             if type(value) in SCALARS or id(value) in found:
                 continue
             # The root itself is watched even if it looks like a client.
-            if parent_path is not None and (is_secret(key, value) or is_client(value)):
+            if not is_root and (is_secret(key, value) or is_client(value)):
                 continue
-            if (parts := read(value)) is None:
+            parts = read(value)
+            if parts is None:
                 continue
             if len(found) >= limit:
                 return Walk(found, is_complete=False)

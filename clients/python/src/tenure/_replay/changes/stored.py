@@ -64,7 +64,7 @@ class Stored:
 
 
 def list_changes(watch: Watch) -> list[StoredChange]:
-    """Return what a call has to store, in order."""
+    """Return the changes that a call stores, oldest first: its own, and those of the calls that ran beside it."""
     listed: list[StoredChange] = []
     later: dict[str, Footprint] = {}  # of the needed changes after the current one, by the root's name
     # The latest comes first, because another call's change is needed only if a later one depends on it.
@@ -93,7 +93,8 @@ def _to_stored(change: Change, root: Root, watch: Watch) -> StoredChange:
     if not root.is_counter:
         stored.others = [_list_keys(each, watch) for each in change.owners if not watch.encloses(each)]
     is_keeper = change.keeper is not None and watch.encloses(change.keeper)
-    stored.values = change.values if is_keeper or not stored.others else None
+    is_kept_elsewhere = bool(stored.others) and not is_keeper
+    stored.values = None if is_kept_elsewhere else change.values
     return stored
 
 

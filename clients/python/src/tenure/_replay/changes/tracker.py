@@ -56,6 +56,7 @@ class Root:
         self.is_counter = is_counter
         self.created_at = _tick()
         self.first, self.is_complete = walk(value, OBJECTS_MAX)
+        # Two roots have the same digest if they start with the same data.
         self.first_digest = hash(tuple((path, _sample(parts)) for _, path, parts in self.first.values()))
         # The remaining fields are set only while a call is open.
         self.paths: dict[int, Path] = {}  # of its objects, by their ids
@@ -262,7 +263,7 @@ class Tracker:
                     parent.changes[change] = is_own or parent.changes.get(change, False)
         watch.changes = {}
         watch.is_stored = not watch.has_failed
-        watch.ended_tools = {}  # Its changes refer to it.
+        watch.ended_tools = {}  # Avoids a reference cycle: those changes list this watch as an owner.
         for root in watch.roots:
             del root.watches[watch]
             if not root.watches:
@@ -318,7 +319,7 @@ class Tracker:
         for root in old_paths:
             self._walk(root)
 
-        # Inner objects come first, because an edit further out may move them.
+        # Objects under more roots are further inside. They come first, because an edit further out may move them.
         for roots in sorted(groups, key=len, reverse=True):
             watches = list({each: None for root in roots for each in root.watches})
             is_counter = all(each.is_counter for each in roots)
@@ -387,7 +388,7 @@ class _Found(NamedTuple):
 
 
 def _explain_unstored(found: list[_Found], error: Exception) -> str:
-    """Name the value to blame. The codec only knows it as an item of a result."""
+    """Reword the codec's "result[2] cannot be stored: ..." so that it names the attribute or key of ``found[2]``."""
     match = re.match(r"result\[(\d+)\].* cannot be stored: (.*?)\.(?: |$)", str(error))
     if not match:
         return errors.format_error(error)
@@ -432,12 +433,14 @@ def _may_act_in_thread(watch: Watch, *, is_counter: bool) -> bool:
 
 def _may_own_count(watch: Watch) -> bool:
     """Return whether a running call can have changed a counter."""
-    # A framework counts the end of one tool while the others still run.
-    return watch.has_loop or watch.in_slice or watch.in_tasks or not watch.has_overlapped
+    if watch.has_loop or watch.in_slice or watch.in_tasks:
+        return True
+    # The call runs in a thread. If another tool ran beside it, the framework may have counted the end of that tool.
+    return not watch.has_overlapped
 
 
 def _rank_as_owner(watch: Watch) -> tuple[bool, bool]:
-    """Return a sort key. A call that only waits for an inner one comes second."""
+    """Return a sort key that is lowest for the likeliest owner: a call that neither wraps nor awaits another."""
     return watch.is_wrapper, watch.open_children > 0
 
 
@@ -456,11 +459,15 @@ def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
         beside += other.list_own_changes()
     listed_outside = [each.changes for each in owner.with_parents()]
     for change in dict.fromkeys(beside + owner.list_ended_changes()):
-        # An earlier call of a sub-agent has put a stored change in order. Listing it in each would be quadratic.
+        # Skip a stored change that this call or an enclosing call already lists. Otherwise every call of a sub-agent
+        # would list the same changes again, which takes quadratic space.
         is_stored = all(each.is_stored for each in change.owners)
         if is_stored and any(each.get(change) is False for each in listed_outside):  # False: listed as another's
             continue
         root = owner.find_root(change)
-        # A counter's increments can be repeated in any order, so they need not be listed.
-        if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):
+        if root is None:
+            continue
+        if root.is_counter:  # Increments can be repeated in any order.
+            continue
+        if not any(each.is_wrapper for each in change.owners):
             owner.changes.setdefault(change, False)

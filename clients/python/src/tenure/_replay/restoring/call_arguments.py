@@ -26,12 +26,7 @@ class CallArguments:
         """Take a snapshot of the mutable arguments, before the function runs."""
         self._run = run
         self._call = call
-        given = [getattr(function.func, "__self__", None), *function.args, *function.keywords.values()]
-        if call.has_begun:  # An effect's object is usually a client, which may count what it has sent.
-            given = [each for each in given[1:] if not _has_method(each, function)]
-        given = [each for each in given if type(each) not in SCALARS and not is_injected(each)]
-        for argument in given.copy():
-            given += _list_exposed(argument)
+        given = _list_watched_arguments(function, is_effect=call.has_begun)
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
         if not given:
             return
@@ -54,6 +49,20 @@ class CallArguments:
             text = f"{what}, which a replay does not restore. Return that data, and assign it outside the call"
             self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, "", call.key, text)
             self._run.replay.note_unreplayable(f"{call.name} {what}")
+
+
+def _list_watched_arguments(function: functools.partial[Any], *, is_effect: bool) -> list[object]:
+    """Return the mutable arguments with a step's ``self`` first, and then the data that their properties expose."""
+    bound_self = getattr(function.func, "__self__", None)
+    given: list[object] = [*function.args, *function.keywords.values()]
+    if is_effect:  # An effect's ``self`` is usually a client, which may count what it has sent.
+        given = [each for each in given if not _has_method(each, function)]
+    else:
+        given.insert(0, bound_self)
+    given = [each for each in given if type(each) not in SCALARS and not is_injected(each)]
+    for argument in given.copy():
+        given += _list_exposed(argument)
+    return given
 
 
 def _has_method(value: object, function: functools.partial[Any]) -> bool:

@@ -68,7 +68,7 @@ class CallChanges:
         call.watch = self._watch
         with self._tracker.lock:
             if parent is not None and call.is_model:
-                # The enclosing call turns out to run a sub-agent. Assign its changes so far before that takes effect.
+                # The enclosing call runs a sub-agent. Collect first, because ``has_loop`` affects who owns a change.
                 self._tracker.collect(parent)
                 parent.has_loop = True
             self._tracker.open(self._watch)
@@ -220,7 +220,7 @@ class CallChanges:
         raise await hold_path(run, driver, self._call, f"{why}. Accept the new path to continue without that")
 
     def _matters(self, change: StoredChange, edit: Edit) -> bool:
-        """Return whether this attempt would repeat an edit. One in a shared object only gets a notice."""
+        """Return whether this attempt would repeat an edit. For a shared object, show a notice and return False."""
         root = self._roots.get(change.root)
         # The loop no longer has this state, so nothing shows that the edit is harmless.
         if root is None:
@@ -246,9 +246,10 @@ class CallChanges:
             return ""
         with self._tracker.lock:
             self._tracker.collect(self._watch)
-            # Choose all due changes before restoring any. One that does not fit does not stop the others.
+            # Restoring a change marks its label as done, so choose all due changes first.
             rooted = [(each, self._roots[each.root]) for each in changes if each.root in self._roots]
             due = [(each, root) for each, root in rooted if not self._is_done(each, root)]
+            # A change that does not fit does not stop the others.
             misfits = [self._restore(self._watch, change, root) for change, root in due]
         return next(filter(None, misfits), "")
 
@@ -310,13 +311,17 @@ def _find_footprint_beside(watch: Watch, root: Root) -> Footprint:
     footprint = Footprint()
     running = [change for other in filter(watch.is_beside, root.watches) for change in other.changes]
     for change in running + watch.list_ended_changes():
-        if not (change.is_restored or any(each.is_wrapper for each in change.owners)):
-            footprint.add(change.edits.get(root, ()))
+        if change.is_restored or any(each.is_wrapper for each in change.owners):
+            continue
+        footprint.add(change.edits.get(root, ()))
     return footprint
 
 
 def _was_there_at_first(root: Root, target: object, edit: Edit, value: Any) -> bool:
-    """Return whether appended items came with the state, as when it is loaded from where an effect has saved it."""
+    """Return whether the items of an "append" edit were already in the list when the loop started.
+
+    That happens if an effect saved the list to a database, and this attempt has loaded its state from there.
+    """
     if edit.operation != "append" or id(target) not in root.first:
         return False
     *_, first_items = root.first[id(target)]

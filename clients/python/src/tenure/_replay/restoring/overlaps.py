@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from tenure._replay.calls import call_id
 from tenure._replay.changes.edits import Edit
@@ -66,7 +66,7 @@ class Overlaps:
             self._lost |= newly_lost
 
     def _find_newly_lost(self, group: list[Stored]) -> dict[Stored, str]:
-        reasons = {each: self._explain(each) for each in group if each not in self._lost}
+        reasons = {each: self._explain_loss(each) for each in group if each not in self._lost}
         return {each: why for each, why in reasons.items() if why}
 
     @property
@@ -77,24 +77,28 @@ class Overlaps:
         changes = (dataclasses.replace(each, values=self._find_values(each)) for each in self._stored.changes)
         return [each for each in changes if each.values is not None]
 
-    def _explain(self, stored: Stored) -> str:
-        """Return where and why a call's changes are lost, or "" if they are not."""
+    def _explain_loss(self, stored: Stored) -> str:
+        """Describe the first edit of a call that a replay needs and cannot repeat. Return "" if there is none."""
         for change in stored.changes:
             if not change.is_needed:
                 continue
-            is_known = self._find_values(change) is not None
-            for edit in change.edits:
-                is_stored = edit.operation != "lost"
-                if is_stored and is_known:
-                    continue
+            for edit, why in self._list_unrepeatable(change):
                 if self._matters(change, edit):
-                    # The key of a "lost" edit is its reason.
-                    why = "a parallel call that runs again may have a part in it" if is_stored else edit.key
                     return f"{describe_place(change, edit)} ({why})"
         return ""
 
+    def _list_unrepeatable(self, change: StoredChange) -> Iterator[tuple[Edit, str]]:
+        """Yield each edit that a replay cannot repeat, with the reason."""
+        other_owner_runs_again = self._find_values(change) is None
+        for edit in change.edits:
+            if edit.operation == "lost":
+                why_not_stored = edit.key
+                yield edit, why_not_stored
+            elif other_owner_runs_again:
+                yield edit, "a parallel call that runs again may have a part in it"
+
     def _find_values(self, change: StoredChange) -> str | None:
-        """Return a change's values, if all its other owners are replayed."""
+        """Return a change's values from the owner that has stored them, or None if any other owner runs again."""
         values = change.values
         for keys in change.others:
             theirs = self._find_copy(change, keys)
@@ -121,15 +125,17 @@ class Overlaps:
         The first answer is kept, so that all calls of an attempt come to the same decision.
         """
         run = self._run
-        which = f"{self._stored.token} {key}"
-        if which not in run.changes.loaded:
+        cache_key = f"{self._stored.token} {key}"
+        if cache_key not in run.changes.loaded:
             fetch = functools.partial(persist, run.message, run.remaining, lambda: self._fetch(key))
             with run.replay.order.loading():
                 result = await driver.io(run.connection.io_thread, fetch)
-            _, with_result = detach(result)
-            # Another call may have loaded it during the wait. A failed call has its changes in the journal.
-            run.changes.loaded.setdefault(which, with_result or self._find_with_error(key))
-        stored: Stored | None = run.changes.loaded.get(which)
+            _, changes = detach(result)
+            if changes is None:
+                changes = self._find_with_error(key)
+            # Another call may have filled the cache during the wait.
+            run.changes.loaded.setdefault(cache_key, changes)
+        stored: Stored | None = run.changes.loaded.get(cache_key)
         return stored
 
     def _find_with_error(self, key: str) -> Stored | None:
