@@ -9,7 +9,7 @@ import { describeCall, quoted } from "../base/descriptions.js";
 import { TenureError } from "../base/errors.js";
 import { warnOnce } from "../base/log.js";
 import { toolContexts } from "../extensions/loops/marks.js";
-import type { Call, Maker } from "../replay/calls.js";
+import type { Call } from "../replay/calls.js";
 import { activeRuns, currentRun } from "../replay/current.js";
 import { performEffect } from "../replay/effects.js";
 import { addDefinition } from "../replay/path.js";
@@ -17,6 +17,7 @@ import { captureSite } from "../replay/reporting/stacks.js";
 import type { RunState } from "../replay/state.js";
 import { performNumberedStep } from "../replay/steps.js";
 import { checkFunction, checkInDoubt, checkName } from "./checks.js";
+import { IdentityGuard } from "./identity-guard.js";
 import { Run } from "./run.js";
 
 /** Matches the start of a function without default or rest parameters. */
@@ -68,7 +69,7 @@ export function step<A extends unknown[], T, This = unknown>(
   options: NoInference<KeyOptions<A, This>> = {},
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "step", { key: "any" });
-  return wrap("step", name, fn, options, (state, call, { key, values }) => {
+  return wrap(define("step", name, fn, options), (state, call, { key, values }) => {
     // A bare step has no key or argument that says which item it is for.
     const isBare = key === undefined && values.every((each) => each === RUN);
     const identity = key === undefined ? ["arguments", values] : ["key", key];
@@ -99,8 +100,8 @@ export function effect<A extends unknown[], T, This = unknown>(
 
   // Each record stores how its key was derived, so a later attempt notices if a deploy has changed that.
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
-  const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
-  const wrapped = wrap("effect", name, fn, options, (state, call, { key, values, shown, self, args }) => {
+  const keySourceDigest = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
+  const wrapped = wrap(define("effect", name, fn, options), (state, call, { key, values, shown, self, args }) => {
     const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
     // An approver's rejection still counts after a deploy has removed the option `approval`.
     const checksApproval = approval !== false || state.context.message.decisions.length > 0;
@@ -109,12 +110,12 @@ export function effect<A extends unknown[], T, This = unknown>(
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
       approval: checksApproval ? { isNeeded, values, shown, self } : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
-      keyDefinition: definition + shapeOf(key),
+      keyDefinition: keySourceDigest + shapeOf(key),
       digests: digestArguments(values, self),
       hasJobScope: options.scope === "job",
     });
   });
-  if (definition) addDefinition(`${definition}/${name}`);
+  if (keySourceDigest) addDefinition(`${keySourceDigest}/${name}`);
   return wrapped;
 }
 
@@ -128,17 +129,33 @@ interface Invocation<A, This> {
   values: unknown[];
   /** The exact arguments, for an approver to read. */
   shown: unknown;
+  /** `shown` without the secret parameters. */
+  masked: unknown;
   key: unknown;
 }
 
-/** Returns the wrapper for `step` or `effect`. In a run, it describes each call and passes it to `perform`. */
-function wrap<A extends unknown[], T, This>(
+/** What is known about a wrapped function before any call. */
+interface Definition<A extends unknown[], T, This> {
+  kind: "step" | "effect";
+  name: string;
+  /** For messages, such as `step "draft"`. */
+  label: string;
+  fn: (this: This, ...args: A) => T;
+  source: string;
+  /** Set if the function has the option `key`. */
+  keyOf: ((self: This, args: A) => unknown) | undefined;
+  /** How many arguments the function can see, or undefined for all. */
+  visibleCount: number | undefined;
+  secretPositions: Set<number>;
+}
+
+/** Checks the arguments of `step` or `effect`, and reads the function's source. */
+function define<A extends unknown[], T, This>(
   kind: "step" | "effect",
   name: string,
   fn: (this: This, ...args: A) => T,
   options: KeyOptions<A, This>,
-  perform: (state: RunState, call: Call<Awaited<T>>, invocation: Invocation<A, This>) => Promise<Awaited<T>>,
-): (this: This, ...args: A) => Promise<Awaited<T>> {
+): Definition<A, T, This> {
   checkFunction(fn, `${kind}(name, fn)`);
   checkName(name, `${kind}(name, fn)`);
   const label = `${kind} ${quoted(name)}`;
@@ -150,90 +167,92 @@ function wrap<A extends unknown[], T, This>(
   const source = Function.prototype.toString.call(fn);
   const hasFixedParameters = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source);
   const visibleCount = hasFixedParameters ? fn.length : undefined;
-  const secrets = findSecretParameters(source);
+  return { kind, name, label, fn, source, keyOf, visibleCount, secretPositions: findSecretParameters(source) };
+}
 
-  /** Identifies and performs one call. It is rejected if the arguments that identify it change before `fn` starts. */
-  async function start(state: RunState, self: This, args: A): Promise<Awaited<T>> {
-    const { values, shown, masked } = readArguments(args.slice(0, visibleCount), secrets);
-
-    let key: unknown;
-    try {
-      key = keyOf?.(self, args);
-      if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
-      else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
-    } catch (error) {
-      state.reject(Symbol(), error); // The attempt fails even if the handler catches this.
-      throw error;
-    }
-    const description = describeCall(name, masked, key);
-
-    // `fn` starts later than the call, and sees the live arguments. An effect may also change them itself.
-    const current = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
-    const identity = current();
-    const reject = (how: string): never => {
-      const problem = `${label} was not called, because its arguments identify it and ${how}`;
-      const error = invalid("key", `${problem}. Pass a copy, or a key that does not change`);
-      state.reject(Symbol(), error);
-      throw error;
-    };
-    const check = (): void => {
-      if (current() !== identity) reject("have changed since the call");
-    };
-    if (state.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
-
-    const work = async (): Promise<Awaited<T>> => {
-      // For an effect, replay/effects.ts calls `check` earlier, so that a failed check leaves no doubt.
-      if (kind === "step") check();
-      try {
-        return await fn.apply(self, args);
-      } finally {
-        // If an effect has changed its arguments, a second call with the same objects would look like new work.
-        try {
-          if (kind === "effect" && current() !== identity) state.mutated.add(current());
-        } catch {} // `current` throws if `fn` has removed the property that is its key.
-      }
-    };
-    // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
-    const maker: Maker = kind === "step" && keyOf ? [source] : [fn, self];
-    const call = {
-      name,
-      description,
-      shown: { input: masked, site: captureSite() },
-      decorated: true,
-      isWrapped: true,
-      given: isSubject(self) ? [self, ...values] : values,
-      maker,
-      work,
-      check,
-    };
-    return perform(state, call, { self, args, values, shown, key });
-  }
-
-  async function outsideRun(self: This, args: A): Promise<Awaited<T>> {
-    const remedy = "Call it from a job's handler. A callback that another task calls needs AsyncResource.bind";
-    if (kind === "effect") {
-      throw new TenureError(`${label} was called outside a run, so nothing would keep it from repeating. ${remedy}`, {
-        reason: "NO_RUN",
-      });
-    }
-    // While a handler runs, this is likely one of its callbacks that has lost the async context.
-    const active = [...activeRuns].find((each) => each.valid);
-    if (active)
-      warnOnce(active.log, label, `${label} was called outside a run, so its result is not stored. ${remedy}`);
-    return await fn.apply(self, args);
-  }
-
+/** Returns the function that the user calls. In a run, it describes each call and passes it to `perform`. */
+function wrap<A extends unknown[], T, This>(
+  definition: Definition<A, T, This>,
+  perform: (state: RunState, call: Call<Awaited<T>>, invocation: Invocation<A, This>) => Promise<Awaited<T>>,
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  const { kind, name, fn } = definition;
   // This is not an async function, because that would hide whether the caller awaits the call.
   function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
-    const run = currentRun.getStore();
-    if (!run) return outsideRun(this, args);
-    return run.state.calls.start(`${kind}(${name})`, () => start(run.state, this, args), kind);
+    const state = currentRun.getStore()?.state;
+    if (!state) return callOutsideRun(definition, this, args);
+    const start = async (): Promise<Awaited<T>> => {
+      const invocation = identify(state, definition, this, args);
+      return perform(state, buildCall(state, definition, invocation), invocation);
+    };
+    return state.calls.start(`${kind}(${name})`, start, kind);
   }
   wrappers.add(wrapped);
   return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
 }
 
-/** Returns the `values` and `shown` of an `Invocation`. `masked` is `shown` without the secret parameters. */
+/** Rejects an effect. Calls a step's function without storing its result. */
+async function callOutsideRun<A extends unknown[], T, This>(
+  { kind, label, fn }: Definition<A, T, This>,
+  self: This,
+  args: A,
+): Promise<Awaited<T>> {
+  const remedy = "Call it from a job's handler. A callback that another task calls needs AsyncResource.bind";
+  if (kind === "effect") {
+    throw new TenureError(`${label} was called outside a run, so nothing would keep it from repeating. ${remedy}`, {
+      reason: "NO_RUN",
+    });
+  }
+  // While a handler runs, this is likely one of its callbacks that has lost the async context.
+  const active = [...activeRuns].find((each) => each.valid);
+  if (active) warnOnce(active.log, label, `${label} was called outside a run, so its result is not stored. ${remedy}`);
+  return await fn.apply(self, args);
+}
+
+/** Reads a call's arguments and its key. Throws if they cannot identify the call in another attempt. */
+function identify<A extends unknown[], T, This>(
+  state: RunState,
+  { label, keyOf, visibleCount, secretPositions }: Definition<A, T, This>,
+  self: This,
+  args: A,
+): Invocation<A, This> {
+  const { values, shown, masked } = readArguments(args.slice(0, visibleCount), secretPositions);
+  try {
+    const key = keyOf?.(self, args);
+    if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
+    else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
+    return { self, args, values, shown, masked, key };
+  } catch (error) {
+    state.reject(Symbol(), error); // The attempt fails even if the handler catches this.
+    throw error;
+  }
+}
+
+/** Describes one call for the replay engine. */
+function buildCall<A extends unknown[], T, This>(
+  state: RunState,
+  { kind, name, label, fn, source, keyOf }: Definition<A, T, This>,
+  { self, args, values, masked, key }: Invocation<A, This>,
+): Call<Awaited<T>> {
+  const description = describeCall(name, masked, key);
+  const readIdentity = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
+  const guard = new IdentityGuard(state, label, readIdentity);
+  guard.rejectIfLeftByEffect();
+  const invoke = () => fn.apply(self, args);
+  return {
+    name,
+    description,
+    shown: { input: masked, site: captureSite() },
+    decorated: true,
+    isWrapped: true,
+    given: isSubject(self) ? [self, ...values] : values,
+    // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
+    callee: kind === "step" && keyOf ? { fn: source } : { fn, self },
+    work: () => (kind === "step" ? guard.runStep(invoke) : guard.runEffect(invoke)),
+    check: () => guard.rejectIfChanged(),
+  };
+}
+
+/** Returns the `values`, `shown` and `masked` of an `Invocation`. */
 function readArguments(args: unknown[], secretPositions: Set<number>) {
   // A trailing `undefined` counts as an argument that was left out.
   const lastGiven = args.findLastIndex((each) => each !== undefined);

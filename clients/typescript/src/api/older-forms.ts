@@ -39,12 +39,12 @@ export async function runStep<I, T>(
     shown,
     decorated: false,
     given: [input],
-    maker: [fn],
+    callee: { fn },
     work: () => fn(input),
   } as const;
-  // The callback gets `firstMaker` if an identical call has already returned in this attempt.
-  return performStep(state, call, key, (firstMaker) => {
-    const firstFunction = firstMaker?.[0];
+  // The callback gets `firstCallee` if an identical call has already returned in this attempt.
+  return performStep(state, call, key, (firstCallee) => {
+    const firstFunction = firstCallee?.fn;
     if (!firstFunction) return;
     const hasOnlyName = input === undefined && options.key == null;
     if (firstFunction !== fn && hasOnlyName) {
@@ -81,7 +81,7 @@ export async function runOnce<I, T>(
   checkPolicy(policy, "Remove them, or remove inDoubt");
   const description = describeCall(name, input, options.key);
   const shown = { input, site: captureSite() };
-  const call = { name, description, shown, decorated: false, maker: [fn], work: () => fn(input) } as const;
+  const call = { name, description, shown, decorated: false, callee: { fn }, work: () => fn(input) } as const;
   return performEffect(state, call, effectSuffix(name, input, options.key), {
     policy,
     lookup: typeof inDoubt === "function" ? () => inDoubt(input) : undefined,

@@ -107,7 +107,7 @@ export class Recording implements ChangingCall {
     const why = `the changes of ${show(this.about)} to its context are not stored (${this.whyLost})`;
     context.log.warn(`a later attempt repeats a step, or is held at an effect: ${quoted(why)}. Keep plain data there`);
     replay.noteUnreplayable(why);
-    this.notice();
+    this.reportNotRestored();
     return JSON.stringify({ ...origin, lost: this.whyLost } satisfies Changes);
   }
 
@@ -120,8 +120,8 @@ export class Recording implements ChangingCall {
     restorer.loops.set(this.about.key, this.loop.key);
     const { occurrence, token, patches, lost = "", shared }: Changes = JSON.parse(text);
     // An effect with job scope may have happened in another occurrence, whose state is not this one's.
-    if (occurrence !== callId(context.message.idempotencyKey)) return this.notice();
-    if (shared) this.notice();
+    if (occurrence !== callId(context.message.idempotencyKey)) return this.reportNotRestored();
+    if (shared) this.reportNotRestored();
     if (patches) restorer.add({ call: this, token, patches });
     else await this.giveUp(token, lost);
   }
@@ -138,7 +138,7 @@ export class Recording implements ChangingCall {
   /** Holds the occurrence for changes of the run with this token, unless a person has accepted their loss. */
   async giveUp(token: number, cause: string): Promise<void> {
     const { state } = this;
-    this.notice();
+    this.reportNotRestored();
     const isFromThisRun = token === state.restorer.token;
     if (isFromThisRun || state.facts.isCleared(BigInt(token))) return;
     const why = `the changes of ${show(this.about)} to its context cannot be restored (${cause})`;
@@ -148,7 +148,7 @@ export class Recording implements ChangingCall {
   }
 
   /** Reports that some of the call's changes are not restored. */
-  notice(): void {
+  reportNotRestored(): void {
     this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.about, this.#entry);
   }
 
@@ -176,7 +176,7 @@ export class Recording implements ChangingCall {
     if (isUpToDate) return;
 
     this.#snapshot = new Snapshot(loop.roots);
-    restorer.claim([...this.#snapshot.visits.values()].map((each) => each.container));
+    restorer.claimAndCheckShared([...this.#snapshot.visits.values()].map((each) => each.container));
     if (!this.#snapshot.isPartial) return;
     const risk = `the context of ${quoted(this.about.name)} is too large to compare, so a replay may lack changes to it`;
     const warn = () => warnOnce(context.log, risk, `${risk}. Keep large data in a field that starts with "_"`);
@@ -191,7 +191,7 @@ export class Recording implements ChangingCall {
     const patch: Patch = { slice: restorer.slice, targets: [] };
     for (const visit of this.#snapshot.listChanged()) {
       const route = routeTo(visit).map((each) => each.container);
-      const isShared = restorer.claim(route);
+      const isShared = restorer.claimAndCheckShared(route);
       if (isShared) {
         this.#hasChangedShared = true;
         continue;
@@ -210,7 +210,7 @@ export async function settleChanges({ restorer }: RunState, isChosen: (call: Cha
   for (;;) {
     const [conflict] = restorer.settle(isChosen);
     if (!conflict) return;
-    restorer.skip(conflict);
+    restorer.dropFirstPatch(conflict);
     await conflict.call.giveUp(conflict.token, "the data is not as the call had found it");
   }
 }

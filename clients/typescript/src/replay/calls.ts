@@ -3,8 +3,11 @@
 import type { Entry } from "./journal/entries.js";
 import type { Shown } from "./reporting/call-log.js";
 
-/** The user's function, and the object that it is called on. */
-export type Maker = readonly [fn: unknown, self?: unknown];
+/** The user's function, and the object that it is called on. Calls that share a result must agree in both. */
+export interface Callee {
+  readonly fn: unknown;
+  readonly self?: unknown;
+}
 
 /** One call of a step or an effect, in any of their forms. */
 export interface Call<T> {
@@ -23,7 +26,7 @@ export interface Call<T> {
   readonly isWrapper?: boolean;
   /** The arguments and `this` of a step, which it should not change. */
   readonly given?: readonly unknown[];
-  readonly maker: Maker;
+  readonly callee: Callee;
   readonly work: () => T | PromiseLike<T>;
   /** Throws if the call must not start after all. */
   readonly check?: () => void;
@@ -33,8 +36,8 @@ export interface Call<T> {
   readonly keeps?: (value: unknown) => boolean;
 }
 
-/** Runs the user's code. Its errors are the handler's business while the run is valid. */
-export type Own = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
+/** Runs the user's code, and marks its errors as ones that the handler may catch and still succeed. */
+export type RunUserCode = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
 
 /** The part of a call's `Turn` (turns.ts) that the state of its run uses. */
 export interface OpenCall {

@@ -117,8 +117,9 @@ export function isStillInDoubt(facts: Facts, entry: Entry, key: string): boolean
 export function decideFailedCall(facts: Facts, entry: Entry, call: FailedCall): Decision {
   if (mustTryAgain(facts, entry, call)) return RUN;
   if (!call.isRebuilt) return { action: "hold", why: "", holdsPath: true };
-  // A rejected call that follows a retried call may have new arguments. With the old ones, it is rejected again.
-  if (call.isRejection && entry.owed >= Owed.CALL) return RUN;
+  // A retry may give the calls after it new arguments, which an approver's rejection does not cover.
+  const followsRetriedCall = entry.owed >= Owed.CALL;
+  if (call.isRejection && followsRetriedCall) return RUN;
   return REPLAY;
 }
 
@@ -239,7 +240,8 @@ export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, try
   if (answer === "found") return REPLAY;
   const record = facts.effects.get(call.key);
   // The answer is unclear. If an operator has already allowed this try, another hold would ask them forever.
-  if (record?.resolved && record.attempt === tryNumber - 1) return RUN;
+  const isAllowedByOperator = record?.resolved && record.attempt === tryNumber - 1;
+  if (isAllowedByOperator) return RUN;
   // The older forms take an unclear answer for the result.
   return call.decorated ? { action: "hold", why: "" } : REPLAY;
 }
@@ -291,13 +293,7 @@ export function listSkipped(facts: Facts): Record[] {
 
 /** Yields the earlier effects that the attempt must still reach before `call` may start. */
 function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
-  // `isExcused` reads only these three fields of a call, so calls that agree in them share a cached set.
-  const kind = `${call.isRetry}/${call.keyDefinition}/${call.name}`;
-  let blockers = facts.blockers.get(kind);
-  if (!blockers) {
-    blockers = new Set(facts.listPossible().filter((each) => !isExcused(facts, each, call)));
-    facts.blockers.set(kind, blockers);
-  }
+  const blockers = getBlockers(facts, call);
   if (!blockers.size) return;
 
   const callId = facts.idOf(call.key);
@@ -307,10 +303,22 @@ function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
       blockers.delete(record);
       continue;
     }
-    if (lastTry && isAfterTry(facts, record, lastTry)) continue;
+    if (lastTry && mayComeAfterRetry(facts, record, lastTry)) continue;
     const isInsideCall = enclosingIds(record).includes(callId);
     if (!isInsideCall) yield record;
   }
+}
+
+/** Returns the cached set of earlier effects that no rule excuses for `call`. Some may have been reached since. */
+function getBlockers(facts: Facts, call: EffectCall): Set<Record> {
+  // `isExcused` reads only these three fields of a call, so calls that agree in them share a set.
+  const cacheKey = `${call.isRetry}/${call.keyDefinition}/${call.name}`;
+  let blockers = facts.blockers.get(cacheKey);
+  if (!blockers) {
+    blockers = new Set(facts.listPossible().filter((each) => !isExcused(facts, each, call)));
+    facts.blockers.set(cacheKey, blockers);
+  }
+  return blockers;
 }
 
 /** Returns whether the attempt has called the effect, replayed a call around it, or loaded a later checkpoint. */
@@ -328,7 +336,8 @@ function isReached(facts: Facts, record: Record): boolean {
 function isExcused(facts: Facts, record: Record, call: EffectCall): boolean {
   // A retried task does not wait for the calls that only ran beside its error either.
   const owedMin = call.isRetry ? Owed.BESIDE : Owed.CALL;
-  if (facts.owes(record) >= owedMin && !followsLoss(facts, record)) return true;
+  const isOwed = facts.owes(record) >= owedMin;
+  if (isOwed && !followsLoss(facts, record)) return true;
   return isKnownByKey(facts, record, call);
 }
 
@@ -347,19 +356,28 @@ function isKnownByKey(facts: Facts, record: Record, call: EffectCall): boolean {
  * Returns whether the handler may call the effect of `record` only after the effect that it now tries again, whose
  * record is `lastTry`. Waiting for `record` would then always end in a hold. See the rule Another try.
  */
-function isAfterTry(facts: Facts, record: Record, lastTry: Record): boolean {
-  const isHold = Boolean(lastTry.placement?.standsFor);
-  const wasTried = !isHold && lastTry.begunMs > 0n;
-  // The attempts up to this token may have continued past the effect. After a clear rejection, none counts.
-  const passedToken = lastTry.rejected ? 0n : lastTry.runToken;
-  if (record.runToken <= passedToken) {
-    // After a loss, the effects before this one have to show that the handler still has the same answers.
-    const cameFirst = wasTried && record.endedMs > 0n && record.endedMs <= lastTry.begunMs;
-    const mustBeReachedFirst = cameFirst && followsLoss(facts, record);
-    if (!mustBeReachedFirst) return true;
-  }
+function mayComeAfterRetry(facts: Facts, record: Record, lastTry: Record): boolean {
+  if (mayHavePassed(record.runToken, lastTry) && !mustPrecedeRetry(facts, record, lastTry)) return true;
   // Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
-  return wasTried && enclosingIds(record).some((id) => facts.isTriedAgain(id));
+  return wasPerformed(lastTry) && enclosingIds(record).some((id) => facts.isTriedAgain(id));
+}
+
+/** Returns whether the attempt with this token may have continued past the effect while it was in doubt. */
+function mayHavePassed(token: bigint, lastTry: Record): boolean {
+  const lastDoubtToken = lastTry.rejected ? 0n : lastTry.runToken; // A clear rejection leaves no doubt.
+  return token <= lastDoubtToken;
+}
+
+/** Returns whether `record` lies between a loss and the last try. Reaching it shows that the answers are unchanged. */
+function mustPrecedeRetry(facts: Facts, record: Record, lastTry: Record): boolean {
+  const endedBeforeTry = record.endedMs > 0n && record.endedMs <= lastTry.begunMs;
+  return wasPerformed(lastTry) && endedBeforeTry && followsLoss(facts, record);
+}
+
+/** Returns whether the record was begun in order to call the effect's function, and not only to hold it. */
+function wasPerformed(record: Record): boolean {
+  const isHold = Boolean(record.placement?.standsFor);
+  return !isHold && record.begunMs > 0n;
 }
 
 /** Returns whether the effect may rest on an answer that this attempt lacks. See the rule Loss. */

@@ -25,7 +25,7 @@ import { effectsNotEnabled, supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
-import type { Call, Own } from "./calls.js";
+import type { Call, RunUserCode } from "./calls.js";
 import { throwAsRunEnded } from "./context.js";
 import { decideLookup, decideOtherArguments, hasOtherArguments, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
@@ -55,7 +55,9 @@ export async function performEffect<T>(state: RunState, call: Call<T>, suffix: s
   const key = runKey(state.context.message, suffix);
   const turn = new Turn(state, call, key);
   await turn.enter();
-  return state.watch(call, CallKind.EFFECT, key, turn, (own) => new Effect(state, call, rules, key, turn, own).run());
+  return state.watch(call, CallKind.EFFECT, key, turn, (runUserCode) =>
+    new Effect(state, call, rules, key, turn, runUserCode).run(),
+  );
 }
 
 /** One call of an effect. It gathers the facts for decisions.ts, and does the I/O. */
@@ -68,7 +70,7 @@ class Effect<T> {
     private readonly rules: Rules<T>,
     private readonly key: string,
     private readonly turn: Turn,
-    private readonly own: Own,
+    private readonly runUserCode: RunUserCode,
   ) {
     this.#effect = {
       ...call.description,
@@ -87,10 +89,9 @@ class Effect<T> {
   async run(): Promise<T> {
     const { state, key } = this;
     this.#checkCall();
-    // A tool may return without awaiting this effect.
-    // Listing the effect as a doubt while it runs stops that tool's loop.
+    // A running effect counts as uncertain, so that a loop stops if its tool returns without awaiting the effect.
     const running = { error: `${quoted(this.call.name)} still runs`, inside: this.#effect.inside };
-    state.doubts.set(key, running);
+    state.uncertainEffects.set(key, running);
     try {
       const value = await this.#replayOrPerform();
       state.facts.finishedEffects.add(key);
@@ -103,8 +104,8 @@ class Effect<T> {
       if (isRejectedByPerson && !this.state.hasStoppedEffects) this.turn.ownErrors.add(error);
       throw error;
     } finally {
-      const hasOnlyRunningMark = state.doubts.get(key) === running; // `#perform` replaces it after a real doubt.
-      if (hasOnlyRunningMark) state.doubts.delete(key);
+      const hasOnlyRunningMark = state.uncertainEffects.get(key) === running; // `#perform` replaces it after a real doubt.
+      if (hasOnlyRunningMark) state.uncertainEffects.delete(key);
     }
   }
 
@@ -123,7 +124,7 @@ class Effect<T> {
       throw invalid("key", `effect ${name} calls itself, and would wait forever. Give the calls other keys`);
     }
     const hasKey = this.rules.keyDefinition !== "";
-    state.claim(call, key, hasKey);
+    state.checkSameCallee(call, key, hasKey);
   }
 
   /** Takes the call through the checks that can reject, delay or hold it, and then to its record. */
@@ -140,7 +141,7 @@ class Effect<T> {
     if (this.#isNewWork) await handOver.admit(this.call, this.turn);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
-    if (mayWait && (await path.isNew(key))) {
+    if (mayWait && (await path.isNotDone(key))) {
       const waits = await this.#mustAwaitApproval({ isAfterRequest: true });
       if (waits) await this.#awaitApproval();
     }
@@ -174,7 +175,7 @@ class Effect<T> {
     replay.journal.noteEffect(callId(key));
     // The journal is saved first, so that a replay after a crash takes the branch that has led to this effect.
     if (!hold && !isStored) await replay.save();
-    const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin({ standsFor }));
+    const begun = await (isStored ? replay.order.pauseDuring(this.#begin()) : this.#begin({ standsFor }));
     if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
 
@@ -193,7 +194,7 @@ class Effect<T> {
   async #compareArguments(): Promise<void> {
     const { state, key, turn } = this;
     if (!hasOtherArguments(state.facts, this.#effect)) return;
-    const hasSwappedSteps = state.replay.journal.followsOtherStep(turn.entry, turn.trail);
+    const hasSwappedSteps = state.replay.journal.followsSwappedStep(turn.entry, turn.trail);
     const { action, why } = decideOtherArguments(state.facts, this.#effect, { hasSwappedSteps });
     if (action === "hold") throw await holdPath(state, this.#effect, why);
     state.path.withOtherArguments.add(callId(key));
@@ -207,7 +208,7 @@ class Effect<T> {
   async #findInJob(): Promise<BeginRecordResponse | undefined> {
     const { context, path } = this.state;
     const mayNeedAPerson = this.rules.approval || context.message.hasEffects;
-    const shouldPeek = this.#effect.hasJobScope && mayNeedAPerson && (await path.isNew(this.key));
+    const shouldPeek = this.#effect.hasJobScope && mayNeedAPerson && (await path.isNotDone(this.key));
     if (!shouldPeek) return undefined;
     try {
       return await this.#begin({ peek: true });
@@ -230,7 +231,7 @@ class Effect<T> {
   /** Returns whether this call's approval, or that of another call, keeps the effect from starting. */
   #mustAwaitApproval({ isAfterRequest }: { isAfterRequest: boolean }): Promise<boolean> {
     const { approval } = this.rules;
-    const watched = approval && { ...approval, isNeeded: () => this.own(approval.isNeeded) };
+    const watched = approval && { ...approval, isNeeded: () => this.runUserCode(approval.isNeeded) };
     return this.state.approvals.mustWait(this.#effect, watched, isAfterRequest);
   }
 
@@ -298,19 +299,14 @@ class Effect<T> {
       throw error;
     };
     this.#warnIfNewWithoutPath(attempt);
-    state.arguments.set(key, rules.arguments);
+    state.effectArguments.set(key, rules.arguments);
 
     // After a restore from a backup, even an effect with a new record may have happened.
     const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
     const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
     const { action } = decideLookup(facts, this.#effect, classifyLookup(found), attempt.id.attempt);
     if (action === "hold") return this.#hold(attempt, this.#explainUnclearLookup(found));
-    if (action === "replay") {
-      facts.noteReplay(key);
-      state.replay.hasNewEffect = true;
-      this.turn.changes?.notice(); // What the earlier try had changed is unknown.
-      return attempt.keep(found as T, rules.policy);
-    }
+    if (action === "replay") return this.#keepFound(attempt, found as T);
 
     const isEarlierTryRuledOut = !mayHaveHappened || rules.lookup !== undefined;
     attempt.untried = supports(message, "paths") && isEarlierTryRuledOut;
@@ -325,6 +321,14 @@ class Effect<T> {
     }
     if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => this.#awaitApproval());
     return this.#perform(attempt);
+  }
+
+  /** Completes the record with the result of an earlier try, which the lookup has found. */
+  #keepFound(attempt: Attempt, found: T): Promise<T> {
+    this.state.facts.noteReplay(this.key);
+    this.state.replay.hasNewEffect = true;
+    this.turn.changes?.reportNotRestored(); // What the earlier try had changed is unknown.
+    return attempt.keep(found, this.rules.policy);
   }
 
   #warnIfNewWithoutPath(attempt: Attempt): void {
@@ -350,7 +354,7 @@ class Effect<T> {
     if (!lookup) return undefined;
     // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
     const look = () => this.turn.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
-    return await this.own(() => new RequestLog().observe(look));
+    return await this.runUserCode(() => new RequestLog().observe(look));
   }
 
   /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
@@ -358,12 +362,12 @@ class Effect<T> {
     const { state, call, key, turn } = this;
     const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => turn.invoke(call.work));
     try {
-      const value = await this.own(() => attempt.perform(work, this.rules.policy));
+      const value = await this.runUserCode(() => attempt.perform(work, this.rules.policy));
       if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);
       else state.replay.hasNewEffect = true;
       return value;
     } catch (error) {
-      if (attempt.isUncertain) state.doubts.set(key, { error, inside: this.#effect.inside });
+      if (attempt.isUncertain) state.uncertainEffects.set(key, { error, inside: this.#effect.inside });
       throw error;
     } finally {
       turn.isInDoubt = attempt.isInDoubt;
@@ -394,7 +398,7 @@ class Effect<T> {
     if (parent && isSettledByOperator) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
     // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
-    if (!changes && isSettledByOperator) this.turn.changes?.notice();
+    if (!changes && isSettledByOperator) this.turn.changes?.reportNotRestored();
     await this.turn.changes?.load(changes);
     return result;
   }
@@ -406,8 +410,8 @@ class Effect<T> {
     if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
 
     // Within this attempt, a second call with other arguments is a conflict, and an identical one is merged.
-    const first = state.arguments.get(key);
-    if (first === undefined) state.arguments.set(key, rules.arguments);
+    const first = state.effectArguments.get(key);
+    if (first === undefined) state.effectArguments.set(key, rules.arguments);
     else if (first !== rules.arguments) {
       state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
     } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);

@@ -241,7 +241,8 @@ export class Facts {
     return [...this.effects.values()].some((hold) => {
       const effect = this.effects.get(hold.placement?.standsFor ?? "");
       const isConfirmed = hold.state === RecordState.COMPLETED && !hold.cleared;
-      return effect && isConfirmed && effect.runToken < token && token <= hold.runToken;
+      if (!effect || !isConfirmed) return false;
+      return effect.runToken < token && token <= hold.runToken;
     });
   }
 }

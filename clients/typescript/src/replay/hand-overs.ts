@@ -49,7 +49,7 @@ export class HandOver {
   /** The open recorded streams and idempotent calls. They may be waiting for the new work, and must not be cut off. */
   readonly unfinished = new Set<object>();
   /** The name of the call before which the attempt has stopped. */
-  before: string | undefined;
+  stoppedBefore: string | undefined;
   #waiting: Waiting[] = [];
   #deciding: Promise<void> | undefined;
 
@@ -82,19 +82,23 @@ export class HandOver {
    */
   async beforeSaving(key?: string): Promise<void> {
     const { context, scope } = this.state;
-    const isCheckpointAfterHandOver = this.before && !key;
+    const isCheckpointAfterHandOver = this.stoppedBefore && !key;
     if (isCheckpointAfterHandOver) context.throwIfEnded();
     if (!this.#deciding || context.effects.encloses(scope.inside)) return;
-    const own = key ? [callId(key)] : [];
-    // For a checkpoint, `own` is empty, so every waiting call counts as enclosed.
-    const isEnclosed = (call: Waiting) => own.every((id) => call.inside.includes(id));
-    if (this.#waiting.some(isEnclosed)) await this.#waitForDecision([...scope.inside, ...own]);
+    if (key) {
+      const stepId = callId(key);
+      const enclosesWaitingCall = this.#waiting.some((call) => call.inside.includes(stepId));
+      if (enclosesWaitingCall) await this.#waitForDecision([...scope.inside, stepId]);
+    } else if (this.#waiting.length) {
+      await this.#waitForDecision([...scope.inside]); // A checkpoint covers every call before it.
+    }
   }
 
   /** Waits for `#decide`. Throws `RunEnded` unless the run continues here. */
   async #waitForDecision(ids: string[]): Promise<void> {
-    if (this.#deciding) await this.state.path.blocked(ids, this.#deciding);
-    if (this.before) throw new RunEnded(`the run is handed over before ${this.before}`, { reason: "HANDED_OVER" });
+    if (this.#deciding) await this.state.path.whileBlocked(ids, this.#deciding);
+    if (this.stoppedBefore)
+      throw new RunEnded(`the run is handed over before ${this.stoppedBefore}`, { reason: "HANDED_OVER" });
     this.state.context.throwIfEnded();
   }
 
@@ -135,8 +139,8 @@ export class HandOver {
     // "stopped" is this process's own shutdown, after which the run can still be reported.
     const isStillOurs = context.valid || context.cause === "stopped";
     const canStop = isStillOurs && this.#isPossible() && !this.unfinished.size;
-    if (canStop && (await this.#record())) {
-      this.before = this.#waiting[0]?.description.name;
+    if (canStop && (await this.#commitStops())) {
+      this.stoppedBefore = this.#waiting[0]?.description.name;
       context.abort(HANDED_OVER);
     } else {
       for (const { turn } of this.#waiting) journal.forgetStop(turn.entry.group);
@@ -146,7 +150,7 @@ export class HandOver {
   }
 
   /** Commits where the attempt stops. Returns false if that has failed. */
-  async #record(): Promise<boolean> {
+  async #commitStops(): Promise<boolean> {
     const { replay } = this.state;
     // Further calls can arrive during a commit.
     let notedCount = 0;

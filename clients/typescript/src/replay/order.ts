@@ -10,7 +10,7 @@
  * (path.ts) is how long nothing may move before a call is given up. An entry with `late_ms` followed a plain `await`.
  */
 
-import { setTimeout as delay, setImmediate as turn } from "node:timers/promises";
+import { setTimeout as delay, setImmediate as yieldToEventLoop } from "node:timers/promises";
 import type { RunContext } from "./context.js";
 import { type Entry, isNewWork } from "./journal/entries.js";
 import type { Journal } from "./journal/journal.js";
@@ -48,7 +48,7 @@ export function positionOf(entry: Entry, event: "started" | "ended" = "ended"): 
 
 export class Order {
   readonly #queue: Waiter[] = [];
-  /** The last one comes first. */
+  /** In reverse order, so that `pop` takes the next event. */
   readonly #expected: Expected[] = [];
   /** The entries that have ended, or will not come. */
   readonly #forgotten = new Set<Entry>();
@@ -74,8 +74,8 @@ export class Order {
       if (!isNewWork(entry)) this.#expected.push({ entry, position: positionOf(entry), isStart: false });
     }
     this.#expected.sort((a, b) => compare(b.position, a.position));
-    // A call that never finished has equal counts, so this finds one that has ended and is now tried again.
-    const retried = entries.find((each) => isNewWork(each) && each.ended > each.started);
+    const hadEnded = (entry: Entry) => entry.ended > entry.started;
+    const retried = entries.find((each) => isNewWork(each) && hadEnded(each));
     if (retried) this.#firstRetry = positionOf(retried);
   }
 
@@ -92,7 +92,7 @@ export class Order {
   }
 
   /** Delays the queued outcomes during the read of a stored result, which may have to go ahead of them. */
-  loading<T>(read: Promise<T>): Promise<T> {
+  pauseDuring<T>(read: Promise<T>): Promise<T> {
     this.#reads.add(read);
     return read.finally(() => {
       this.#reads.delete(read);
@@ -100,17 +100,17 @@ export class Order {
     });
   }
 
-  /** Waits for the reads that were passed to `loading`, and for any that follow them at once. */
+  /** Waits for the reads that were passed to `pauseDuring`, and for any that follow them at once. */
   async waitForReads(): Promise<void> {
-    await turn();
+    await yieldToEventLoop();
     while (this.#reads.size) {
       await Promise.allSettled(this.#reads);
-      await turn();
+      await yieldToEventLoop();
     }
   }
 
   /** Resolves when the turn of this position has come. */
-  turn(position: Position, wants?: Entry): Promise<void> {
+  waitForTurn(position: Position, wants?: Entry): Promise<void> {
     return new Promise((release) => {
       const before = this.#queue.findLastIndex((each) => compare(each.position, position) <= 0);
       this.#queue.splice(before + 1, 0, { position, release, wants });
@@ -124,7 +124,7 @@ export class Order {
   async #serve(): Promise<void> {
     this.#isServing = true;
     while (this.#queue.length) {
-      await turn();
+      await yieldToEventLoop();
       const next = this.#choose();
       if (next) {
         this.#queue.splice(this.#queue.indexOf(next), 1);
@@ -146,20 +146,14 @@ export class Order {
     const first = this.#queue[0];
     // Once the run must stop, the order no longer matters.
     if (!first || !this.context.valid) return first;
+    // A result that is being read may belong before `first`. Without a journal, new outcomes need no order.
     const [rank] = first.position;
     const mayFollowARead = rank !== Rank.NEW || this.journal.recorded.size > 0;
     if (this.#reads.size && mayFollowARead) return undefined;
 
-    // Go through the events that are expected before `first`, and drop those that have come or are overdue.
     for (;;) {
-      const next = this.#expected.at(-1);
-      if (!next || compare(next.position, first.position) >= 0) return first;
-      const { entry, isStart } = next;
-      const hasCome = isStart && !this.journal.isUnclaimed(entry);
-      if (hasCome || this.#forgotten.has(entry)) {
-        this.#expected.pop();
-        continue;
-      }
+      const entry = this.#findAwaitedBefore(first.position);
+      if (!entry) return first;
       // The wait must leave the run time for its work.
       const patienceMs = Math.min(this.#patienceMs(entry), this.context.remainingMs() / 3);
       if (this.#quietMs < patienceMs) return undefined;
@@ -175,24 +169,45 @@ export class Order {
     }
   }
 
+  /** Returns the entry of the first event that is still expected before `position`. Drops the events that have come. */
+  #findAwaitedBefore(position: Position): Entry | undefined {
+    for (;;) {
+      const next = this.#expected.at(-1);
+      if (!next || compare(next.position, position) >= 0) return undefined;
+      const hasStarted = next.isStart && !this.journal.isUnclaimed(next.entry);
+      if (!hasStarted && !this.#forgotten.has(next.entry)) return next.entry;
+      this.#expected.pop();
+    }
+  }
+
   /** Returns how long the later outcomes wait for a recorded call while nothing moves. */
   #patienceMs(entry: Entry): number {
-    const { quietMs } = this.path;
-    // The earliest call that has to start before the entry can come, which may be the entry itself.
-    const missing = this.#listMissing(entry).at(-1);
-    // Nothing is missing, so the call has started, and runs again because its result is lost.
-    if (!missing) return this.path.isWorking() ? quietMs : 0;
-    const previous = this.journal.entries.get(missing.task);
-    // The task's previous call was given up, so the missing call cannot start.
-    if (previous && this.journal.isUnclaimed(previous)) return 0;
+    const firstMissing = this.#listMissing(entry).at(-1);
+    if (firstMissing) return this.#patienceForStartMs(firstMissing);
+    // The call has started, and runs again because its result is lost.
+    return this.path.isWorking() ? this.path.quietMs : 0;
+  }
 
-    // A call after a retried call may need the retry's outcome, which this wait delays. So it gets only a short wait.
-    const momentMs = Math.min(TOGETHER_MS, quietMs / 2);
-    const followsRetry = compare(positionOf(missing, "started"), this.#firstRetry) > 0;
-    if (missing.late_ms && !followsRetry) return missing.late_ms + quietMs;
-    if (missing.late_ms) return missing.late_ms + momentMs;
+  /** Returns how long to wait for the handler to start a recorded call. */
+  #patienceForStartMs(entry: Entry): number {
+    const prerequisite = this.journal.entries.get(entry.task);
+    const isPrerequisiteGivenUp = prerequisite && this.journal.isUnclaimed(prerequisite);
+    if (isPrerequisiteGivenUp) return 0;
+
+    const longMs = this.path.quietMs;
+    const shortMs = Math.min(TOGETHER_MS, longMs / 2);
+    const followedPlainAwait = entry.late_ms > 0;
+    // The call may need the outcome of the retry, which this wait delays.
+    if (this.#followsRetry(entry)) return followedPlainAwait ? entry.late_ms + shortMs : 0;
+    if (followedPlainAwait) return entry.late_ms + longMs;
+    // The handler has already skipped a call, so its code or its work list has changed.
+    if (this.#hasMissed) return 0;
     // An `await` that a cache had answered at once can take a moment in a new process.
-    return this.#hasMissed || followsRetry ? 0 : momentMs;
+    return shortMs;
+  }
+
+  #followsRetry(entry: Entry): boolean {
+    return compare(positionOf(entry, "started"), this.#firstRetry) > 0;
   }
 
   /** Returns the entry and the earlier calls of its task, latest first, up to one that has started or was given up. */

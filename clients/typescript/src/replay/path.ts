@@ -53,7 +53,7 @@ export type Admission = { hold?: string; standsFor?: string };
 interface Wait {
   /** The calls that wait. */
   ids: string[];
-  mostMs: number;
+  timeoutMs: number;
   isBusy: () => boolean;
   /** Gets the time for which no call has ended or been busy. */
   isOver: (quietMs: number) => boolean;
@@ -77,7 +77,7 @@ export class Path {
   }
 
   /** Encloses all the work of one call, including its replay. */
-  during<T>(key: string, work: () => Promise<T>): Promise<T> {
+  whileOpen<T>(key: string, work: () => Promise<T>): Promise<T> {
     const ids = [callId(key)];
     addToCounts(this.facts.open, ids, 1);
     return work().finally(() => {
@@ -87,7 +87,7 @@ export class Path {
   }
 
   /** Keeps waiting calls from counting as work that may still reach an effect. */
-  blocked(ids: readonly string[], waiting: Promise<void>): Promise<void> {
+  whileBlocked(ids: readonly string[], waiting: Promise<void>): Promise<void> {
     addToCounts(this.#blocked, ids, 1);
     return waiting.finally(() => addToCounts(this.#blocked, ids, -1));
   }
@@ -100,7 +100,7 @@ export class Path {
   }
 
   /** Returns whether the effect has certainly not happened, as far as the earlier attempts have recorded. */
-  async isNew(key: string): Promise<boolean> {
+  async isNotDone(key: string): Promise<boolean> {
     if (this.context.message.hasEffects) await this.#loadEffects();
     return this.facts.isNotDone(key);
   }
@@ -139,7 +139,7 @@ export class Path {
     return this.#wait({
       ids,
       // Keep time for the report, but no more than half of what is left.
-      mostMs: Math.max(remainingMs / 2, remainingMs - REPORT_MS),
+      timeoutMs: Math.max(remainingMs / 2, remainingMs - REPORT_MS),
       isBusy: isActing,
       isOver: (quietMs) => quietMs >= (this.isWorking() ? this.quietMs : TOGETHER_MS),
     });
@@ -149,7 +149,7 @@ export class Path {
   waitUntilQuiet(ms: number, isBusy: () => boolean): Promise<void> {
     return this.#wait({
       ids: [],
-      mostMs: Number.POSITIVE_INFINITY,
+      timeoutMs: Number.POSITIVE_INFINITY,
       isBusy: () => this.isWorking() || isBusy(),
       isOver: (quietMs) => quietMs >= ms,
     });
@@ -160,17 +160,17 @@ export class Path {
     const mustWait = () => decideEffect(this.facts, call, { mayWait: true }).action === "wait";
     await this.#wait({
       ids: [...call.inside, callId(call.key)],
-      mostMs: this.context.remainingMs() / 2,
+      timeoutMs: this.context.remainingMs() / 2,
       isBusy: () => this.isWorking(),
       isOver: (quietMs) => quietMs >= this.quietMs || !mustWait(),
     });
     this.context.throwIfEnded();
   }
 
-  /** Polls until `isOver`, `mostMs` or the end of the run. Meanwhile the calls in `ids` do not count as working. */
-  async #wait({ ids, mostMs, isBusy, isOver }: Wait): Promise<void> {
+  /** Polls until `isOver`, `timeoutMs` or the end of the run. Meanwhile the calls in `ids` do not count as working. */
+  async #wait({ ids, timeoutMs, isBusy, isOver }: Wait): Promise<void> {
     // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
-    let leftMs = mostMs;
+    let leftMs = timeoutMs;
     let quietMs = 0;
     addToCounts(this.#blocked, ids, 1);
     while (leftMs > 0 && this.context.valid && !isOver(quietMs)) {

@@ -21,8 +21,8 @@ export class Replay {
   /** This and the remaining facts decide what the end of the attempt means for its errors (endings.ts). */
   readonly thrown = new Map<unknown, Entry[]>();
   /** The errors that were thrown again, and those that were settled or retried since. */
-  readonly replayed = new Set<Entry>();
-  readonly outdated = new Set<Entry>();
+  readonly replayedErrors = new Set<Entry>();
+  readonly outdatedErrors = new Set<Entry>();
   /** The count of events when the handler threw. Its other tasks continue after that. */
   handlerEnded = Number.POSITIVE_INFINITY;
   hasNewStep = false;

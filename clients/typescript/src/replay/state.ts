@@ -14,7 +14,7 @@ import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "
 import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import { Approvals } from "./approvals.js";
-import type { Call, Maker, OpenCall, Own } from "./calls.js";
+import type { Call, Callee, OpenCall, RunUserCode } from "./calls.js";
 import type { LoopState } from "./changes/restorer.js";
 import { Restorer } from "./changes/restorer.js";
 import type { RunContext } from "./context.js";
@@ -72,15 +72,17 @@ export class RunState {
   /** The ids of the calls directly around an effect that an operator has settled as done. */
   readonly aroundSettled = new Set<string>();
   /** The effects that still run, or have failed and may have happened. A tool that ends around one stops its loop. */
-  readonly doubts = new Map<string, Failure>();
-  /** For each step, the end of its latest call, and who has stored or replayed it. Calls of one step take turns. */
-  readonly steps = new Map<string, { ended: Promise<unknown>; first?: Maker }>();
+  readonly uncertainEffects = new Map<string, Failure>();
+  /** The steps that this attempt has stored or replayed, by key, each with the callee of its first call. */
+  readonly storedSteps = new Map<string, Callee>();
+  /** The end of each step's latest call, by key. The next call with that key waits for it. */
+  readonly stepEnds = new Map<string, Promise<void>>();
   /** For each effect, the fingerprint of the arguments that it was done with. */
-  readonly arguments = new Map<string, string>();
+  readonly effectArguments = new Map<string, string>();
   /** The identities that effects have given their own arguments by changing them. */
   readonly mutated = new Set<string>();
   readonly #root: Scope = { state: this, inside: [], taken: new Map() };
-  readonly #makers = new Map<string, Maker>();
+  readonly #firstCallees = new Map<string, Callee>();
   readonly #rejected = new Map<unknown, Failure>();
 
   constructor(
@@ -97,8 +99,8 @@ export class RunState {
   }
 
   /** True if steps were replayed, and the function of no step or effect was called. */
-  get onlyReplayed(): boolean {
-    return !this.observer.hasPerformed && [...this.steps.values()].some((step) => step.first);
+  get hasOnlyReplayed(): boolean {
+    return !this.observer.hasPerformed && this.storedSteps.size > 0;
   }
 
   get scope(): Scope {
@@ -122,21 +124,19 @@ export class RunState {
    * Reports a conflict if another function or `this` has made the same call in this attempt. If the call has a key, an
    * equal copy of `this` is no conflict.
    */
-  claim(call: Call<unknown>, identity: string, hasKey = false): void {
-    const [fn, self] = call.maker;
-    const [firstFn, firstSelf] = this.#makers.get(identity) ?? call.maker;
-    this.#makers.set(identity, [firstFn, firstSelf]);
-    if (fn !== firstFn) {
-      this.conflict(
-        call,
-        "two functions",
-        "Wrap a function once, outside of loops, and pass what differs as arguments",
-      );
-    } else if (self !== firstSelf) {
-      const isExcusedCopy = hasKey && publicData(firstSelf) && isDeepStrictEqual(firstSelf, self);
-      if (isExcusedCopy) return;
-      this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
+  checkSameCallee(call: Call<unknown>, identity: string, hasKey = false): void {
+    const { fn, self } = call.callee;
+    const first = this.#firstCallees.get(identity) ?? call.callee;
+    this.#firstCallees.set(identity, first);
+    if (fn !== first.fn) {
+      const remedy = "Wrap a function once, outside of loops, and pass what differs as arguments";
+      this.conflict(call, "two functions", remedy);
+      return;
     }
+    if (self === first.self) return;
+    const isExcusedCopy = hasKey && publicData(first.self) && isDeepStrictEqual(first.self, self);
+    if (isExcusedCopy) return;
+    this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
   }
 
   /** Reports two different calls that share a key: throws for a decorated call, and warns for the older forms. */
@@ -148,36 +148,30 @@ export class RunState {
 
   /**
    * Runs a call, and records its error as a rejection if Tenure has caused it. `work` must run the user's code through
-   * `own`, which marks the errors that the handler may catch.
+   * the function that it is given.
    */
   async watch<T>(
     call: Call<T>,
     kind: CallKind,
     key: string,
     turn: OpenCall | undefined,
-    work: (own: Own) => Promise<T>,
+    work: (runUserCode: RunUserCode) => Promise<T>,
   ): Promise<T> {
     const { decorated, description, shown } = call;
-    const errors = turn?.ownErrors ?? new Set<unknown>();
-    const own: Own = async (code) => {
-      try {
-        return await code();
-      } catch (error) {
-        errors.add(error);
-        throw error;
-      }
-    };
+    const ownErrors = turn?.ownErrors ?? new Set<unknown>();
+    const runUserCode = collectErrorsIn(ownErrors);
     const perform = async (): Promise<T> => {
       this.context.throwIfEnded();
-      return await this.observer.saving(key, () => work(own));
+      return await this.observer.saving(key, () => work(runUserCode));
     };
-    const start = () => this.path.during(key, () => (turn ? turn.run(key, perform) : perform()));
+    const start = () => this.path.whileOpen(key, () => (turn ? turn.run(key, perform) : perform()));
 
     this.forget(key);
     try {
-      return await (shown ? this.context.callLog.record({ kind, key, ...description, ...shown }, start) : start());
+      if (!shown) return await start();
+      return await this.context.callLog.record({ kind, key, ...description, ...shown }, start);
     } catch (error) {
-      this.#noteIfRejected(key, error, errors, decorated);
+      this.#noteIfRejected(key, error, ownErrors, decorated);
       throw error;
     }
   }
@@ -204,7 +198,7 @@ export class RunState {
   /** Drops what an earlier call with this key has left behind, because the call is made again. */
   forget(key: string): void {
     this.#rejected.delete(key);
-    this.doubts.delete(key);
+    this.uncertainEffects.delete(key);
   }
 
   /** Returns the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */
@@ -235,4 +229,15 @@ export class RunState {
     if (action === "run") return;
     throw new RecordUnknown(`${what} has not started, because ${why}`, { reason: "RECORD_UNKNOWN" });
   }
+}
+
+function collectErrorsIn(errors: Set<unknown>): RunUserCode {
+  return async (code) => {
+    try {
+      return await code();
+    } catch (error) {
+      errors.add(error);
+      throw error;
+    }
+  };
 }

@@ -2,7 +2,7 @@
  * Steps: work that is expensive but safe to repeat, and whose result later attempts reuse.
  * See docs/reference/steps-and-effects.md.
  *
- * A `Turn` is the call's passage through the journal (turns.ts). Identical calls are of one *kind*, and are numbered.
+ * A `Turn` is the call's passage through the journal (turns.ts). Identical calls are numbered.
  */
 
 import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
@@ -13,7 +13,7 @@ import { CallKind, CallNotice, CallState, type GetStepResponse } from "../base/g
 import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
-import type { Call, Maker, Own } from "./calls.js";
+import type { Call, Callee, RunUserCode } from "./calls.js";
 import { watchArguments } from "./changes/arguments.js";
 import type { RunContext } from "./context.js";
 import { persistInRun } from "./context.js";
@@ -23,7 +23,7 @@ import { loadFromRecord, saveAsRecord } from "./older-steps.js";
 import type { RunState } from "./state.js";
 import { Turn } from "./turns.js";
 
-/** Performs a call as its recorded step, or else as the first free step of its kind within the enclosing call. */
+/** Performs a step whose key includes its number among the identical calls within the enclosing call. */
 export async function performNumberedStep<T>(
   state: RunState,
   call: Call<T>,
@@ -33,15 +33,16 @@ export async function performNumberedStep<T>(
   const { inside, taken } = state.scope;
   const keyOf = (number: number): string =>
     runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number));
-  const kind = keyOf(0);
-  const numbers = taken.get(kind) ?? new Set();
-  taken.set(kind, numbers);
-  const turn = new Turn(state, call, kind);
+  // The key of the first call stands for all identical calls.
+  const firstKey = keyOf(0);
+  const numbers = taken.get(firstKey) ?? new Set();
+  taken.set(firstKey, numbers);
+  const turn = new Turn(state, call, firstKey);
   await turn.enter({ taken: numbers, isBare });
   const { number } = turn.entry;
   try {
-    const key = number === 0 ? kind : keyOf(number);
-    return await performInTurn(state, call, key, turn, () => state.claim(call, kind));
+    const key = number === 0 ? firstKey : keyOf(number);
+    return await performInTurn(state, call, key, turn, () => state.checkSameCallee(call, firstKey));
   } catch (error) {
     // A failed call frees its number, so that a retry stores its result under the same key.
     if (turn.hasNumber) numbers.delete(number);
@@ -49,8 +50,8 @@ export async function performNumberedStep<T>(
   }
 }
 
-/** Gets the maker of the call that has stored or replayed a step earlier in the attempt, and may throw. */
-type Check = (first?: Maker) => void;
+/** Gets the callee of the call that has stored or replayed a step earlier in the attempt, and may throw. */
+type Check = (firstCallee?: Callee) => void;
 
 /** Performs a step whose key is given. Tenure's own steps are not `shown`, and get no entry in the journal. */
 export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
@@ -61,45 +62,79 @@ export async function performStep<T>(state: RunState, call: Call<T>, key: string
 
 /** Returns the step's stored result, or calls its function and stores the result. `turn` is already entered. */
 export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
-  const { context, facts, path, steps, replay, handOver } = state;
-  const { log } = context;
-  const name = quoted(call.name);
-  const step = steps.get(key) ?? { ended: Promise.resolve() };
-  steps.set(key, step);
+  return state.watch(call, CallKind.STEP, key, turn, (runUserCode) => {
+    const step = new Step(state, call, key, turn, runUserCode);
+    // Concurrent calls with one key run one after another, so that the later ones get the first one's result.
+    const previousEnd = state.stepEnds.get(key) ?? Promise.resolve();
+    const result = previousEnd.then(() => step.replayOrPerform(check));
+    state.stepEnds.set(key, result.then(ignore, ignore));
+    return result;
+  });
+}
 
-  async function loadOrPerform(own: Own): Promise<T> {
-    check?.(step.first);
+function ignore(): void {}
+
+/** One call of a step. It gathers the facts for decisions.ts, and does the I/O. */
+class Step<T> {
+  constructor(
+    private readonly state: RunState,
+    private readonly call: Call<T>,
+    private readonly key: string,
+    private readonly turn: Turn | undefined,
+    private readonly runUserCode: RunUserCode,
+  ) {}
+
+  async replayOrPerform(check: Check | undefined): Promise<T> {
+    const { state, call, key, turn } = this;
+    check?.(state.storedSteps.get(key));
     const { result, savedMs = 0n, position = 0n } = await loadStep(state, key);
-    const found = result && read(result);
-    const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: found !== undefined });
+    const decoded = result && this.#decode(result);
+    const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
-      facts.noteReplay(key);
-      turn?.noteStored(savedMs, position);
-      state.observer.hasReplayed = true;
-      if (call.shown) context.callLog.current.state = CallState.REUSED;
+      this.#noteReplay(savedMs, position);
       await turn?.changes?.load(readChanges(result));
-      return remember(found?.value as T);
+      this.#noteStored();
+      return decoded?.value as T;
     }
-    if (decision.isLoss) facts.noteStepLost(savedMs);
+    if (decision.isLoss) state.facts.noteStepLost(savedMs);
     await call.onMissing?.(savedMs);
-    return await perform(own, { isNew: !decision.isLoss });
+    return await this.#perform({ isNew: !decision.isLoss });
+  }
+
+  #decode(result: Uint8Array): { value: T } | undefined {
+    try {
+      return { value: readResult(result) as T };
+    } catch (error) {
+      this.#warnAboutResult(`cannot be read, so it runs again: ${quoted(errorText(error))}`);
+      return undefined;
+    }
+  }
+
+  #noteReplay(savedMs: bigint, position: bigint): void {
+    const { context, facts, observer } = this.state;
+    facts.noteReplay(this.key);
+    this.turn?.noteStored(savedMs, position);
+    observer.hasReplayed = true;
+    if (this.call.shown) context.callLog.current.state = CallState.REUSED;
   }
 
   /** Calls the step's function once it may start. `isNew` is false if it only replaces a lost result. */
-  async function perform(own: Own, { isNew }: { isNew: boolean }): Promise<T> {
+  async #perform({ isNew }: { isNew: boolean }): Promise<T> {
+    const { state, call, key, turn } = this;
+    const { context, replay, handOver } = state;
     // After an outdated error, the attempt only finds out which calls follow it (decisions.ts), so no step runs.
-    if (replay.outdated.size) state.throwIfStopped(name);
+    if (replay.outdatedErrors.size) state.throwIfStopped(quoted(call.name));
     // The journal must say whose step this is before its result is stored.
-    if (turn?.mayBeConfused) await replay.save();
+    if (turn?.mayBeSwapped) await replay.save();
     if (!call.isWrapper) await turn?.changes?.catchUp();
     if (turn) await handOver.admit(call, turn);
     context.throwIfEnded();
 
     const started = performance.now();
-    const hasChanged = call.given && watchArguments(call.given);
+    const hasChangedArguments = call.given && watchArguments(call.given);
     const invoke = () => (turn ? turn.invoke(call.work) : state.enter(key, call.work));
-    const value = await own(() => new RequestLog().observe(invoke));
-    if (hasChanged?.(value, state.scope.loop?.roots)) {
+    const value = await this.runUserCode(() => new RequestLog().observe(invoke));
+    if (hasChangedArguments?.(value, state.scope.loop?.roots)) {
       state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...call.description, key });
       handOver.hasUnstoredChanges = true;
     }
@@ -107,67 +142,70 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (call.keeps?.(value) === false) return value;
-    return keep(value, performance.now() - started, isNew);
-  }
-
-  function read(result: Uint8Array): { value: T } | undefined {
-    try {
-      return { value: readResult(result) as T };
-    } catch (error) {
-      log.warn(`the result of step ${name} cannot be read, so it runs again: ${quoted(errorText(error))}`);
-      return undefined;
-    }
+    return this.#store(value, performance.now() - started, isNew);
   }
 
   /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
-  async function keep(value: T, durationMs: number, isNew: boolean): Promise<T> {
+  async #store(value: T, durationMs: number, isNew: boolean): Promise<T> {
+    const { call, key, turn } = this;
+    const { context, replay } = this.state;
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
-    let whyNot = stored.bytes ? "" : stored.whyNot;
+    let whyNot: string;
     if (stored.bytes) {
       const result = turn?.changes?.attachTo(stored.bytes) ?? stored.bytes;
-      // If its changes are lost, a step is not stored, and runs again. A wrapper's result is stored anyway: it is the
-      // error that the model was told, and running the tool again could have an effect.
-      const whyLost = !call.isWrapper && turn?.changes?.whyLost;
-      if (whyLost) whyNot = `its changes to the context are lost: ${whyLost}`;
-      else whyNot = await save(context, { ...fields, result });
-      if (!whyNot) {
-        replay.hasNewStep ||= isNew;
-        return remember(stored.value);
-      }
+      whyNot = this.#explainLostChanges();
+      if (!whyNot) whyNot = await save(context, { ...fields, result });
+    } else {
+      whyNot = stored.whyNot;
     }
 
-    // Save the step without a result, so that a later attempt knows of the loss.
-    const notStored = shorten(whyNot, NOT_STORED_BYTES_MAX);
-    path.stepNotStored = true;
-    replay.noteUnreplayable(`the result of ${show(call.description)} is not stored (${notStored})`);
-    log.warn(`the result of step ${name} is not stored, so a later attempt repeats it: ${quoted(whyNot)}`);
-    await save(context, { ...fields, notStored });
+    if (stored.bytes && !whyNot) {
+      replay.hasNewStep ||= isNew;
+      this.#noteStored();
+    } else {
+      await this.#saveLoss(fields, whyNot);
+    }
     return stored.value;
   }
 
-  /** Notes that the step has a stored result, which identical calls of this attempt then load. */
-  function remember(value: T): T {
-    step.first ??= call.maker;
-    return value;
+  /** Returns why the step must run again to repeat its changes to a loop's context, or "". */
+  #explainLostChanges(): string {
+    // A wrapper's result is the error that the model was told. Running its tool again could have an effect.
+    if (this.call.isWrapper) return "";
+    const whyLost = this.turn?.changes?.whyLost;
+    return whyLost ? `its changes to the context are lost: ${whyLost}` : "";
   }
 
-  return state.watch(call, CallKind.STEP, key, turn, (own) => {
-    // Concurrent calls with one key take turns, so that the later ones get the first one's result.
-    const result = step.ended.then(() => loadOrPerform(own));
-    step.ended = result.then(
-      () => {},
-      () => {},
-    );
-    return result;
-  });
+  /** Saves the step without a result, so that a later attempt knows of the loss. */
+  #saveLoss(fields: { key: string }, whyNot: string): Promise<unknown> {
+    const { context, path, replay } = this.state;
+    const notStored = shorten(whyNot, NOT_STORED_BYTES_MAX);
+    path.stepNotStored = true;
+    replay.noteUnreplayable(`the result of ${show(this.call.description)} is not stored (${notStored})`);
+    this.#warnAboutResult(`is not stored, so a later attempt repeats it: ${quoted(whyNot)}`);
+    return save(context, { ...fields, notStored });
+  }
+
+  /** Notes that the step has a stored result, which identical calls of this attempt then load. */
+  #noteStored(): void {
+    const { storedSteps } = this.state;
+    if (!storedSteps.has(this.key)) storedSteps.set(this.key, this.call.callee);
+  }
+
+  #warnAboutResult(problem: string): void {
+    this.state.context.log.warn(`the result of step ${quoted(this.call.name)} ${problem}`);
+  }
 }
 
 /** Reads a step from the cluster. Skips the request if neither an earlier attempt nor this one can have stored it. */
-export async function loadStep({ context, steps, replay }: RunState, key: string): Promise<Partial<GetStepResponse>> {
+export async function loadStep(
+  { context, storedSteps, replay }: RunState,
+  key: string,
+): Promise<Partial<GetStepResponse>> {
   const { message } = context;
-  const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || steps.get(key)?.first;
-  return mayBeStored ? replay.order.loading(persistInRun(context, () => load(context, key))) : {};
+  const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || storedSteps.has(key);
+  return mayBeStored ? replay.order.pauseDuring(persistInRun(context, () => load(context, key))) : {};
 }
 
 function load(context: RunContext, key: string): Promise<Partial<GetStepResponse>> {

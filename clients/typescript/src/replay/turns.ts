@@ -45,11 +45,11 @@ export class Turn implements OpenCall {
   #position: Position = [Rank.NEW];
   #children: Entry[] = [];
   /** The recorded error, if the call is to throw it again. A failed call without one is held. */
-  #rebuilt: Rebuilt | undefined;
-  #started = 0;
-  #lastInnerStart = 0;
-  #isRecorded = false;
-  #ownsNumber = false;
+  #rebuiltError: Rebuilt | undefined;
+  #startEvent = 0;
+  #lastInnerStartEvent = 0;
+  #hasRecordedOutcome = false;
+  #hasRecordedNumber = false;
   #replaysError = false;
 
   /** `identity` is equal for identical calls. */
@@ -79,18 +79,19 @@ export class Turn implements OpenCall {
 
     const exact = journal.find(this.#group, this.trail);
     // Before guessing among identical steps, wait for the other tasks. One of them may match the entry exactly.
-    if (!exact && numbering && journal.isConcurrent && journal.guess(this.#group, this.trail)) {
-      const turn = this.#replay.order.turn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
-      await this.state.path.blocked(this.#scope.inside, turn);
+    const mayHaveRivals = numbering !== undefined && journal.isConcurrent;
+    if (!exact && mayHaveRivals && journal.guess(this.#group, this.trail)) {
+      const turn = this.#replay.order.waitForTurn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
+      await this.state.path.whileBlocked(this.#scope.inside, turn);
     }
 
     this.#claim(exact ?? journal.guess(this.#group, this.trail));
     this.#open();
     if (hasFailed(this.entry)) this.#decideAboutError();
     this.entry.bare = numbering?.isBare ?? false;
-    // Nothing may be awaited since `#claim`, or another call could take the entry's number.
-    // A replayed error needs none.
-    if (numbering && !hasFailed(this.entry)) this.#takeNumber(numbering.taken);
+    // An `await` between `#claim` and this point would let another call take the entry's number.
+    const mayStoreResult = !hasFailed(this.entry);
+    if (numbering && mayStoreResult) this.#takeNumber(numbering.taken);
   }
 
   /** Takes the recorded entry or adds a new one, and starts the call in the journal. */
@@ -104,10 +105,10 @@ export class Turn implements OpenCall {
     this.trail.entry = entry;
     this.trail.isRetry ||= entry.outcome === "retry";
     this.#replay.hasRetried ||= entry.outcome === "retry";
-    this.#isRecorded = !isNewWork(entry);
-    this.#ownsNumber = recorded !== undefined && holdsNumber(entry);
-    this.#position = this.#isRecorded ? positionOf(entry) : this.#newPosition;
-    this.#started = this.#journal.start(entry, this.trail);
+    this.#hasRecordedOutcome = !isNewWork(entry);
+    this.#hasRecordedNumber = recorded !== undefined && holdsNumber(entry);
+    this.#position = this.#hasRecordedOutcome ? positionOf(entry) : this.#newPosition;
+    this.#startEvent = this.#journal.start(entry, this.trail);
   }
 
   /** The position of new work. A nested call shares its parent's, because later outcomes wait for that parent. */
@@ -124,12 +125,11 @@ export class Turn implements OpenCall {
     this.#journal.needsSaving ||= this.#journal.isConcurrent;
     this.#replay.open.set(entry, now());
 
-    // A replay is faster than the first attempt, so a recorded delay stays. It is at least 1, because 0 means "not
-    // late".
-    if (!trail.isLate) entry.late_ms = 0;
-    else if (!entry.late_ms) entry.late_ms = overlapMs || 1;
+    // A recorded delay stays, because a replay is faster than the first attempt. 0 would mean "not late".
+    if (trail.isLate) entry.late_ms ||= Math.max(overlapMs ?? 0, 1);
+    else entry.late_ms = 0;
     entry.inside = this.#scope.inside.join("/");
-    for (const each of this.#ancestors) each.#lastInnerStart = this.#started;
+    for (const each of this.#ancestors) each.#lastInnerStartEvent = this.#startEvent;
   }
 
   /** Returns how long the oldest open call has been running, apart from the calls that enclose this one. */
@@ -153,8 +153,8 @@ export class Turn implements OpenCall {
       isOvercome: this.#replay.overcome.has(entry),
       isInEffect: state.approvals.hasBegun(this.#scope.inside),
     });
-    // For "hold", `#rebuilt` stays unset, and `#failAgain` holds the occurrence.
-    if (action === "replay") this.#rebuilt = rebuilt;
+    // For "hold", `#rebuiltError` stays unset, and `#failAgain` holds the occurrence.
+    if (action === "replay") this.#rebuiltError = rebuilt;
     if (action === "run") this.#tryAgain();
   }
 
@@ -171,7 +171,7 @@ export class Turn implements OpenCall {
     const { entry } = this;
     this.#replay.order.forget(entry);
     this.#position = this.#newPosition;
-    this.#isRecorded = false;
+    this.#hasRecordedOutcome = false;
     entry.outcome = "open";
   }
 
@@ -183,7 +183,7 @@ export class Turn implements OpenCall {
   #takeNumber(taken: Set<number>): void {
     const { entry } = this;
     const isFree = (number: number) => !taken.has(number) && !this.#journal.isReserved(this.#group, number);
-    const keepsRecordedNumber = this.#ownsNumber && !taken.has(entry.number);
+    const keepsRecordedNumber = this.#hasRecordedNumber && !taken.has(entry.number);
     if (!keepsRecordedNumber) {
       entry.number = 0;
       while (!isFree(entry.number)) entry.number++;
@@ -195,7 +195,7 @@ export class Turn implements OpenCall {
   }
 
   /** True if other tasks are likely to make an identical call, so only the journal tells whose result it is. */
-  get mayBeConfused(): boolean {
+  get mayBeSwapped(): boolean {
     return this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0);
   }
 
@@ -203,11 +203,7 @@ export class Turn implements OpenCall {
   async run<T>(key: string, work: () => Promise<T>): Promise<T> {
     const { entry, state } = this;
     const { order } = this.#replay;
-    this.#key = key;
-    entry.call = callId(key);
-    const { loop } = this.#scope;
-    const [parent] = this.#ancestors;
-    this.changes = loop && new Recording(state, { ...this.call.description, key }, loop, parent?.changes);
+    this.#setKey(key);
 
     // Get the outcome, but keep it from the caller for now.
     const failsAgain = hasFailed(entry) && !this.#isStillInDoubt;
@@ -217,26 +213,40 @@ export class Turn implements OpenCall {
       (error) => ({ error }),
     );
 
-    // Encoding an error can wait for I/O, so it precedes the call's turn, in which nothing may be awaited.
-    const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
     // `#failAgain` has set `#replaysError` if it has thrown the recorded error.
+    const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
     const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
-    let encoded = "";
+    let encodedError = "";
     if (isNewError && "error" in ending) {
-      encoded = await encodeError(ending.error);
-      entry.patches = this.changes?.encode((text) => Buffer.byteLength(encoded + text)) ?? "";
+      // This can wait for I/O, so it precedes the call's turn, in which nothing may be awaited.
+      encodedError = await encodeError(ending.error);
+      entry.patches = this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? "";
     }
 
     if (!this.#replaysError) {
       // The recorded calls inside this one can no longer come, so no outcome may wait for them.
       for (const child of this.#journal.listChildren(entry)) order.forget(child);
     }
-    await state.path.blocked([...this.#scope.inside, entry.call], order.turn(this.#position));
+    await state.path.whileBlocked([...this.#scope.inside, entry.call], order.waitForTurn(this.#position));
+    return this.#deliver(ending, outcome, encodedError);
+  }
 
+  /** Gives the call its final key, which for a step includes its number. */
+  #setKey(key: string): void {
+    this.#key = key;
+    this.entry.call = callId(key);
+    const { loop } = this.#scope;
+    const [parent] = this.#ancestors;
+    this.changes = loop && new Recording(this.state, { ...this.call.description, key }, loop, parent?.changes);
+  }
+
+  /** Ends the call, and returns its value or throws its error. */
+  #deliver<T>(ending: Ending<T>, outcome: Outcome, encodedError: string): T {
+    const { entry } = this;
     // A recorded outcome stays if this attempt was cut short.
-    const keepsRecordedOutcome = this.#isRecorded && outcome === "open";
-    if (!keepsRecordedOutcome) this.#record(ending, outcome, encoded);
-    order.forget(entry);
+    const keepsRecordedOutcome = this.#hasRecordedOutcome && outcome === "open";
+    if (!keepsRecordedOutcome) this.#record(ending, outcome, encodedError);
+    this.#replay.order.forget(entry);
     this.#replay.open.delete(entry);
     this.changes?.end();
     this.trail.end();
@@ -254,16 +264,16 @@ export class Turn implements OpenCall {
   noteStored(savedMs: bigint, sequence: bigint): void {
     const [rank] = this.#position;
     if (rank === Rank.NEW) this.#position = [Rank.STORED, Number(savedMs), Number(sequence)];
-    this.#passChildren();
+    this.#claimChildren();
   }
 
   /** Makes later attempts replay the errors from before this call, which may be the handler's fallback for them. */
   bindEarlierErrors(): void {
-    this.#journal.bind(this.#started);
+    this.#journal.bind(this.#startEvent);
   }
 
   /** Claims the entries inside a replayed call. Its function does not run, so those calls will not come. */
-  #passChildren(): void {
+  #claimChildren(): void {
     this.#children = this.#journal.listChildren(this.entry);
     for (const child of this.#children) {
       this.#journal.claim(child);
@@ -276,20 +286,20 @@ export class Turn implements OpenCall {
     const { state, entry } = this;
     const about = { ...this.call.description, key: this.#key };
     state.context.throwIfEnded();
-    if (!this.#rebuilt) {
+    if (!this.#rebuiltError) {
       const why = `an earlier attempt caught an error of ${show(about)} and continued, and that error cannot be rebuilt`;
       throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
     }
 
     if (this.changes) await this.changes.load(entry.patches);
-    this.#passChildren();
+    this.#claimChildren();
     this.#replaysError = true;
     state.facts.noteFailure([entry, ...this.#children].map((each) => each.call));
-    this.#replay.replayed.add(entry);
+    this.#replay.replayedErrors.add(entry);
     const isOvercome = this.#replay.overcome.has(entry);
-    if (isOutdated(state.facts, entry, { isOvercome })) this.#replay.outdated.add(entry);
-    this.ownErrors.add(this.#rebuilt.error);
-    throw this.#rebuilt.error;
+    if (isOutdated(state.facts, entry, { isOvercome })) this.#replay.outdatedErrors.add(entry);
+    this.ownErrors.add(this.#rebuiltError.error);
+    throw this.#rebuiltError.error;
   }
 
   /** Returns the outcome for the journal. "open" keeps nothing, so the next attempt makes the call again. */
@@ -307,19 +317,19 @@ export class Turn implements OpenCall {
   }
 
   /** Ends the call's entry, and those inside it if it is replayed. A replayed error keeps its recorded outcome. */
-  #record(ending: Ending<unknown>, outcome: Outcome, encoded: string): void {
+  #record(ending: Ending<unknown>, outcome: Outcome, encodedError: string): void {
     const { entry, state } = this;
     if (!this.#replaysError) {
       entry.outcome = outcome;
-      entry.error = encoded;
+      entry.error = encodedError;
       entry.bound = false;
       entry.doubt = hasFailed(entry) && this.isInDoubt;
       entry.failed_token = hasFailed(entry) ? this.#journal.token : 0;
     }
-    entry.task = this.trail.task; // The task's previous call may have had no entry when this call started.
+    entry.task = this.trail.prerequisiteLabel; // The task's previous call may have had no entry when this call started.
     for (const child of this.#children) this.#journal.endChild(child, entry);
     const { owed } = entry;
-    this.#journal.end(entry, this.#started);
+    this.#journal.end(entry, this.#startEvent);
     // `end` has cleared `owed`. A stopped attempt takes other branches than the next one, so the call stays owed.
     if (state.hasStoppedEffects) entry.owed = owed;
     if ("error" in ending) this.#noteThrown(ending.error, outcome);
@@ -328,10 +338,10 @@ export class Turn implements OpenCall {
   /** Remembers which call has thrown `error`, for runs/endings.ts. An outdated error stops the attempt. */
   #noteThrown(error: unknown, outcome: Outcome): void {
     const { entry, state } = this;
-    if (outcome === "error") this.#absorbInnerErrors(error);
+    if (outcome === "error") this.#discardInnerErrors(error);
     const earlierCalls = this.#replay.thrown.get(error) ?? [];
     this.#replay.thrown.set(error, [...earlierCalls, entry]);
-    if (!this.#replay.outdated.has(entry)) return;
+    if (!this.#replay.outdatedErrors.has(entry)) return;
     // This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
     const why = `the next attempt continues after ${show(this.call.description)}`;
     state.stopEffects(why);
@@ -339,12 +349,12 @@ export class Turn implements OpenCall {
   }
 
   /** Discards the errors of nested calls that have ended this call's function, so that its next try repeats them. */
-  #absorbInnerErrors(error: unknown): void {
+  #discardInnerErrors(error: unknown): void {
     for (const inner of listCauses(error).flatMap((each) => this.#replay.thrown.get(each) ?? [])) {
-      // No further call has started inside this one after the error, so no fallback rests on it.
-      const isLast = inner.inside.includes(this.entry.call) && inner.ended > this.#lastInnerStart;
-      const isOfThisTry = inner.started > this.#started;
-      if (hasFailed(inner) && isLast && isOfThisTry) this.#journal.discardError(inner);
+      const isInsideThisTry = inner.inside.includes(this.entry.call) && inner.started > this.#startEvent;
+      // A call that has started after the error may be a fallback for it. The error must then be replayed.
+      const mayHaveFallback = this.#lastInnerStartEvent >= inner.ended;
+      if (hasFailed(inner) && isInsideThisTry && !mayHaveFallback) this.#journal.discardError(inner);
     }
   }
 }

@@ -35,12 +35,12 @@ interface CallingRun {
 export class Calls {
   readonly unawaited = new Set<Started>();
   readonly running = new Set<Started>();
-  #returned = false;
+  #hasHandlerReturned = false;
 
   constructor(private readonly attempt: CallingRun) {}
 
   /** True while a success would drop work: a call that nothing has awaited, or one of a wrapped function. */
-  get unfinished(): boolean {
+  get hasUnfinished(): boolean {
     return [...this.running].some((call) => {
       if (call.kind === "method") return this.unawaited.has(call);
       return call.kind !== "checkpoint";
@@ -52,8 +52,8 @@ export class Calls {
   }
 
   /** Notes that the handler has returned. Each running effect then counts as unawaited, even if it has a `then`. */
-  returned(): void {
-    this.#returned = true;
+  noteReturn(): void {
+    this.#hasHandlerReturned = true;
     for (const call of this.running) if (call.kind === "effect") this.unawaited.add(call);
   }
 
@@ -75,7 +75,7 @@ export class Calls {
 
     // Each call counts as unawaited until its `then` is called. `onUse` is set only now, to ignore the `then` above.
     this.unawaited.add(call);
-    const isEffectAfterReturn = this.#returned && kind === "effect";
+    const isEffectAfterReturn = this.#hasHandlerReturned && kind === "effect";
     if (!isEffectAfterReturn) watched.onUse = () => void this.unawaited.delete(call);
     return watched;
   }

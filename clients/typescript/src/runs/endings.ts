@@ -88,9 +88,9 @@ function releaseErrors(state: RunState, error: unknown, providers: ProviderError
   const { replay, path } = state;
   const { journal } = replay;
   if (!state.context.valid || state.approvals.requests.size) return false; // Tenure has stopped the attempt.
-  if (replay.outdated.size) {
+  if (replay.outdatedErrors.size) {
     // An operator has settled or retried these calls.
-    journal.release(replay.outdated, Owed.ARGUMENTS, path.withOtherArguments);
+    journal.release(replay.outdatedErrors, Owed.ARGUMENTS, path.withOtherArguments);
     return true;
   }
   const failures = classifyFailures(state, error, providers);
@@ -104,7 +104,7 @@ function releaseErrors(state: RunState, error: unknown, providers: ProviderError
 function isUncountedFailure(replay: Replay, failures: Failures, released: Entry[], defers: () => boolean): boolean {
   const followsUncounted = replay.journal.lastPage?.uncounted ?? false;
   if (followsUncounted && failures.hasNew) return false; // Calls that keep failing must use up the attempts.
-  const endsWithReplayedError = failures.ending.some((each) => replay.replayed.has(each));
+  const endsWithReplayedError = failures.ending.some((each) => replay.replayedErrors.has(each));
   if (released.length || endsWithReplayedError) return true;
   // A batch has retried some failed items, but has only replayed the errors of the others, which still need their try.
   const hasTriedAPart = failures.isOwnFailure && failures.caught.length > 0 && replay.hasRetried;
@@ -118,9 +118,9 @@ function classifyFailures(state: RunState, error: unknown, providers: ProviderEr
   const uncaught = listUncaught(replay, ending);
 
   // A collector is a call around a replayed error. If it fails, that counts as the handler's own failure.
-  const collectors = new Set([...replay.replayed].flatMap(enclosingCalls));
+  const collectors = new Set([...replay.replayedErrors].flatMap(enclosingCalls));
   const thrown = [...replay.thrown.values()].flat();
-  const hasNew = thrown.some((each) => !replay.replayed.has(each) && !collectors.has(each.call));
+  const hasNew = thrown.some((each) => !replay.replayedErrors.has(each) && !collectors.has(each.call));
   const passedOn = ending.filter((each) => !collectors.has(each.call));
   const isFromACall = passedOn.some((each) => uncaught.has(each));
   const isOwnFailure = !isFromACall && !state.facts.doubts.size && !isStop(state, error, ending, providers);
@@ -133,7 +133,7 @@ function classifyFailures(state: RunState, error: unknown, providers: ProviderEr
 function listCaught(state: RunState, ending: Entry[], uncaught: Set<Entry>, defers: () => boolean): Entry[] {
   const { replay } = state;
   const overcome = replay.journal.findOvercome();
-  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
+  const replayed = [...replay.replayedErrors].filter((each) => !uncaught.has(each));
   const caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
   if (!caught.length && state.context.message.retries && !defers()) {
     // In a batch whose items start with the same bare step, the next item's success looks like a successful retry.
@@ -169,7 +169,7 @@ function listAlike(replay: Replay, errors: Entry[], thrown: Entry[]): Entry[] {
 /** Releases the replayed errors inside effects that are now in doubt. Otherwise their next tries would fail alike. */
 function releaseInsideDoubts({ replay, facts }: RunState): void {
   const doubts = new Set([...facts.doubts.keys()].map(callId));
-  const inside = [...replay.replayed].filter((each) => enclosingCalls(each).some((id) => doubts.has(id)));
+  const inside = [...replay.replayedErrors].filter((each) => enclosingCalls(each).some((id) => doubts.has(id)));
   const errors = inside.filter((each) => hasFailed(each) && !replay.overcome.has(each));
   if (errors.length && !hasProgressed(replay)) replay.journal.release(errors, Owed.CALL);
 }

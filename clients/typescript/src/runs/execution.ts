@@ -78,8 +78,8 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
     await reportOutcome(report, outcome);
   } else if (state.approvals.requests.size) {
     await reportRequests(report, state, requests, { isUncounted });
-  } else if (state.handOver.before) {
-    await report.handedOver(`before ${state.handOver.before}`);
+  } else if (state.handOver.stoppedBefore) {
+    await report.handedOver(`before ${state.handOver.stoppedBefore}`);
   } else if (isUncounted) {
     await report.replayed("replayed the errors that an earlier attempt had caught");
   } else {
@@ -141,8 +141,8 @@ async function callHandler(
       warnIfPollingInStep(attempt, state, error);
       throw error;
     }
-    calls.returned();
-    await waitForCalls(attempt, () => !calls.unfinished);
+    calls.noteReturn();
+    await waitForCalls(attempt, () => !calls.hasUnfinished);
     checkUnawaited(attempt, calls);
     state.throwIfRejected();
     await checkSuccess(state);
@@ -166,7 +166,7 @@ async function callHandler(
 
 /** Warns if a handler defers after only replaying steps. It would get the same results and defer forever. */
 function warnIfPollingInStep({ message, log, label, providers }: Attempt, state: RunState, error: unknown): void {
-  if (!state.onlyReplayed || state.replay.replayed.size) return;
+  if (!state.hasOnlyReplayed || state.replay.replayedErrors.size) return;
   const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);
   if (!unwrap(error, providers).every(isPoll)) return;
   const problem = `${label} has only replayed steps, and is deferred again`;

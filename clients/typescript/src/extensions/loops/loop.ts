@@ -104,7 +104,7 @@ export class Loop {
         if (unstored) return unstored as RecordedTurn<T>;
         return [String(context.message.token), await ask()];
       };
-      const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
+      const call = { name: this.agent, description, decorated: true, callee: { fn: Loop }, work } as const;
 
       // Holds the occurrence if effects followed a lost response. Once a turn was asked again, no later one can be lost.
       const onMissing = async (lostMs: bigint): Promise<void> => {
@@ -126,7 +126,7 @@ export class Loop {
       };
       const recorded = await this.#tryTurn(performStep(state, step, key));
 
-      const isStored = state.steps.get(key)?.first !== undefined;
+      const isStored = state.storedSteps.has(key);
       if (!isStored) place.unstored.set(key, recorded);
       const [branch, response] = recorded;
       this.#turn += 1;

@@ -214,7 +214,13 @@ export class Numbering {
 
   #save(name: string | number, value: unknown): Promise<unknown> {
     const description = describeCall(this.agent, undefined, "start");
-    const call = { name: this.agent, description, decorated: true, maker: [Numbering], work: () => value } as const;
+    const call = {
+      name: this.agent,
+      description,
+      decorated: true,
+      callee: { fn: Numbering },
+      work: () => value,
+    } as const;
     return performStep(this.state, call, this.#keyOf(name));
   }
 

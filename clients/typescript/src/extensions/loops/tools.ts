@@ -68,7 +68,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     description: describeCall(name, input, undefined),
     shown: { input },
     decorated: true,
-    maker: [performTool],
+    callee: { fn: performTool },
   } as const;
 
   const tell = (error: unknown): Told => tellOrStop(state, key, name, error);
@@ -103,7 +103,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
 /** Throws if a call inside the tool was rejected, is in doubt or still runs. The tool's own effect may still run. */
 function throwIfStopped(state: RunState, toolKey: string, toolName: string): void {
   state.throwIfRejected(toolKey);
-  for (const [effectKey, { error, inside }] of state.doubts) {
+  for (const [effectKey, { error, inside }] of state.uncertainEffects) {
     const isInsideTool = inside.includes(callId(toolKey));
     if (!isInsideTool) continue;
     const enclosesCaller = state.scope.inside.includes(callId(effectKey));

@@ -68,7 +68,7 @@ export class Differences {
     // Code such as `state.items = [...state.items, item]` replaces a collection with an edited copy.
     const visit = this.snapshot.visits.get(old);
     const isNew = !this.snapshot.visits.has(value) && !this.#ids.has(value);
-    if (visit?.content && isNew && isCollection(value) && isSuccessor(visit, value)) {
+    if (visit?.content && isNew && isCollection(value) && canBeEditedInto(visit, value)) {
       return { op: "copy", key, id: this.#assignId(value), edits: this.list(visit, value) };
     }
     return { op: "set", key, old: markOf([old]), value: this.#encode(value) };
@@ -103,7 +103,7 @@ export class Differences {
 }
 
 /** Returns whether edits to a copy of the visited container can give `value`, with its keys in their order. */
-function isSuccessor({ container, content }: Visit, value: object): boolean {
+function canBeEditedInto({ container, content }: Visit, value: object): boolean {
   if (Object.getPrototypeOf(container) !== Object.getPrototypeOf(value)) return false;
   const { keys = [] } = readContent(value);
   if (!content?.keys) return true; // A sequence has no keys.

@@ -14,7 +14,7 @@ import { type Edit, type Key, markOf, type Value } from "./patches.js";
 export class Conflict extends Error {}
 
 /** What an edit may do if the present value differs from the one that it replaced when it was recorded. */
-export interface Liberty {
+export interface Permissions {
   append: boolean;
   overwrite: boolean;
 }
@@ -23,7 +23,7 @@ export class Plan {
   /** The sequences whose new items get other positions than they had. */
   readonly shifted: object[] = [];
   readonly #writes: (() => void)[] = [];
-  readonly #made = new Map<number, object>();
+  readonly #createdById = new Map<number, object>();
 
   /** `isShifted` tells the sequences in which the patch's positions are wrong. */
   constructor(
@@ -53,9 +53,11 @@ export class Plan {
   }
 
   /** Checks an edit and queues its write for `apply`. Throws `Conflict` if it does not fit. */
-  add(target: object, edit: Edit, liberty: Liberty): void {
+  add(target: object, edit: Edit, permissions: Permissions): void {
     if (Object.isFrozen(target)) throw new Conflict();
-    this.#writes.push(edit.op === "splice" ? this.#splice(target, edit, liberty) : this.#assign(target, edit, liberty));
+    this.#writes.push(
+      edit.op === "splice" ? this.#splice(target, edit, permissions) : this.#assign(target, edit, permissions),
+    );
   }
 
   apply(): void {
@@ -63,14 +65,14 @@ export class Plan {
   }
 
   /** Checks an edit of a sequence, and returns its write. Only an append can fit a sequence that has changed. */
-  #splice(target: object, edit: Extract<Edit, { op: "splice" }>, liberty: Liberty): () => void {
+  #splice(target: object, edit: Extract<Edit, { op: "splice" }>, permissions: Permissions): () => void {
     if (!isSequence(target)) throw new Conflict();
     const present = itemsOf(target);
     const isAppend = edit.at === edit.length;
     const isAsFound =
       present.length === edit.length && markOf(present.slice(edit.at, edit.at + edit.removed)) === edit.old;
     if (isAppend) {
-      if (!isAsFound && !liberty.append) throw new Conflict();
+      if (!isAsFound && !permissions.append) throw new Conflict();
     } else if (!isAsFound || this.isShifted(target)) {
       throw new Conflict();
     }
@@ -81,17 +83,17 @@ export class Plan {
   }
 
   /** Checks an edit of one key of an object or a map, and returns its write. */
-  #assign(target: object, edit: Exclude<Edit, { op: "splice" }>, liberty: Liberty): () => void {
+  #assign(target: object, edit: Exclude<Edit, { op: "splice" }>, permissions: Permissions): () => void {
     if (isSequence(target)) throw new Conflict();
     const { key } = edit;
     const present = readPart(target, key);
     if (edit.op === "copy") {
       const copy = copyOf(present);
-      this.#made.set(edit.id, copy);
-      for (const each of edit.edits) this.add(copy, each, liberty);
+      this.#createdById.set(edit.id, copy);
+      for (const each of edit.edits) this.add(copy, each, permissions);
       return () => put(target, key, copy);
     }
-    const mayDiffer = edit.op === "extend" ? liberty.append && typeof present === "string" : liberty.overwrite;
+    const mayDiffer = edit.op === "extend" ? permissions.append && typeof present === "string" : permissions.overwrite;
     if (!mayDiffer && markOf([present]) !== edit.old) throw new Conflict();
     if (edit.op === "delete") return () => remove(target, key);
     const value = edit.op === "extend" ? present + edit.text : this.#decode(edit.value);
@@ -105,14 +107,14 @@ export class Plan {
     if (value[0] === "path") return this.find(value.slice(1));
     const [kind, id, stored = []] = value;
     if (kind === "again") {
-      const earlier = this.#made.get(id);
+      const earlier = this.#createdById.get(id);
       if (!earlier) throw new Conflict();
       return earlier;
     }
     const made = createEmpty(kind);
     if (!made) throw new Conflict();
     // Registered before its parts are decoded, because they may refer back to it.
-    this.#made.set(id, made);
+    this.#createdById.set(id, made);
     const parts = stored.map((each) => this.#decode(each));
     if (isSequence(made)) fill(made, parts);
     else for (let at = 0; at < parts.length; at += 2) put(made, parts[at], parts[at + 1]);

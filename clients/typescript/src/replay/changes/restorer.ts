@@ -33,7 +33,7 @@ export interface ChangingCall extends Owner {
   readonly lineage: readonly ChangingCall[];
   readonly hasReturned: boolean;
   readonly isSaved: boolean;
-  notice(): void;
+  reportNotRestored(): void;
   giveUp(token: number, cause: string): Promise<void>;
 }
 
@@ -64,14 +64,14 @@ export class Restorer {
   readonly #backlogs = new Set<Backlog>();
   readonly #histories = new WeakMap<object, History>();
   /** Every patch up to this stamp is due. */
-  #due: Stamp = [0, 0];
+  #dueUpTo: Stamp = [0, 0];
   /** The replayed patch whose edits the enclosing calls are recording as theirs. */
   #applying: Patch | undefined;
 
   constructor(readonly token: number) {}
 
   /** Notes that this run uses the containers. Returns whether another run has one of them. */
-  claim(containers: object[]): boolean {
+  claimAndCheckShared(containers: object[]): boolean {
     let isShared = false;
     for (const container of containers) {
       const isOwn = claim(container, this.#run);
@@ -83,14 +83,14 @@ export class Restorer {
   /** Notes the edits of the present slice to the last container of `route`, and marks those that overlap. */
   noteEdits(call: ChangingCall, route: object[], edits: Edit[]): void {
     for (const each of route) this.#historyOf(each).stamps.add(String([this.token, this.slice]));
-    const inherited = this.#applying?.targets.some((target) => target.edits.some((each) => each.overlaps));
+    const replayedPatchOverlaps = this.#applying?.targets.some((target) => target.edits.some((each) => each.overlaps));
     for (const edit of edits) {
       // A replayed edit keeps the overlap of its patch, and is no new write.
-      const overlaps = this.#applying ? inherited : this.#noteWrite(call, route.at(-1) as object, edit.key);
+      const overlaps = this.#applying ? replayedPatchOverlaps : this.#noteWrite(call, route.at(-1) as object, edit.key);
       if (overlaps) edit.overlaps = true;
     }
     // A waiting patch may fit the state after this new write.
-    if (this.#backlogs.size && !this.#applying) queueMicrotask(() => this.#drain({ isEager: true }));
+    if (this.#backlogs.size && !this.#applying) queueMicrotask(() => this.#applyAllThatFit({ includesUndue: true }));
   }
 
   add(backlog: Backlog): void {
@@ -102,9 +102,9 @@ export class Restorer {
     for (const backlog of this.#backlogs) {
       if (!isChosen(backlog.call)) continue;
       const last = stampOf(backlog, -1);
-      if (compare(last, this.#due) > 0) this.#due = last;
+      if (compare(last, this.#dueUpTo) > 0) this.#dueUpTo = last;
     }
-    this.#drain({ isEager: isAheadOfWork });
+    this.#applyAllThatFit({ includesUndue: isAheadOfWork });
   }
 
   /** Gives the waiting patches of the chosen, returned calls their last chance. Returns those that still conflict. */
@@ -114,12 +114,12 @@ export class Restorer {
       const hasAppliedOne = listWaiting().some((each) => this.#applyNext(each, { isLastChance: true }));
       if (!hasAppliedOne) return listWaiting();
       // Other patches may now fit in the ordinary way.
-      this.#drain({ isEager: false });
+      this.#applyAllThatFit({ includesUndue: false });
     }
   }
 
   /** Drops a call's first remaining patch, which is applied or given up. */
-  skip(backlog: Backlog): void {
+  dropFirstPatch(backlog: Backlog): void {
     backlog.patches.shift();
     if (!backlog.patches.length) this.#backlogs.delete(backlog);
   }
@@ -133,9 +133,9 @@ export class Restorer {
   }
 
   /** Applies patches until none fits. It starts over after each, because one patch can make an earlier one fit. */
-  #drain({ isEager }: { isEager: boolean }): void {
+  #applyAllThatFit({ includesUndue }: { includesUndue: boolean }): void {
     const advance = (each: Backlog): boolean => {
-      if (!isEager && !this.#isDue(each)) return false;
+      if (!includesUndue && !this.#isDue(each)) return false;
       return this.#applyNext(each, { isLastChance: false });
     };
     let hasAdvanced = true;
@@ -147,7 +147,7 @@ export class Restorer {
   }
 
   #isDue(backlog: Backlog): boolean {
-    return compare(stampOf(backlog), this.#due) <= 0;
+    return compare(stampOf(backlog), this.#dueUpTo) <= 0;
   }
 
   /** Applies a call's first remaining patch. Returns false if it has a conflict. */
@@ -165,9 +165,9 @@ export class Restorer {
         const route = plan.follow(path);
         const isApplied = route.some((each) => this.#historyOf(each).stamps.has(stamp));
         if (isApplied) continue;
-        const isShared = this.claim(route);
+        const isShared = this.claimAndCheckShared(route);
         if (isShared) {
-          call.notice();
+          call.reportNotRestored();
           continue;
         }
         const target = plan.find(path);
@@ -192,7 +192,7 @@ export class Restorer {
     this.#applying = undefined;
     for (const each of touched) this.#historyOf(each).stamps.add(stamp);
     for (const each of plan.shifted) this.#historyOf(each).shiftedToken = token;
-    this.skip(backlog);
+    this.dropFirstPatch(backlog);
     return true;
   }
 

@@ -49,9 +49,11 @@ export function newEntry(label: string, group: string) {
     number: 0,
     /** As in `Placement`. */
     inside: "",
-    /** These three are as in `Trail`. */
+    /** The label of its predecessor: the call whose outcome it followed (trails.ts). */
     after: "",
+    /** The label of its prerequisite: the call that its task had started last, or else the enclosing call. */
     task: "",
+    /** A digest of the line of code that made the call. */
     site: "",
     /** Set if the call followed a plain `await`: how long another call had been running by then, and at least 1. */
     late_ms: 0,

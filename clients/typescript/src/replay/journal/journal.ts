@@ -37,7 +37,7 @@ export class Journal {
   /** The unclaimed entries: by group, by group and predecessor, by group and number, and by each enclosing call. */
   readonly #unclaimed = new Map<string, Set<Entry>>();
   /** The groups of steps whose arguments do not say which item they are for. */
-  readonly #shared = new Set<string>();
+  readonly #sharedByItems = new Set<string>();
   readonly #unbound = new Set<Entry>();
   readonly #unsaved = new Set<Entry>();
   #unsavedEffects: Record<string, number> = {};
@@ -64,7 +64,7 @@ export class Journal {
     this.#dropUnboundTries();
     for (const entry of this.entries.values()) {
       if (hasFailed(entry) && !entry.bound) markForRetry(entry);
-      if (entry.bare || entry.number > 0) this.#shared.add(entry.group);
+      if (entry.bare || entry.number > 0) this.#sharedByItems.add(entry.group);
       this.recorded.set(entry, { ...entry });
       this.#unsaved.add(entry);
     }
@@ -90,18 +90,19 @@ export class Journal {
   }
 
   /**
-   * Binds each recorded error that an effect in `happened` has followed. `writer` is the token of the last page's run.
+   * Binds each recorded error that an effect in `happened` has followed. `writerToken` is the token of the last page's run.
    * That run saved the page before its last effect, and so could not know whether the effect would happen.
    */
-  #bindRecorded(pages: Page[], writer: number, happened: Map<string, number>): void {
+  #bindRecorded(pages: Page[], writerToken: number, happened: Map<string, number>): void {
     // The last effect is enough, unless the error is that effect's own doubt. Then the effect before it decides.
-    const latest = listReachedEffects(pages, writer, happened).slice(-2);
+    const latest = listReachedEffects(pages, writerToken, happened).slice(-2);
     for (const entry of [...this.entries.values()].filter(hasFailed)) {
-      if (entry.request) {
-        entry.bound = false; // An error response is not stored.
-      } else if ((happened.get(entry.call) ?? 0) > writer && !entry.doubt) {
-        entry.bound = false; // A worker that keeps no journal has tried it again.
-      } else if (entry.token === writer) {
+      const lastTryToken = happened.get(entry.call) ?? 0;
+      const wasRetriedWithoutJournal = lastTryToken > writerToken && !entry.doubt;
+      // A model request's error is not stored, and the error of a call that an older worker has retried is obsolete.
+      if (entry.request || wasRetriedWithoutJournal) {
+        entry.bound = false;
+      } else if (entry.token === writerToken) {
         const others = entry.doubt ? latest.filter(({ call }) => call !== entry.call) : latest;
         entry.bound ||= others.some(({ at }) => at > entry.ended);
       }
@@ -129,63 +130,82 @@ export class Journal {
   /** Returns, in order, the recorded calls that an unchanged handler makes without any new outcome. */
   listExpected(): Entry[] {
     // New work is itself expected, but its outcome is unknown, and so is every call that follows it.
-    const behindNewWork = new Set<string>();
+    const withUnknownOutcome = new Set<string>();
     const unexpected = new Set<string>();
     for (const entry of inOrder(this.recorded.keys(), "started")) {
-      if (behindNewWork.has(entry.after) || unexpected.has(entry.task)) unexpected.add(entry.label);
-      if (isNewWork(entry) || unexpected.has(entry.label)) behindNewWork.add(entry.label);
+      const mayNotStart = withUnknownOutcome.has(entry.after) || unexpected.has(entry.task);
+      if (mayNotStart) unexpected.add(entry.label);
+      if (mayNotStart || isNewWork(entry)) withUnknownOutcome.add(entry.label);
     }
     return [...this.recorded.keys()].filter((each) => !unexpected.has(each.label));
   }
 
   /** Returns the first unclaimed entry that was called at this place. */
   find(group: string, trail: Trail): Entry | undefined {
-    const entries = this.#listUnclaimed(byPlace(group, trail.after));
+    const entries = this.#listUnclaimed(byPlace(group, trail.predecessorLabel));
     // Prefer the same line of code: a skipped try of a retry loop has the same predecessor as the call after the loop.
-    for (const entry of entries) if (entry.task === trail.task && entry.site === trail.site) return entry;
-    for (const entry of entries) if (entry.task === trail.task && this.#mayClaim(entry, trail)) return entry;
+    for (const entry of entries) if (entry.task === trail.prerequisiteLabel && entry.site === trail.site) return entry;
+    for (const entry of entries)
+      if (entry.task === trail.prerequisiteLabel && this.#mayClaim(entry, trail)) return entry;
     // Last, accept the entry of another task, because the work list may have shrunk. That goes by the order of the
     // calls, which is reliable only if no plain `await` has delayed them.
     if (trail.isLate) return undefined;
     return [...entries].find((each) => !each.late_ms && this.#mayClaim(each, trail));
   }
 
-  /** Returns the entry of a call whose task has gained calls since, or has waited for another task than before. */
+  /** Returns an entry that followed an earlier call of this task, as when a deploy has inserted a call in between. */
   findNearby(group: string, trail: Trail): Entry | undefined {
     if (!this.#listUnclaimed(group).size) return undefined;
     for (const earlier of trail.walkBack()) {
-      for (const entry of this.#listUnclaimed(byPlace(group, earlier.after))) {
+      for (const entry of this.#listUnclaimed(byPlace(group, earlier.predecessorLabel))) {
         if (this.#mayClaim(entry, trail)) return entry;
       }
     }
-    return [...this.#listUnclaimed(group)].find((each) => each.task === trail.task && this.#mayClaim(each, trail));
+    // The task may have waited for another task than before, such as at a semaphore.
+    return [...this.#listUnclaimed(group)].find(
+      (each) => each.task === trail.prerequisiteLabel && this.#mayClaim(each, trail),
+    );
   }
 
   /** Returns whether a call may take the entry. An entry that is reserved for an item needs the same line of code. */
   #mayClaim(entry: Entry, trail: Trail): boolean {
-    return entry.site === trail.site || !this.#isOwedToAnItem(entry, trail);
+    return entry.site === trail.site || !this.#isReservedForLaterItem(entry, trail);
   }
 
   /** Returns the most likely entry for a call whose place has changed, with the code or with the work list. */
   guess(group: string, trail: Trail): Entry | undefined {
-    // The same line now follows another line than recorded, as the next item does when a fallback is no longer needed.
-    const startsItem = (each: Entry) =>
-      each.site === trail.site && this.entries.get(each.after)?.site !== trail.before?.site;
-    // In a pool of tasks, this task takes the next item while the recorded task tries its failed call again.
-    const isTakenOver = (each: Entry) => !trail.isRetry && this.entries.get(each.after)?.token === this.token;
-    const isFree = (each: Entry) => !this.#isOwedToAnItem(each, trail) || startsItem(each) || isTakenOver(each);
-    return this.findNearby(group, trail) ?? [...this.#listUnclaimed(group)].find(isFree);
+    const nearby = this.findNearby(group, trail);
+    if (nearby) return nearby;
+    for (const entry of this.#listUnclaimed(group)) {
+      if (!this.#isReservedForLaterItem(entry, trail)) return entry;
+      if (this.#hasComeToItem(entry, trail)) return entry;
+    }
+    return undefined;
+  }
+
+  /** Returns whether the call seems to be for the later item of the work list for which `entry` is reserved. */
+  #hasComeToItem(entry: Entry, trail: Trail): boolean {
+    const recordedPredecessor = this.entries.get(entry.after);
+    // For example, the item used to follow the previous item's fallback, which is no longer needed.
+    const isSameLine = entry.site === trail.site;
+    const followsOtherLine = recordedPredecessor?.site !== trail.predecessor?.site;
+    if (isSameLine && followsOtherLine) return true;
+
+    // In a pool of tasks, another task takes the item while the recorded task is busy with a retry.
+    const isPredecessorReached = recordedPredecessor?.token === this.token;
+    return isPredecessorReached && !trail.isRetry;
   }
 
   /**
    * Returns whether the entry is reserved for a later item of the work list. An item that is tried again may make new
    * calls of a step that all items share, and those must not get the later items' results.
    */
-  #isOwedToAnItem(entry: Entry, trail: Trail): boolean {
-    // This is the released call itself, at its recorded place.
-    if (entry.outcome === "retry" && entry.after === trail.after) return false;
+  #isReservedForLaterItem(entry: Entry, trail: Trail): boolean {
+    const isRetriedCallItself = entry.outcome === "retry" && entry.after === trail.predecessorLabel;
+    if (isRetriedCallItself) return false;
+    // A task that retries must also leave alone the calls of other tasks, which only ran beside its error.
     const owedMin = trail.isRetry ? Owed.BESIDE : Owed.CALL;
-    return this.#shared.has(entry.group) && entry.owed >= owedMin;
+    return this.#sharedByItems.has(entry.group) && entry.owed >= owedMin;
   }
 
   /** Takes a recorded entry for a call of this attempt, so that no other call finds it. */
@@ -211,18 +231,22 @@ export class Journal {
     return children.filter((each) => compare(each, parent, "ended") < 0);
   }
 
-  /** Returns whether a step before this call has got the result of another identical step than it had when recorded. */
-  followsOtherStep(entry: Entry, trail: Trail): boolean {
-    // Walk back along both chains of calls: `then` in the recorded attempt, and `now` in this one.
-    let then = this.recorded.get(entry);
-    for (const { entry: now } of trail.walkBack()) {
-      if (!then || then.group !== now?.group) return false;
-      if (then.number !== now.number && then.outcome === "result") return true;
-      // The first call inside another one has that call's label after ">".
-      const before = this.entries.get(then.after.replace(">", ""));
-      then = before && this.recorded.get(before);
+  /** Returns whether a step that has led to this call has swapped results with an identical step since the recording. */
+  followsSwappedStep(entry: Entry, trail: Trail): boolean {
+    // Walk back along the recorded calls and this attempt's calls together, for as long as they are identical.
+    let recorded = this.recorded.get(entry);
+    for (const { entry: present } of trail.walkBack()) {
+      if (!recorded || recorded.group !== present?.group) return false;
+      if (recorded.number !== present.number && recorded.outcome === "result") return true;
+      recorded = this.#findRecordedPredecessor(recorded);
     }
     return false;
+  }
+
+  #findRecordedPredecessor({ after }: Readonly<Entry>): Readonly<Entry> | undefined {
+    // The first call inside another one has that call's label after ">".
+    const predecessor = this.entries.get(after.replace(">", ""));
+    return predecessor && this.recorded.get(predecessor);
   }
 
   add(group: string): Entry {
@@ -233,8 +257,8 @@ export class Journal {
 
   /** Records where a call starts, and returns the count of events. A recorded outcome keeps its order until `end`. */
   start(entry: Entry, trail: Trail): number {
-    entry.after = trail.after;
-    entry.task = trail.task;
+    entry.after = trail.predecessorLabel;
+    entry.task = trail.prerequisiteLabel;
     entry.site = trail.site;
     if (!isNewWork(entry)) return ++this.events;
     // New work may be saved before it has an outcome. `end` gives it a provisional order, and queues it for saving.
@@ -243,7 +267,7 @@ export class Journal {
     return entry.started;
   }
 
-  /** Records that the handler gets the entry's outcome now. */
+  /** Records that the handler gets the entry's outcome now. `started` is what `start` has returned, if known. */
   end(entry: Entry, started = 0): void {
     entry.token = this.token;
     entry.ended = ++this.events;

@@ -30,9 +30,10 @@ export class Trail {
   readonly isLate: boolean;
   /** True if the call, or one that has led to it, failed in an earlier attempt. */
   isRetry: boolean;
-  /** The call whose outcome the task got last. */
-  readonly before: Trail | undefined;
-  readonly #previous: Trail | undefined;
+  /** The call whose outcome this call follows. In `await a(); b(); c()`, that is `a` for both `b` and `c`. */
+  readonly predecessor: Trail | undefined;
+  /** The call that the same task started last, even if it still runs. In that example, it is `b` for `c`. */
+  readonly #lastStartedInTask: Trail | undefined;
   readonly #moment = moment ?? openMoment(undefined);
   #hasEnded = false;
 
@@ -45,26 +46,30 @@ export class Trail {
   ) {
     const inScope = (trail: Trail | undefined) => (trail?.scope === scope ? trail : undefined);
     const cause = inScope(this.#moment.cause);
-    const previous = inScope(lastStarted.getStore());
-    this.#previous = previous;
-    // A previous call that still runs was started beside this one, so both follow the same outcome.
-    if (cause) this.before = cause;
-    else if (previous) this.before = previous.#hasEnded ? previous : previous.before;
-    const startsWithPrevious = previous !== undefined && previous.#moment === this.#moment;
-    this.isLate = !cause && !startsWithPrevious;
-    this.isRetry = (this.before ?? parent)?.isRetry ?? false;
+    const last = inScope(lastStarted.getStore());
+    this.#lastStartedInTask = last;
+    this.predecessor = cause ?? last?.latestEnded;
+    const startsTogetherWithLast = last !== undefined && last.#moment === this.#moment;
+    this.isLate = !cause && !startsTogetherWithLast;
+    this.isRetry = (this.predecessor ?? parent)?.isRetry ?? false;
     lastStarted.enterWith(this);
   }
 
-  /** The label of the call before this one, or ">" and that of the enclosing call. */
-  get after(): string {
-    if (this.before?.entry) return this.before.entry.label;
+  /** This call once it has ended. Until then, a new call runs beside it, and shares its predecessor. */
+  private get latestEnded(): Trail | undefined {
+    return this.#hasEnded ? this : this.predecessor;
+  }
+
+  /** The value for `Entry.after`. The first call inside another call has ">" and the label of that enclosing call. */
+  get predecessorLabel(): string {
+    if (this.predecessor?.entry) return this.predecessor.entry.label;
     return this.parent ? `>${this.parent.entry?.label}` : "";
   }
 
-  /** The label of the call that the caller's context started last. This call never starts without that one. */
-  get task(): string {
-    return (this.#previous ?? this.parent)?.entry?.label ?? "";
+  /** The value for `Entry.task`: the label of the call that always starts before this one, or "". */
+  get prerequisiteLabel(): string {
+    const prerequisite = this.#lastStartedInTask ?? this.parent;
+    return prerequisite?.entry?.label ?? "";
   }
 
   /** Yields this call, and those that have led to it. */
@@ -72,7 +77,7 @@ export class Trail {
     let each: Trail | undefined = this;
     for (let count = 0; each && count < LOOK_BACK_MAX; count++) {
       yield each;
-      each = each.before ?? each.parent;
+      each = each.predecessor ?? each.parent;
     }
   }
 

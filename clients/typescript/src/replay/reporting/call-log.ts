@@ -114,9 +114,9 @@ export class CallLog {
   readonly #unsent = new Map<Entry, number>();
   /** The innermost call that has thrown each error. Of thrown values that are no objects, only the last is kept. */
   readonly #thrown = new WeakMap<object, Entry>();
-  #primitive: { value?: unknown } = {};
+  #lastPrimitiveBox: { value?: unknown } = {};
   #unsentBytes = 0;
-  #unanswered = 0;
+  #pendingRequests = 0;
   #count = 0;
   #fatal: Entry | undefined;
   #timer: NodeJS.Timeout | undefined;
@@ -223,7 +223,7 @@ export class CallLog {
   }
 
   #sendUnlessBusy(): void {
-    if (this.#unanswered) this.#timer?.refresh();
+    if (this.#pendingRequests) this.#timer?.refresh();
     else this.#send();
   }
 
@@ -238,9 +238,9 @@ export class CallLog {
 
   /** Remembers for `blame` that this call has thrown `error`, unless a call inside it did so first. */
   noteError(entry: Entry, error: unknown): void {
-    const isNewPrimitive = Object(error) !== error && this.#primitive.value !== error;
-    if (isNewPrimitive) this.#primitive = { value: error };
-    const isFromInnerCall = this.#thrower(error)?.isInside(entry);
+    const isNewPrimitive = Object(error) !== error && this.#lastPrimitiveBox.value !== error;
+    if (isNewPrimitive) this.#lastPrimitiveBox = { value: error };
+    const isFromInnerCall = this.#findThrower(error)?.isInside(entry);
     if (!isFromInnerCall) this.#thrown.set(this.#keyOf(error), entry);
   }
 
@@ -288,18 +288,18 @@ export class CallLog {
 
   /** Returns an error's key in `#thrown`. A WeakMap needs an object, so a box stands for the last thrown primitive. */
   #keyOf(error: unknown): object {
-    const isLastPrimitive = Object(error) !== error && this.#primitive.value === error;
-    return isLastPrimitive ? this.#primitive : Object(error);
+    const isLastPrimitive = Object(error) !== error && this.#lastPrimitiveBox.value === error;
+    return isLastPrimitive ? this.#lastPrimitiveBox : Object(error);
   }
 
-  #thrower(error: unknown): Entry | undefined {
+  #findThrower(error: unknown): Entry | undefined {
     return this.#thrown.get(this.#keyOf(error));
   }
 
   #findInnermostThrower(error: unknown): Entry | undefined {
     let found: Entry | undefined;
     for (const cause of listCauses(error)) {
-      const entry = this.#thrower(cause);
+      const entry = this.#findThrower(cause);
       if (!entry) continue;
       if (!found || entry.isInside(found)) found = entry;
     }
@@ -332,11 +332,11 @@ export class CallLog {
         if (!isUnanswered) return;
         for (const entry of batch) this.publish(entry);
       };
-      this.#unanswered++;
+      this.#pendingRequests++;
       void session
         .call("reportCalls", { runId: message.runId, token: message.token, calls })
         .catch(requeueIfUnanswered)
-        .then(() => this.#unanswered--);
+        .then(() => this.#pendingRequests--);
     }
   }
 

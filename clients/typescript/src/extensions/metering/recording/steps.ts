@@ -220,6 +220,13 @@ export class RequestStep {
 
   /** Returns a call that stores any result but an empty one. */
   #call<T>(work: () => T | Promise<T>, detail = this.#detail): Call<T> {
-    return { name: NAME, description: { name: NAME, detail }, decorated: true, maker: [NAME], work, keeps: Boolean };
+    return {
+      name: NAME,
+      description: { name: NAME, detail },
+      decorated: true,
+      callee: { fn: NAME },
+      work,
+      keeps: Boolean,
+    };
   }
 }

@@ -15,7 +15,9 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
   async function* record(): AsyncGenerator<Uint8Array> {
     while (!tape.isOver) {
       // The cost arrives with the last chunk.
-      const { done, value } = await step.run.account.saving(step.key, () => path.during(step.key, () => source.read()));
+      const { done, value } = await step.run.account.saving(step.key, () =>
+        path.whileOpen(step.key, () => source.read()),
+      );
       if (!isRecording) return; // The caller has cancelled the stream during the read.
       if (done) {
         tape.reader.end();
