@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from itertools import islice
 
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
@@ -11,10 +12,12 @@ from sidecar.core import commands
 from sidecar.core.coordination.records import ProgressKey, Record, RecordState
 from sidecar.core.coordination.steps import LOST_NAMES_MAX, StoredStep
 from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import run_not_found
 from sidecar.core.kernel import field_bounds
 from sidecar.core.machine import Machine
 from sidecar.services.calls import fields as check
+from sidecar.services.calls import read_ahead
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
@@ -49,23 +52,38 @@ class Steps(Resource):
     def get_step(self, request: job_pb2.GetStepRequest, caller: Caller, answer: Answer) -> None:
         run_id = check.run_id(request.run_id)
         key = check.key(request.key)
+        page_start = check.number(request.page_start, "page_start", 0, field_bounds.COUNT_MAX)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             run = self._machine.run(run_id)
             if run is None or run.tenant != caller.tenant:
                 raise error_from_rejection(run_not_found(run_id))
-            step = self._machine.steps_of(run).get(key) or self._machine.journal_of(run).get(key)
-            if step is not None:
-                return job_pb2.GetStepResponse(
-                    result=step.result, saved_ms=step.ended_ms, position=step.position, read=info
-                )
-            # Below feature level 3, clients store a step as a dedup record whose key is the step's key.
-            record = self._machine.record(run.tenant, key)
-            if record is not None and record.state is RecordState.COMPLETED and not record.error:
-                return job_pb2.GetStepResponse(result=record.result, saved_ms=record.ended_ms, read=info)
-            return job_pb2.GetStepResponse(read=info)
+            response = self._find_step(run, key)
+            response.read.CopyFrom(info)
+            if request.HasField("page_start"):
+                steps = self._machine.steps_of(run)
+                following = islice(steps.values(), page_start, page_start + read_ahead.ITEMS_MAX)
+                items = (_page_item(each, key) for each in following)
+                response.page.extend(read_ahead.fill(items, response.ByteSize()))
+                response.step_count = len(steps)
+            return response
 
         self._read(request, caller, answer, produce)
+
+    def _find_step(self, run: Run, key: str) -> job_pb2.GetStepResponse:
+        step = self._machine.steps_of(run).get(key) or self._machine.journal_of(run).get(key)
+        if step is not None:
+            return job_pb2.GetStepResponse(result=step.result, saved_ms=step.ended_ms, position=step.position)
+        # Below feature level 3, clients store a step as a dedup record whose key is the step's key.
+        record = self._machine.record(run.tenant, key)
+        if record is not None and record.state is RecordState.COMPLETED and not record.error:
+            return job_pb2.GetStepResponse(result=record.result, saved_ms=record.ended_ms)
+        return job_pb2.GetStepResponse()
+
+
+def _page_item(step: StoredStep, requested_key: str) -> job_pb2.SavedStep:
+    result = None if step.key == requested_key else step.result
+    return job_pb2.SavedStep(key=step.key, result=result, saved_ms=step.ended_ms, position=step.position)
 
 
 def count_progress(machine: Machine, row: Occurrence) -> job_pb2.Progress | None:

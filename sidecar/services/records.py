@@ -15,6 +15,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun, RecordShared, Rejected
 from sidecar.proposer import AsyncProposer, Failed, Outcome
 from sidecar.services.calls import fields as check
+from sidecar.services.calls import read_ahead
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, undoable
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem, rejection, session_gone
@@ -134,13 +135,22 @@ class Records(Resource):
 
     def get_record(self, request: dedup_pb2.GetRecordRequest, caller: Caller, answer: Answer) -> None:
         key = check.key(request.key)
+        check.number(len(request.page_keys), "page_keys", 0, read_ahead.ITEMS_MAX)
+        page_keys = [check.text(each, "page_keys", field_bounds.KEY_BYTES_MAX) for each in request.page_keys]
+
+        def page_item(page_key: str) -> dedup_pb2.Record:
+            row = self._machine.record(caller.tenant, page_key)
+            if row is None or page_key == key:
+                return dedup_pb2.Record(key=page_key)
+            return _record_message(row)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             row = self._machine.record(caller.tenant, key)
             if row is None:
                 message = "there is no record of this key"
                 raise rejection(Reason.RECORD_NOT_FOUND, message, key=key)
-            return dedup_pb2.GetRecordResponse(record=_record_message(row), read=info)
+            page = read_ahead.fill(map(page_item, page_keys), len(row.result))
+            return dedup_pb2.GetRecordResponse(record=_record_message(row), read=info, page=page)
 
         self._read(request, caller, answer, produce)
 

@@ -103,6 +103,7 @@ class Feature(IntEnum):
     RETRIED_SUCCESSES = 5
     KEY_WORDS = 5
     PAST_DOUBTS = 5
+    READ_AHEAD = 5
     RESTORE_ANSWERS = 5
     REVIEW_ALERTS = 5
     TRUSTED_PATTERNS = 5

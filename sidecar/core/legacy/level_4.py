@@ -20,6 +20,7 @@ Features that level 4 lacks
   * OWN_DEADLINES: an occurrence that starts after a wait for the previous run's report keeps the deadline of that wait,
     so a deferral may miss or skip it. That stays so for these occurrences after the upgrade.
   * PAST_DOUBTS: a settled doubt leaves no trace once its effect is tried again. Timelines omit the answer.
+  * READ_AHEAD: an operator can forget a completed effect during a replay, so clients begin each record again.
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
     success only on nodes that have loaded a snapshot since.
   * RESTORE_ANSWERS: no answer covers the remaining effects of a restored occurrence, and an effect that was running

@@ -144,7 +144,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.OCCURRENCES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of occurrences is reached. History expires by age; shorten the history of some jobs.", retry_ms=5_000),
     Reason.RUN_NOT_FOUND: _row(Code.NOT_FOUND, "The run never existed, or was ended by a timeout, a switch, the loss of its session or an earlier report. Discard the work."),
     Reason.RUN_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token does not match the run, or the run belongs to another session. Discard the work."),
-    Reason.RUN_ACTIVE: _row(Code.FAILED_PRECONDITION, "The run is still running, so its cost cannot be corrected yet, and its effects cannot get a missing result. Wait for its end, or interrupt it."),
+    Reason.RUN_ACTIVE: _row(Code.FAILED_PRECONDITION, "The run is still running, so its cost cannot be corrected yet, and its effects cannot get a missing result. Nor can those that it replays be forgotten. Wait for its end, or interrupt it."),
     Reason.RUN_INTERRUPTED: _row(Code.FAILED_PRECONDITION, "The run was asked to stop, so only a report that ends it is accepted."),
     Reason.SWITCHED_OFF: _row(Code.FAILED_PRECONDITION, "An active switch forbids the request; the facts give the switch, who set it, when and why. Work that is already running can still report its outcome.", retry_ms=5_000),
     Reason.SWITCH_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such switch, or it ended long ago and is no longer kept."),

@@ -14,6 +14,7 @@ Rules
     such an occurrence (starts.py).
   * If an operator adds the missing result of an effect, the effects after it may change, so later attempts must reach
     them. That is rejected during a run, which may have received the old answer.
+  * A run reads the completed effects of its recorded path ahead of their calls. They cannot be forgotten until it ends.
   * An interrupted run can still store a step, because the result has already been paid for.
   * After a restore, an effect may have happened although the backup does not record it as done. Such an effect is put
     in doubt when a run begins it (restored.py).
@@ -130,6 +131,9 @@ class Progress(Part):
         before = self._records.find(command.tenant, command.key)
         if before is not None and before.effect is not None and self._adds_result(command, before):
             return self._add_result(command, before, before.effect.occurrence)
+        if command.resolution is Resolution.FORGET and (run := self._find_replaying_run(before)):
+            message = f"run {run} may already have read the result for its replay: forget it when that run has ended"
+            return reject(Reason.RUN_ACTIVE, message, run=run)
         resolved = self._records.resolve(command)
         if isinstance(resolved, Rejected) or before is None or before.effect is None:
             return resolved
@@ -142,6 +146,17 @@ class Progress(Part):
             self._note_answer(command, before.effect)
         self.on_settled(before, command.actor, command.reason)
         return Done(revision=self._context.revision)
+
+    def _find_replaying_run(self, record: Record | None) -> str:
+        """Return the id of an active run that may replay the record without asking again, or "" if there is none."""
+        if record is None or record.effect is None or not self._context.has(Feature.READ_AHEAD):
+            return ""
+        if record.state is not RecordState.COMPLETED or not record.effect.placement.decorated:
+            return ""
+        for row in self._occurrences.sharing_progress(record.effect.occurrence):
+            if row.state is OccurrenceState.RUNNING and row.run != record.effect.run:
+                return row.run
+        return ""
 
     def _note_answer(self, command: ResolveRecord, effect: Effect) -> None:
         """Add the answer to the timeline, because the next attempt can overwrite the effect's record."""

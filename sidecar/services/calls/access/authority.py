@@ -131,7 +131,7 @@ UNRESTRICTED: Mapping[str, str] = {
         GetLease: name
         ListLeases: prefix
         ObserveLease: name
-        GetRecord: key
+        GetRecord: key page_keys
         ListRecords: prefix state
         GetJob: name
         ListJobs: prefix
@@ -145,7 +145,7 @@ UNRESTRICTED: Mapping[str, str] = {
         GetOccurrence: job due_wall_ms sequence key wait_ms
         GetRun: run_id
         ListRuns: job
-        GetStep: run_id key
+        GetStep: run_id key page_start
         GetSwitch: switch_id
         ListSwitches: include_ended
         ListApprovals: job approval_id

@@ -114,7 +114,9 @@ class _ResolutionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Resolution
     RESOLUTION_RETRY: _Resolution.ValueType  # 3
     """Allows a retry. The next BeginRecord starts a new attempt."""
     RESOLUTION_FORGET: _Resolution.ValueType  # 4
-    """Removes the record. The next BeginRecord starts again at attempt 1."""
+    """Removes the record. The next BeginRecord starts again at attempt 1. From feature level 5, this fails with
+    RUN_ACTIVE for a completed effect with `Placement.decorated` while a later run of its occurrence is active.
+    """
 
 class Resolution(_Resolution, metaclass=_ResolutionEnumTypeWrapper): ...
 
@@ -124,7 +126,9 @@ RESOLUTION_FAILED: Resolution.ValueType  # 2
 RESOLUTION_RETRY: Resolution.ValueType  # 3
 """Allows a retry. The next BeginRecord starts a new attempt."""
 RESOLUTION_FORGET: Resolution.ValueType  # 4
-"""Removes the record. The next BeginRecord starts again at attempt 1."""
+"""Removes the record. The next BeginRecord starts again at attempt 1. From feature level 5, this fails with
+RUN_ACTIVE for a completed effect with `Placement.decorated` while a later run of its occurrence is active.
+"""
 Global___Resolution: _TypeAlias = Resolution  # noqa: Y015
 
 @_typing.final
@@ -681,19 +685,25 @@ class GetRecordRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    PAGE_KEYS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     consistency: _lease_pb2.Consistency.ValueType
+    @_builtins.property
+    def page_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The keys of at most 256 further records to return. Sidecars before 0.5.0 reject this field."""
+
     def __init__(
         self,
         *,
         tenant: _builtins.str = ...,
         key: _builtins.str = ...,
         consistency: _lease_pb2.Consistency.ValueType = ...,
+        page_keys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "key", b"key", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "key", b"key", "page_keys", b"page_keys", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -705,19 +715,27 @@ class GetRecordResponse(_message.Message):
 
     RECORD_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def record(self) -> Global___Record: ...
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...
+    @_builtins.property
+    def page(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
+        """One record for each of the first `page_keys`. The page ends once the response has 256 KiB, so it is empty beside a
+        large `record`. A record has only its key if it does not exist, or is the requested one.
+        """
+
     def __init__(
         self,
         *,
         record: Global___Record | None = ...,
         read: _lease_pb2.ReadInfo | None = ...,
+        page: _abc.Iterable[Global___Record] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read", "record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["read", b"read", "record", b"record"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page", b"page", "read", b"read", "record", b"record"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3567,10 +3567,15 @@ class GetStepRequest(_message.Message):
     RUN_ID_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    PAGE_START_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     run_id: _builtins.str
     key: _builtins.str
     consistency: _lease_pb2.Consistency.ValueType
+    page_start: _builtins.int
+    """Also return a page of the occurrence's steps, oldest first, after skipping this many. Set this field only if
+    `Run.feature_level` is at least 5.
+    """
     def __init__(
         self,
         *,
@@ -3578,14 +3583,50 @@ class GetStepRequest(_message.Message):
         run_id: _builtins.str = ...,
         key: _builtins.str = ...,
         consistency: _lease_pb2.Consistency.ValueType = ...,
+        page_start: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_page_start", b"_page_start", "page_start", b"page_start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "key", b"key", "run_id", b"run_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_page_start", b"_page_start", "consistency", b"consistency", "key", b"key", "page_start", b"page_start", "run_id", b"run_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__page_start: _TypeAlias = _typing.Literal["page_start"]  # noqa: Y015
+    _WhichOneofArgType__page_start: _TypeAlias = _typing.Literal["_page_start", b"_page_start"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__page_start) -> _WhichOneofReturnType__page_start | None: ...
 
 Global___GetStepRequest: _TypeAlias = GetStepRequest  # noqa: Y015
+
+@_typing.final
+class SavedStep(_message.Message):
+    """A step in a page. See GetStepResponse for the fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    SAVED_MS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    result: _builtins.bytes
+    """Also unset for the requested step, whose result the response already has."""
+    saved_ms: _builtins.int
+    position: _builtins.int
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        result: _builtins.bytes | None = ...,
+        saved_ms: _builtins.int = ...,
+        position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "key", b"key", "position", b"position", "result", b"result", "saved_ms", b"saved_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__result: _TypeAlias = _typing.Literal["result"]  # noqa: Y015
+    _WhichOneofArgType__result: _TypeAlias = _typing.Literal["_result", b"_result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__result) -> _WhichOneofReturnType__result | None: ...
+
+Global___SavedStep: _TypeAlias = SavedStep  # noqa: Y015
 
 @_typing.final
 class GetStepResponse(_message.Message):
@@ -3595,14 +3636,24 @@ class GetStepResponse(_message.Message):
     READ_FIELD_NUMBER: _builtins.int
     SAVED_MS_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    STEP_COUNT_FIELD_NUMBER: _builtins.int
     result: _builtins.bytes
     """Unset if no result is stored under the key."""
     saved_ms: _builtins.int
     """When the step was saved, in milliseconds of cluster time, even if its result is not kept. 0 if it was never saved."""
     position: _builtins.int
     """The number of steps that the occurrence had saved before this one. 0 below feature level 4."""
+    step_count: _builtins.int
+    """With `page_start`: the number of steps that the occurrence has."""
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...
+    @_builtins.property
+    def page(self) -> _containers.RepeatedCompositeFieldContainer[Global___SavedStep]:
+        """At most 256 consecutive steps from `page_start`. The page ends once the response has 256 KiB, so it is empty beside
+        a large `result`. A result in it stays valid until the run ends.
+        """
+
     def __init__(
         self,
         *,
@@ -3610,10 +3661,12 @@ class GetStepResponse(_message.Message):
         read: _lease_pb2.ReadInfo | None = ...,
         saved_ms: _builtins.int = ...,
         position: _builtins.int = ...,
+        page: _abc.Iterable[Global___SavedStep] | None = ...,
+        step_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "read", b"read", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "position", b"position", "read", b"read", "result", b"result", "saved_ms", b"saved_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "page", b"page", "position", b"position", "read", b"read", "result", b"result", "saved_ms", b"saved_ms", "step_count", b"step_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__result: _TypeAlias = _typing.Literal["result"]  # noqa: Y015
     _WhichOneofArgType__result: _TypeAlias = _typing.Literal["_result", b"_result"]  # noqa: Y015
