@@ -32,7 +32,7 @@ test("a stream passes unchanged, less its usage event, wherever it is split", ()
       const reader = new ResponseReader(1, true);
       const passed = [reader.feed(bytes.subarray(0, at)), reader.feed(bytes.subarray(at)), reader.end()];
       assert.equal(Buffer.concat(passed).toString(), text + done);
-      assert.deepEqual([reader.final, reader.answer?.usage], [true, { prompt_tokens: 3 }]);
+      assert.deepEqual([reader.isUsageFinal, reader.answer?.usage], [true, { prompt_tokens: 3 }]);
     }
   }
 });
@@ -41,7 +41,7 @@ test("a running total in a stream that is cut is not complete", () => {
   const reader = new ResponseReader(1, false);
   reader.feed(Buffer.from('data: {"choices":[{"delta":{}}],"usage":{"prompt_tokens":3}}\n\n'));
   reader.end();
-  assert.deepEqual([reader.complete, reader.answer?.usage], [false, { prompt_tokens: 3 }]);
+  assert.deepEqual([reader.hasFullUsage, reader.answer?.usage], [false, { prompt_tokens: 3 }]);
 });
 
 test("an hour of timeouts takes a dozen probes", () => {

@@ -71,9 +71,9 @@ export class Agent implements AsyncDisposable {
   readonly #leaders = new Map<string, Leader>();
   #worker: Worker | undefined;
   /** Settles when the worker has stopped. `#running` also includes the closing that follows. */
-  #served: Promise<unknown> | undefined;
+  #workerStopped: Promise<unknown> | undefined;
   #running: Promise<void> | undefined;
-  #closed: Promise<void> | undefined;
+  #closing: Promise<void> | undefined;
 
   constructor(name: string, options: AgentOptions = {}) {
     checkOptions(options, "Agent", AGENT_OPTIONS);
@@ -166,7 +166,7 @@ export class Agent implements AsyncDisposable {
     const types = { finishTimeout: "any", signal: "signal", handleSignals: "boolean", forceExit: "boolean" } as const;
     checkOptions(options, "run", types);
     const finishMs = options.finishTimeout == null ? undefined : toMs(options.finishTimeout, "finishTimeout");
-    if (this.#closed) throw new AgentClosed("the agent is closed. Create a new one", { reason: "CLIENT_CLOSED" });
+    if (this.#closing) throw new AgentClosed("the agent is closed. Create a new one", { reason: "CLIENT_CLOSED" });
     if (!this.#jobs.size && !this.#leaders.size) {
       throw new InvalidArgument("the agent has no handler: call agent.job(...) or agent.leader(...) before run()");
     }
@@ -187,7 +187,7 @@ export class Agent implements AsyncDisposable {
     };
     if (signal?.aborted) stop();
     signal?.addEventListener("abort", stop);
-    const afterSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
+    const stopHandlingSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
 
     // After a hot reload, the new agent finds this one by its identity, and calls `replace`.
     const { info, tenant, addresses } = this.#connection.settings;
@@ -196,18 +196,18 @@ export class Agent implements AsyncDisposable {
       worker.stop();
     };
     const identity = JSON.stringify([info.agent, tenant, addresses]);
-    const afterServing = startServing({ identity, jobs: this.#jobs, leaders: this.#leaders, replace }, this.#log);
+    const stopServing = startServing({ identity, jobs: this.#jobs, leaders: this.#leaders, replace }, this.#log);
 
     try {
-      this.#served = worker.serve(finishMs);
+      this.#workerStopped = worker.serve(finishMs);
       for (const leader of this.#leaders.values()) worker.addLeader(leader);
-      await this.#served;
+      await this.#workerStopped;
     } finally {
       signal?.removeEventListener("abort", stop);
-      afterServing();
-      if (worker.replaced && !this.#closed) await this.#disconnect();
+      stopServing();
+      if (worker.replaced && !this.#closing) await this.#disconnect();
       else await this.#close();
-      afterSignals?.();
+      stopHandlingSignals?.();
     }
   }
 
@@ -302,18 +302,18 @@ export class Agent implements AsyncDisposable {
     await finishCalls(this.#connection, CLOSE_CLEAN_UP_MS);
     await stopLeases(this.#connection);
     await this.#connection.disconnect();
-    if (!this.#closed) acceptCalls(this.#connection);
+    if (!this.#closing) acceptCalls(this.#connection);
   }
 
   /** Starts closing, once: ends the handlers and idempotent calls, then the leases, and last the connection. */
   #close(): Promise<void> {
     const isLeading = () => [...this.#leaders.values()].some((each) => each.working);
-    this.#closed ??= Promise.allSettled([this.#served, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
+    this.#closing ??= Promise.allSettled([this.#workerStopped, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
       .then(() => stopLeases(this.#connection))
       // A leader that ignores its signal is still at work, so its lease is left to expire instead of being released.
       .then(() => this.#connection.close({ releases: !isLeading() }));
-    // This makes `#served` settle, which the chain above waits for.
+    // This makes `#workerStopped` settle, which the chain above waits for.
     this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
-    return this.#closed;
+    return this.#closing;
   }
 }

@@ -63,16 +63,16 @@ export function describeArguments(input: unknown): string {
 /** Returns a shortened copy with secrets masked. `more` marks a collection whose further items are left out. */
 function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more = ""): unknown {
   if (value === undefined || value === null || typeof value === "boolean" || typeof value === "number") return value;
-  const inner = (item: unknown): unknown => summarize(item, depth - 1, length, more);
-  const first = <T>(all: T[], ellipsis: T): T[] => {
+  const summarizeItem = (item: unknown): unknown => summarize(item, depth - 1, length, more);
+  const truncate = <T>(all: T[], ellipsis: T): T[] => {
     const shown = all.slice(0, ITEMS_SHOWN_MAX);
     if (more && all.length > ITEMS_SHOWN_MAX) shown.push(ellipsis);
     return shown;
   };
-  if (depth && Array.isArray(value)) return first([...maskPairs(value, isSecretName)], more).map(inner);
+  if (depth && Array.isArray(value)) return truncate([...maskPairs(value, isSecretName)], more).map(summarizeItem);
   if (depth && isPlainObject(value)) {
-    const shown = first(Object.entries(value), [more, more]);
-    return Object.fromEntries(shown.map(([key, item]) => [key, isSecretName(key) ? MASK : inner(item)]));
+    const shown = truncate(Object.entries(value), [more, more]);
+    return Object.fromEntries(shown.map(([key, item]) => [key, isSecretName(key) ? MASK : summarizeItem(item)]));
   }
   if (value instanceof Date) return value.toJSON();
   const text = toSafeText(value, length);

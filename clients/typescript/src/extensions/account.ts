@@ -77,51 +77,51 @@ export class Account implements Costs {
   readonly requests = new RunRequests();
   /** Whether a step or an effect has returned its stored result. */
   hasReplayed = false;
-  /** Whether the function of one has been called. */
+  /** Whether the function of a step or an effect has been called. */
   hasPerformed = false;
   readonly #context: RunContext;
   readonly #finished = new AbortController();
   readonly #unsubscribe: () => void;
   readonly #spent = perUnit(() => 0);
   /** The sum of the reservations that have not ended. */
-  readonly #open = perUnit(() => 0);
-  readonly #inDoubt = perUnit(() => 0);
+  readonly #reserved = perUnit(() => 0);
+  readonly #unconfirmed = perUnit(() => 0);
   /** The number of calls with an unconfirmed cost, by the code of their `CostCause`. */
   readonly #causes = new Map<string, number>();
   /** The units in which the handler has stated a cost. */
   readonly #statedUnits = new Set<keyof Amount>();
   /** The total without failed calls, which the next attempt need not repeat. */
-  readonly #answered = perUnit(() => 0);
+  readonly #spentOnAnswers = perUnit(() => 0);
   /** The part of that which it need not repeat either: see `checkpointed` and `saving`. */
-  #saved = perUnit(() => 0);
+  #spentOnStored = perUnit(() => 0);
   /** By the key of their step or effect. */
-  readonly #failedTries = new Map<string, Amount>();
+  readonly #costOfFailedTries = new Map<string, Amount>();
   #allowance: Share;
   /** The total and the version of the allowance in the last report that the cluster has answered. */
-  #confirmed = { spent: perUnit(() => 0), version: 0n };
+  #lastReport = { spent: perUnit(() => 0), version: 0n };
   /** Set if the last report found a budget exhausted. */
   #rejection?: { answer: ExtendShareResponse; total: Amount };
   #inFlight?: Promise<unknown>;
   #timer?: NodeJS.Timeout;
   #isReporting = false;
   #hasWarned = false;
-  #sendsDoubt: boolean;
-  #final?: CostReport;
+  #reportsUnconfirmed: boolean;
+  #finalReport?: CostReport;
 
   constructor(context: RunContext) {
     const { message, session } = context;
     this.#context = context;
     this.#allowance = message.share ?? create(ShareSchema);
-    this.#sendsDoubt = supports(message, "detailedReports");
+    this.#reportsUnconfirmed = supports(message, "detailedReports");
     const adoptOwnShare = (runs: { runId: string; share?: Share }[]): void => {
       const share = runs.find((run) => run.runId === message.runId)?.share;
-      if (share?.version) this.#adopt(share);
+      if (share?.version) this.#adoptAllowance(share);
     };
     this.#unsubscribe = session.subscribe((event) => {
       if (event.case === "attached") adoptOwnShare(event.value.runs);
       else if (event.case === "shareChanged") adoptOwnShare([event.value]);
     });
-    this.#schedule();
+    this.#scheduleReport();
   }
 
   get spent(): Required<Cost> {
@@ -134,7 +134,7 @@ export class Account implements Costs {
   }
 
   get hasPaidForFailure(): boolean {
-    return UNITS.some((unit) => this.#spent[unit] > this.#answered[unit]);
+    return UNITS.some((unit) => this.#spent[unit] > this.#spentOnAnswers[unit]);
   }
 
   /** Aborts when the final cost is taken. */
@@ -186,16 +186,16 @@ export class Account implements Costs {
       this.#finished.signal.throwIfAborted();
       for (const unit of UNITS) if (amount[unit] !== undefined) this.#statedUnits.add(unit);
       const needed = this.#total(amount);
-      if (this.#fits(needed)) break;
+      if (this.#fitsAllowance(needed)) break;
 
       // Only one request is sent at a time. The answer to the open request may already raise the allowance.
       if (this.#inFlight) {
         await unlessAborted(this.#inFlight, signals);
         continue;
       }
-      const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
+      const hasOpenCalls = UNITS.some((unit) => this.#reserved[unit] > 0);
       // If the cluster grants the larger allowance, the next round finds that the amount fits.
-      const answer = await unlessAborted(this.#request(needed, { extend: true }), signals);
+      const answer = await unlessAborted(this.#startRequest(needed, { extend: true }), signals);
       if (!answer.refusedBy) continue;
 
       // A reservation usually ends below its amount, so waiting helps if reservations are what fills the budget.
@@ -206,7 +206,7 @@ export class Account implements Costs {
       await unlessAborted(sleep(pauseMs), signals);
       pauseMs = Math.min(2 * pauseMs, 1_000);
     }
-    for (const unit of UNITS) this.#open[unit] += amount[unit] ?? 0;
+    for (const unit of UNITS) this.#reserved[unit] += amount[unit] ?? 0;
   }
 
   /**
@@ -224,15 +224,15 @@ export class Account implements Costs {
     if (isUnconfirmed) this.#countCause(cause);
     for (const unit of UNITS) {
       const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
-      this.#open[unit] -= reserved[unit] ?? 0;
+      this.#reserved[unit] -= reserved[unit] ?? 0;
       this.#spent[unit] += cost;
       const wasAnswered = known[unit] !== undefined || ANSWERED.includes(cause);
-      if (wasAnswered) this.#answered[unit] += cost;
+      if (wasAnswered) this.#spentOnAnswers[unit] += cost;
       entry.charge(unit, cost);
-      if (known[unit] === undefined) this.#inDoubt[unit] += cost;
+      if (known[unit] === undefined) this.#unconfirmed[unit] += cost;
       else this.#statedUnits.add(unit);
     }
-    this.#schedule();
+    this.#scheduleReport();
   }
 
   noteNotStarted(): void {
@@ -241,52 +241,54 @@ export class Account implements Costs {
 
   /** Notes that the next attempt need not spend again what has been spent so far. */
   checkpointed(): void {
-    this.#saved = { ...this.#answered };
-    this.#failedTries.clear();
+    this.#spentOnStored = { ...this.#spentOnAnswers };
+    this.#costOfFailedTries.clear();
   }
 
   /**
-   * Runs one try of a step or an effect. After a success, its cost counts as `#saved`, because the next attempt replays
-   * the result. The cost of a failure counts as saved only once another try has started.
+   * Runs one try of a step or an effect. After a success, its cost counts as `#spentOnStored`, because the next
+   * attempt replays the result. The cost of a failure counts there only once another try has started.
    */
   async saving<T>(key: string, work: () => Promise<T>): Promise<T> {
     // This try supersedes an earlier one that failed, so the next attempt will not repeat that one.
-    this.#addSaved(this.#failedTries.get(key));
-    this.#failedTries.delete(key);
-    const before = { ...this.#answered };
-    const cost = (): Amount => perUnit((unit) => this.#answered[unit] - before[unit]);
+    this.#countAsStored(this.#costOfFailedTries.get(key));
+    this.#costOfFailedTries.delete(key);
+    const before = { ...this.#spentOnAnswers };
+    const cost = (): Amount => perUnit((unit) => this.#spentOnAnswers[unit] - before[unit]);
     try {
       const result = await work();
-      this.#addSaved(cost());
+      this.#countAsStored(cost());
       return result;
     } catch (error) {
-      this.#failedTries.set(key, cost());
+      this.#costOfFailedTries.set(key, cost());
       throw error;
     }
   }
 
-  #addSaved(cost: Amount | undefined): void {
+  #countAsStored(cost: Amount | undefined): void {
     // Concurrent steps see each other's costs, so the sum is limited to the total.
-    this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + (cost?.[unit] ?? 0), this.#answered[unit]));
+    this.#spentOnStored = perUnit((unit) =>
+      Math.min(this.#spentOnStored[unit] + (cost?.[unit] ?? 0), this.#spentOnAnswers[unit]),
+    );
   }
 
   /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
   finish(hasSucceeded = false): CostReport {
-    if (this.#final) return this.#final;
+    if (this.#finalReport) return this.#finalReport;
     const { message } = this.#context;
     this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
     this.#unsubscribe();
     clearTimeout(this.#timer);
 
     const total = this.#total();
-    const inDoubt = perUnit((unit) => this.#inDoubt[unit] + this.#open[unit]);
-    if (UNITS.some((unit) => this.#open[unit])) this.#countCause("unsettled");
+    const inDoubt = perUnit((unit) => this.#unconfirmed[unit] + this.#reserved[unit]);
+    if (UNITS.some((unit) => this.#reserved[unit])) this.#countCause("unsettled");
     if (total.micros || total.tokens) this.#assumeUnreported(total, inDoubt);
     // For an empty report, the cluster charges its estimate. An attempt that has only replayed reports 0 instead,
     // unless it has succeeded: a job that never states a cost must still be charged once.
     const isFreeReplay = this.hasReplayed && !this.hasPerformed && !hasSucceeded;
-    this.#final = this.#statedUnits.size || isFreeReplay ? this.#toReport(total, inDoubt) : {};
-    return this.#final;
+    this.#finalReport = this.#statedUnits.size || isFreeReplay ? this.#toReport(total, inDoubt) : {};
+    return this.#finalReport;
   }
 
   /** Fills in the estimate for each unit that has a budget, and in which the handler has stated no cost. */
@@ -295,7 +297,7 @@ export class Account implements Costs {
     const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
     for (const unit of UNITS) {
       // The largest candidate, so that the cost is not understated. It is infinite if no budget limits the unit.
-      const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
+      const assumed = Math.max(this.#allowedAmount()[unit], ...guesses.map((guess) => guess[unit]));
       if (this.#statedUnits.has(unit) || assumed === 0 || assumed === Infinity) continue;
       total[unit] = assumed;
       inDoubt[unit] = assumed;
@@ -335,7 +337,7 @@ export class Account implements Costs {
   }
 
   /** Returns the allowance. A unit that no budget limits is infinite. */
-  #limit(): Amount {
+  #allowedAmount(): Amount {
     return {
       micros: Number(this.#allowance.usdMicros ?? Infinity),
       tokens: Number(this.#allowance.tokens ?? Infinity),
@@ -343,15 +345,15 @@ export class Account implements Costs {
   }
 
   #total(more: Partial<Amount> = {}): Amount {
-    return perUnit((unit) => this.#spent[unit] + this.#open[unit] + (more[unit] ?? 0));
+    return perUnit((unit) => this.#spent[unit] + this.#reserved[unit] + (more[unit] ?? 0));
   }
 
-  #fits(total: Amount): boolean {
-    return UNITS.every((unit) => total[unit] <= this.#limit()[unit]);
+  #fitsAllowance(total: Amount): boolean {
+    return UNITS.every((unit) => total[unit] <= this.#allowedAmount()[unit]);
   }
 
   #toReport(spent: Amount, inDoubt: Amount): CostReport {
-    const hasDoubt = this.#sendsDoubt && (inDoubt.micros || inDoubt.tokens);
+    const hasDoubt = this.#reportsUnconfirmed && (inDoubt.micros || inDoubt.tokens);
     if (!hasDoubt) return { spent: toMessage(spent) };
     const causes = [...this.#causes].slice(0, CAUSES_MAX).map(([code, count]) => ({ code, count: BigInt(count) }));
     return { spent: toMessage(spent), inDoubt: toMessage(inDoubt, causes) };
@@ -362,7 +364,7 @@ export class Account implements Costs {
     // A call may have ended since the request, below its reservation.
     const more = perUnit((unit) => Math.max(total[unit] - this.#spent[unit], 0));
     // The next attempt needs that much, and again the cost of the answered calls whose results are not stored.
-    const needed = toMessage(perUnit((unit) => more[unit] + this.#answered[unit] - this.#saved[unit]));
+    const needed = toMessage(perUnit((unit) => more[unit] + this.#spentOnAnswers[unit] - this.#spentOnStored[unit]));
     const facts = {
       budget: answer.refusedBy,
       new_window_wall_ms: String(answer.newWindowWallMs),
@@ -373,16 +375,16 @@ export class Account implements Costs {
   }
 
   /** Takes the cluster's allowance, unless it is outdated. A newer version ends an earlier rejection. */
-  #adopt(share: Share): void {
+  #adoptAllowance(share: Share): void {
     if (share.version < this.#allowance.version) return;
     if (share.version > this.#allowance.version) this.#rejection = undefined;
     this.#allowance = share;
-    this.#schedule();
+    this.#scheduleReport();
   }
 
   /** Reports the total, and states the `needed` allowance. Callers first wait until `#inFlight` is unset. */
-  #request(needed: Amount, { extend }: { extend: boolean }): Promise<ExtendShareResponse> {
-    const answer = this.#send(needed, extend).finally(() => {
+  #startRequest(needed: Amount, { extend }: { extend: boolean }): Promise<ExtendShareResponse> {
+    const answer = this.#sendRequest(needed, extend).finally(() => {
       this.#inFlight = undefined;
     });
     this.#inFlight = answer.catch(() => {});
@@ -390,7 +392,7 @@ export class Account implements Costs {
   }
 
   /** Sends one report, and adopts the allowance in its answer. With `extend`, it also asks for a spare amount. */
-  async #send(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+  async #sendRequest(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
     const { message, session } = this.#context;
     const spent = { ...this.#spent };
     const total = this.#total();
@@ -404,43 +406,43 @@ export class Account implements Costs {
       token: message.token,
       needed: toMessage(needed),
       wanted: extend ? toMessage(perUnit((unit) => 2 * needed[unit])) : undefined,
-      ...this.#toReport(spent, this.#inDoubt),
+      ...this.#toReport(spent, this.#unconfirmed),
       ...acknowledgement,
     };
     try {
       const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
-      this.#confirmed = { spent, version };
-      this.#adopt(answer.share ?? create(ShareSchema));
+      this.#lastReport = { spent, version };
+      this.#adoptAllowance(answer.share ?? create(ShareSchema));
       if (extend && !answer.refusedBy) this.#rejection = undefined;
       return answer;
     } catch (error) {
       const isDoubtUnsupported = request.inDoubt && isUnknownField(error);
       if (!isDoubtUnsupported) throw error;
-      this.#sendsDoubt = false; // the session has moved to an older sidecar
-      return this.#send(needed, extend);
+      this.#reportsUnconfirmed = false; // the session has moved to an older sidecar
+      return this.#sendRequest(needed, extend);
     }
   }
 
   /** Returns whether the allowance is exceeded, or has a new version that no report has acknowledged. */
   #isUrgent(): boolean {
-    return !this.#fits(this.#total()) || this.#confirmed.version < this.#allowance.version;
+    return !this.#fitsAllowance(this.#total()) || this.#lastReport.version < this.#allowance.version;
   }
 
   #needsReport(): boolean {
-    const changed = UNITS.some((unit) => this.#spent[unit] !== this.#confirmed.spent[unit]);
+    const changed = UNITS.some((unit) => this.#spent[unit] !== this.#lastReport.spent[unit]);
     return !this.#finished.signal.aborted && (changed || this.#isUrgent());
   }
 
   /** Starts reporting after a second, or at once if the allowance is exceeded or has changed. */
-  #schedule(): void {
+  #scheduleReport(): void {
     if (this.#isReporting || !this.#needsReport()) return;
     if (this.#timer && !this.#isUrgent()) return;
     clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => void this.#report(), this.#isUrgent() ? 0 : REPORT_INTERVAL_MS).unref();
+    this.#timer = setTimeout(() => void this.#keepReporting(), this.#isUrgent() ? 0 : REPORT_INTERVAL_MS).unref();
   }
 
   /** Reports once a second, for as long as the total changes or exceeds the allowance. */
-  async #report(): Promise<void> {
+  async #keepReporting(): Promise<void> {
     const { message, log } = this.#context;
     const run = `run ${message.runId} of ${message.job}`;
     this.#timer = undefined;
@@ -450,11 +452,11 @@ export class Account implements Costs {
       if (!this.#needsReport()) break;
       let pauseMs = REPORT_INTERVAL_MS;
       const total = this.#total();
-      const overdrawn = !this.#fits(total);
+      const overdrawn = !this.#fitsAllowance(total);
       // An overdrawn run asks for 1 more, so that a rejection shows that the budget is exhausted.
       const needed = perUnit((unit) => total[unit] + (overdrawn && total[unit] ? 1 : 0));
       try {
-        const answer = await this.#request(needed, { extend: overdrawn });
+        const answer = await this.#startRequest(needed, { extend: overdrawn });
         // A budget that only other runs' reservations fill is not exhausted, so `spend` must not throw for it.
         if (answer.refusedBy) this.#rejection = answer.heldByOthers ? undefined : { answer, total };
       } catch (error) {

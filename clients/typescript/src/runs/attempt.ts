@@ -51,14 +51,14 @@ export class Attempt implements RunContext {
   readonly pending = new Set<Promise<unknown>>();
   /** Called when the run may have less time than before. */
   onChange = (): void => {};
-  readonly #abort = new AbortController();
-  readonly signal: AbortSignal = this.#abort.signal;
-  readonly #cancel = new AbortController();
+  readonly #stopCalls = new AbortController();
+  readonly signal: AbortSignal = this.#stopCalls.signal;
+  readonly #stopHandler = new AbortController();
   /** The handler's signal. After the loss of the session, it lets the open effects find out their outcomes first. */
-  readonly cancellation: AbortSignal = this.#cancel.signal;
+  readonly cancellation: AbortSignal = this.#stopHandler.signal;
   #deadline: number;
   #timer: NodeJS.Timeout | undefined;
-  #isOver = false;
+  #hasHandlerEnded = false;
 
   constructor(
     readonly connection: Connection,
@@ -91,14 +91,15 @@ export class Attempt implements RunContext {
   }
 
   remainingMs(): number {
-    if (this.#isOver || this.lost) return 0;
+    if (this.#hasHandlerEnded || this.lost) return 0;
     const leftMs = Math.min(this.#deadline - now(), this.session.remainingMs());
     return Math.max(leftMs, 0);
   }
 
   throwIfEnded(): void {
     this.signal.throwIfAborted();
-    if (this.#isOver) throw this.#endedError("its handler has returned. Await every step and effect in the handler");
+    if (this.#hasHandlerEnded)
+      throw this.#endedError("its handler has returned. Await every step and effect in the handler");
     if (!this.valid) throw this.#endedError(this.expired ? "its deadline has passed" : "its session may have expired");
   }
 
@@ -128,7 +129,7 @@ export class Attempt implements RunContext {
 
     for (let tries = 1; !this.signal.aborted; tries++) {
       const sentAt = now();
-      const answered = await this.#fetch(this.signal);
+      const answered = await this.#refresh(this.signal);
       // The loop may have been blocked again, so an answer can be old too.
       if (answered && (now() - sentAt <= FRESH_MS || tries >= CONFIRMATIONS_MAX)) return;
       if (tries >= CONFIRMATIONS_MAX) {
@@ -146,14 +147,14 @@ export class Attempt implements RunContext {
 
   /** Applies an interrupt of the sidecar. The grace period ends no later than it does in the cluster. */
   interrupt(cause: string, reason: string, graceMs: bigint, deadlineMs: bigint): void {
-    if (this.#isOver || this.interrupted) return;
+    if (this.#hasHandlerEnded || this.interrupted) return;
     this.interrupted = true;
     // The message may be old, so the grace period may end before `latest`.
     const latest = now() + Number(graceMs);
     const local = this.#toLocal(deadlineMs);
-    // An older sidecar sends no cluster time. The run then has no grace period until `#fetch` has read its deadline.
+    // An older sidecar sends no cluster time. The run then has no grace period until `#refresh` has read its deadline.
     this.#deadline = Math.min(latest, local ?? now());
-    if (local === undefined) void this.#fetch();
+    if (local === undefined) void this.#refresh();
     this.abort(cause, reason);
     this.cause = cause; // The sidecar's cause replaces that of an earlier, local abort.
     this.#setTimer(latest, () => this.warnIfStuck());
@@ -162,9 +163,9 @@ export class Attempt implements RunContext {
 
   /** Stops new calls, and aborts the handler's signal unless open effects may finish first. The first cause stays. */
   abort(cause: string, reason = ""): void {
-    if (!this.#isOver && this.cause === undefined) this.#invalidate(cause, reason);
+    if (!this.#hasHandlerEnded && this.cause === undefined) this.#invalidate(cause, reason);
     const waitsForEffects = cause === SESSION_ENDED && this.effects.mayOutliveSession;
-    if (this.signal.aborted && !waitsForEffects) this.#cancel.abort(this.signal.reason);
+    if (this.signal.aborted && !waitsForEffects) this.#stopHandler.abort(this.signal.reason);
   }
 
   /** Asks the run to stop before its next new call. */
@@ -192,7 +193,7 @@ export class Attempt implements RunContext {
     this.cause = cause;
     if (this.working) this.log.info(`${this.label} must stop: ${cause}`);
     if (!this.isSuspended) this.callLog.interrupt();
-    this.#abort.abort(this.#endedError(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
+    this.#stopCalls.abort(this.#endedError(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
     this.onChange();
   }
 
@@ -211,13 +212,13 @@ export class Attempt implements RunContext {
 
   /** Makes the run invalid for whatever its handler has left behind. */
   end(): void {
-    this.#isOver = true;
+    this.#hasHandlerEnded = true;
     this.working = false;
     clearTimeout(this.#timer);
   }
 
   /** Reads the run from the cluster and applies its state. Returns whether the cluster has answered. */
-  async #fetch(signal?: AbortSignal): Promise<boolean> {
+  async #refresh(signal?: AbortSignal): Promise<boolean> {
     const sentAt = now();
     try {
       const options = { timeoutMs: CONFIRM_TIMEOUT_MS, signal };

@@ -78,7 +78,7 @@ interface Failures {
   /** Their errors were replayed, and the handler has continued without their results. */
   caught: Entry[];
   /** True if a call was really tried in this attempt, and has failed. */
-  hasNew: boolean;
+  hasNewFailure: boolean;
   /** True if the handler has failed by itself, and not through a call or Tenure. */
   isOwnFailure: boolean;
 }
@@ -103,7 +103,7 @@ function releaseErrors(state: RunState, error: unknown, providers: ProviderError
 /** Returns whether the attempt has failed for errors that it only replayed, and so uses up no attempt. */
 function isUncountedFailure(replay: Replay, failures: Failures, released: Entry[], defers: () => boolean): boolean {
   const followsUncounted = replay.journal.lastPage?.uncounted ?? false;
-  if (followsUncounted && failures.hasNew) return false; // Calls that keep failing must use up the attempts.
+  if (followsUncounted && failures.hasNewFailure) return false; // Calls that keep failing must use up the attempts.
   const endsWithReplayedError = failures.ending.some((each) => replay.replayedErrors.has(each));
   if (released.length || endsWithReplayedError) return true;
   // A batch has retried some failed items, but has only replayed the errors of the others, which still need their try.
@@ -120,13 +120,13 @@ function classifyFailures(state: RunState, error: unknown, providers: ProviderEr
   // A collector is a call around a replayed error. If it fails, that counts as the handler's own failure.
   const collectors = new Set([...replay.replayedErrors].flatMap(enclosingCalls));
   const thrown = [...replay.thrown.values()].flat();
-  const hasNew = thrown.some((each) => !replay.replayedErrors.has(each) && !collectors.has(each.call));
+  const hasNewFailure = thrown.some((each) => !replay.replayedErrors.has(each) && !collectors.has(each.call));
   const passedOn = ending.filter((each) => !collectors.has(each.call));
   const isFromACall = passedOn.some((each) => uncaught.has(each));
   const isOwnFailure = !isFromACall && !state.facts.doubts.size && !isStop(state, error, ending, providers);
 
   const caught = listCaught(state, ending, uncaught, () => isDeferred(error, providers));
-  return { ending, passedOn, uncaught, caught, hasNew, isOwnFailure };
+  return { ending, passedOn, uncaught, caught, hasNewFailure, isOwnFailure };
 }
 
 /** Returns the replayed errors that the handler has caught, except those that its own retry loop has overcome. */

@@ -115,7 +115,6 @@ async function callHandler(
   served: Served,
 ): Promise<Outcome | undefined> {
   const { message, log, label } = attempt;
-  const { calls } = state;
   let payload: unknown;
   try {
     payload = decodeValue(message.payload);
@@ -129,10 +128,30 @@ async function callHandler(
   if (!attempt.valid || attempt.shouldHandOver) return undefined;
 
   const run = createRun(state, payload);
-  const work = async (): Promise<unknown> => {
+  const work = wrapHandler(attempt, state, () => served.handler(run as never));
+
+  attempt.working = true;
+  activeRuns.add(attempt);
+  const due = new Date(Number(message.dueWallMs));
+  log.info(`${label} starts: attempt ${message.attempt}, due ${due.toISOString()}`);
+  try {
+    const value = await currentRun.run({ context: attempt, state }, () => inSpan(attempt, costs, work));
+    return { value };
+  } catch (error) {
+    return { error };
+  } finally {
+    attempt.working = false;
+    activeRuns.delete(attempt);
+  }
+}
+
+/** Returns a function that runs the handler and waits for its open calls. It throws unless the attempt is a success. */
+function wrapHandler(attempt: Attempt, state: RunState, handler: () => unknown): () => Promise<unknown> {
+  const { calls } = state;
+  return async () => {
     let value: unknown;
     try {
-      value = await startTrail(() => served.handler(run as never));
+      value = await startTrail(handler);
     } catch (error) {
       state.replay.handlerEnded = state.replay.journal.events;
       // No attempt follows `Permanent`, so none can overlap the calls that are left running.
@@ -148,20 +167,6 @@ async function callHandler(
     await checkSuccess(state);
     return value;
   };
-
-  attempt.working = true;
-  activeRuns.add(attempt);
-  const due = new Date(Number(message.dueWallMs));
-  log.info(`${label} starts: attempt ${message.attempt}, due ${due.toISOString()}`);
-  try {
-    const value = await currentRun.run({ context: attempt, state }, () => inSpan(attempt, costs, work));
-    return { value };
-  } catch (error) {
-    return { error };
-  } finally {
-    attempt.working = false;
-    activeRuns.delete(attempt);
-  }
 }
 
 /** Warns if a handler defers after only replaying steps. It would get the same results and defer forever. */

@@ -27,12 +27,12 @@ export interface Deferral {
   /** The delay that the provider has named, or 0. */
   afterMs: number;
   /** True if `afterMs` is the reset time of a rate limit, and not a delay that the provider has asked for. */
-  guessed: boolean;
+  isDelayGuessed: boolean;
   reason: string;
   /** True if a metered `fetch` has held its own limit for this error, so that no other limit must be held. */
-  held: boolean;
+  hasHeldLimit: boolean;
   /** True if the error is a model provider's own 500. */
-  failed: boolean;
+  isModelFailure: boolean;
   /** Returns the one limit that is named after the provider. Holding a wrong limit would stop unrelated work. */
   findLimit(limits: readonly string[]): string | undefined;
 }

@@ -39,7 +39,7 @@ export class Leader {
   readonly #label: string;
   /** Set while the function is running. */
   #lease: HeldLease | undefined;
-  readonly #reported = new Set<string>();
+  readonly #logged = new Set<string>();
 
   constructor(
     private readonly connection: Connection,
@@ -73,7 +73,7 @@ export class Leader {
         // The worker reports an outage, and the next campaign reports a switch.
         if (!isOutage(error) && !(error instanceof SwitchedOff)) {
           delayMs = backoffMs();
-          this.#report("warn", `${this.#label} cannot campaign, retrying: ${describe(error)}`);
+          this.#logOnce("warn", `${this.#label} cannot campaign, retrying: ${describe(error)}`);
         }
       }
       await pause(delayMs, stop);
@@ -83,18 +83,18 @@ export class Leader {
   /** Waits for the lease. During a switch, it stays out of the queue, and returns nothing once the switch has ended. */
   async #campaign(session: Session, over: AbortController): Promise<HeldLease | undefined> {
     const { signal } = over;
-    let isOff: boolean | undefined;
+    let wasOffAtStart: boolean | undefined;
     const unsubscribe = watchSwitches(session, this.name, (applying) => {
       const first = applying.find(kills) ?? applying[0];
       const error = first && switchedOff(this.#label, first);
-      if (error) this.#report("warn", error.message);
-      else this.#report("info", `${this.#label} waits for its lease`);
+      if (error) this.#logOnce("warn", error.message);
+      else this.#logOnce("info", `${this.#label} waits for its lease`);
       // The first call sets the state in which the campaign starts. A change in either direction ends it.
-      isOff ??= Boolean(error);
-      if (isOff !== Boolean(error)) over.abort(error);
+      wasOffAtStart ??= Boolean(error);
+      if (wasOffAtStart !== Boolean(error)) over.abort(error);
     });
     try {
-      if (!isOff) return await acquireLease(this.connection, this.name, { wait: Infinity, signal });
+      if (!wasOffAtStart) return await acquireLease(this.connection, this.name, { wait: Infinity, signal });
       if (!signal.aborted) await once(signal, "abort");
       return undefined;
     } finally {
@@ -110,8 +110,8 @@ export class Leader {
     const unsubscribe = watchSwitches(session, this.name, (applying) => {
       if (applying.some(kills)) lease.lose("killed");
     });
-    this.#reported.clear();
-    if (lease.valid && !stop.aborted) await this.#call(lease);
+    this.#logged.clear();
+    if (lease.valid && !stop.aborted) await this.#callFunction(lease);
     unsubscribe();
     stop.removeEventListener("abort", close);
     // The name stays taken in this agent until the release is confirmed, so a shutdown need not wait for a sidecar.
@@ -122,7 +122,7 @@ export class Leader {
   }
 
   /** Calls the leader's function. Logs an error if it fails, or keeps running after the lease is lost. */
-  async #call(lease: HeldLease): Promise<void> {
+  async #callFunction(lease: HeldLease): Promise<void> {
     const { fn } = this;
     let timer: NodeJS.Timeout | undefined;
     const expectEnd = (): void => {
@@ -146,9 +146,9 @@ export class Leader {
   }
 
   /** Logs each message once between two terms, because a rejected campaign is repeated every second. */
-  #report(level: keyof Logger, message: string): void {
-    if (!this.#reported.has(message)) this.log[level](message);
-    this.#reported.add(message);
+  #logOnce(level: keyof Logger, message: string): void {
+    if (!this.#logged.has(message)) this.log[level](message);
+    this.#logged.add(message);
   }
 }
 

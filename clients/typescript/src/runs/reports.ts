@@ -107,25 +107,26 @@ export class Report {
     const { attempt } = this;
     if (attempt.interrupted) return this.#acknowledge(describe(error));
 
-    const found = unwrap(error, attempt.providers, this.costs);
-    const workerStopped = isHandedBack(attempt, found);
-    const permanent = found.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
-    const delays = found.filter((each) => each instanceof Retry || each instanceof NotNow);
+    const errors = unwrap(error, attempt.providers, this.costs);
+    const workerStopped = isHandedBack(attempt, errors);
+    const permanent = errors.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
+    const delays = errors.filter((each) => each instanceof Retry || each instanceof NotNow);
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
     const retryAfterMs = BigInt(Math.min(longest?.afterMs ?? 0, RETRY_AFTER_MAX_MS));
 
     if (permanent) return this.#fail(permanent.message || "the handler failed for good", { retryable: false });
-    if (found.every(isDeferral)) return this.#defer(found, { retryAfterMs, workerStopped });
+    if (errors.every(isDeferral)) return this.#defer(errors, { retryAfterMs, workerStopped });
     if (longest) {
       return this.#fail(longest.message || "the handler asked for another attempt", { retryAfterMs, workerStopped });
     }
     // The error of a handler that had to stop is expected, so its stack is not logged.
-    if (!attempt.signal.aborted && !found.every((each) => each instanceof RunEnded)) {
+    if (!attempt.signal.aborted && !errors.every((each) => each instanceof RunEnded)) {
       attempt.log.error(`the handler of ${attempt.label} failed: ${withStack(error)}`);
     }
     // Every attempt would meet an invalid argument again.
-    if (found.some((each) => each instanceof InvalidArgument)) return this.#fail(describe(error), { retryable: false });
-    await this.#fail(describe(found.length === 1 ? found[0] : error), { workerStopped });
+    if (errors.some((each) => each instanceof InvalidArgument))
+      return this.#fail(describe(error), { retryable: false });
+    await this.#fail(describe(errors.length === 1 ? errors[0] : error), { workerStopped });
   }
 
   /** Files the run's approval requests, whatever its handler has returned or thrown. */
@@ -169,27 +170,27 @@ export class Report {
   }
 
   /** Reports a deferral. The longest delay and the largest needed amounts among the errors apply. */
-  async #defer(found: unknown[], failure: Failure): Promise<void> {
-    const deferrals = found.filter((each) => each instanceof NotNow).sort((a, b) => a.afterMs - b.afterMs);
+  async #defer(errors: unknown[], failure: Failure): Promise<void> {
+    const deferrals = errors.filter((each) => each instanceof NotNow).sort((a, b) => a.afterMs - b.afterMs);
     let delaySource = DelaySource.UNSPECIFIED;
     // Limits are held first, so that no other run takes the place of this one.
     // The longest delay is last, so its source is the one that is reported.
-    for (const deferral of deferrals) delaySource = await this.#hold(deferral);
+    for (const deferral of deferrals) delaySource = await this.#holdLimitFor(deferral);
 
-    const needed = findLargestNeed(found);
-    const nothingDone = found.every((each) => each instanceof NotNow && each.nothingDone);
-    const text = (found[0] as Error).message || "not now";
+    const needed = findLargestNeed(errors);
+    const nothingDone = errors.every((each) => each instanceof NotNow && each.nothingDone);
+    const text = (errors[0] as Error).message || "not now";
     const isOutage = !needed && deferrals.some((each) => this.attempt.providers.isOutage(each));
     const providerFailed = isOutage && supports(this.attempt.message, "outages");
     await this.#fail(text, { ...failure, notNow: true, needed, nothingDone, delaySource, providerFailed });
   }
 
   /** Holds the shared limit that a deferral names or implies. Returns who has chosen its delay. */
-  async #hold(deferral: NotNow): Promise<DelaySource> {
+  async #holdLimitFor(deferral: NotNow): Promise<DelaySource> {
     const { connection, message, log, providers } = this.attempt;
     const provider = providers.deferralOf(deferral);
     // A `limit` of null means "hold none". Only an unset one is derived from the provider's name.
-    const derivesLimit = deferral.limit === undefined && !provider?.held;
+    const derivesLimit = deferral.limit === undefined && !provider?.hasHeldLimit;
     const implied = derivesLimit ? provider?.findLimit(message.limits) : undefined;
     const limit = deferral.limit ?? implied;
     // A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
@@ -202,7 +203,7 @@ export class Report {
     }
 
     if (!provider) return DelaySource.HANDLER;
-    const guessed = provider.guessed && deferral.afterMs <= provider.afterMs + CLOCK_TOLERANCE_MS;
+    const guessed = provider.isDelayGuessed && deferral.afterMs <= provider.afterMs + CLOCK_TOLERANCE_MS;
     return guessed ? DelaySource.GUESS : DelaySource.PROVIDER;
   }
 
@@ -229,8 +230,8 @@ export class Report {
       runId: message.runId,
       token: message.token,
     };
-    let uncertain = false;
-    let downgraded = false;
+    let mayHaveArrived = false;
+    let hasDroppedDetails = false;
     for (;;) {
       try {
         this.attempt.callLog.sendLast(name === "completeRun");
@@ -240,17 +241,17 @@ export class Report {
         const reason = error instanceof TenureError ? error.reason : "";
         if (error instanceof RunEnded || error instanceof SessionLost || session.signal.aborted) {
           // After a try with an unknown outcome, this very report may have ended the run.
-          if (!uncertain) log.warn(`${label} ${how}, but was over before that was reported: ${describe(error)}`);
+          if (!mayHaveArrived) log.warn(`${label} ${how}, but was over before that was reported: ${describe(error)}`);
           void this.costs.settleLost();
           return;
         }
         // `success` then reports again, without the result.
         if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;
-        if (isUnknownField(error) && !downgraded) {
+        if (isUnknownField(error) && !hasDroppedDetails) {
           // The session has moved to an older sidecar.
           request = withoutDetails(request);
-          downgraded = true;
-        } else if (error instanceof Indefinite) uncertain = true;
+          hasDroppedDetails = true;
+        } else if (error instanceof Indefinite) mayHaveArrived = true;
         else if (error instanceof Unavailable) log.warn(`could not report ${label}, retrying: ${error.message}`);
         else return log.error(`the report of ${label} was rejected: ${describe(error)}`);
       }

@@ -46,11 +46,11 @@ export class Worker {
   readonly #runs = new Set<Attempt>();
   /** These two hold run ids of the current session. */
   readonly #byId = new Map<string, Attempt>();
-  readonly #started = new Set<string>();
+  readonly #startedIds = new Set<string>();
   /** The jobs without a definition whose names have been looked up. */
-  readonly #checked = new Set<string>();
+  readonly #checkedJobNames = new Set<string>();
   readonly #leaders = new Set<Leader>();
-  readonly #stop = new AbortController();
+  readonly #stopping = new AbortController();
   readonly #waiters = new Set<() => void>();
   /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
   readonly #inCallersContext = AsyncLocalStorage.snapshot();
@@ -69,7 +69,7 @@ export class Worker {
     private readonly log: Logger,
     private readonly wiring: Wiring,
   ) {
-    setMaxListeners(0, this.#stop.signal);
+    setMaxListeners(0, this.#stopping.signal);
   }
 
   /** True while a handler or a leader's function is running. */
@@ -83,19 +83,19 @@ export class Worker {
       await this.#announceUntilStopped();
     } finally {
       this.stop();
-      await this.#finish(finishMs);
+      await this.#shutDown(finishMs);
     }
   }
 
   /** Lets a leader campaign until `stop`. */
   addLeader(leader: Leader): void {
     this.#leaders.add(leader);
-    void this.#inCallersContext(() => leader.serve(this.#stop.signal)).finally(() => this.wake());
+    void this.#inCallersContext(() => leader.serve(this.#stopping.signal)).finally(() => this.wake());
   }
 
   /** Takes no further runs, stops the leaders, and lets the handlers finish. */
   stop(): void {
-    this.#stop.abort();
+    this.#stopping.abort();
     this.wake();
   }
 
@@ -119,7 +119,7 @@ export class Worker {
   }
 
   async #announceUntilStopped(): Promise<void> {
-    const { signal } = this.#stop;
+    const { signal } = this.#stopping;
     let warnedAt = Number.NEGATIVE_INFINITY;
     this.log.info("connecting to a sidecar");
     while (!signal.aborted) {
@@ -142,7 +142,7 @@ export class Worker {
 
   /** Keeps the cluster's list of jobs and free slots current, until the session ends or the worker stops. */
   async #announce(session: Session): Promise<void> {
-    const { signal } = this.#stop;
+    const { signal } = this.#stopping;
     if (session !== this.#session) this.#follow(session);
     // Report the effects of a lost session before taking runs. Their next attempts would otherwise find them in doubt.
     if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
@@ -177,8 +177,8 @@ export class Worker {
 
   /** Warns once if the cluster has no such job. With a misspelled name, a handler would silently never run. */
   #warnIfUnknown(session: Session, name: string): void {
-    if (name.endsWith("*") || this.#checked.has(name)) return;
-    this.#checked.add(name);
+    if (name.endsWith("*") || this.#checkedJobNames.has(name)) return;
+    this.#checkedJobNames.add(name);
     session.call("getJob", { name }).catch((error) => {
       if (!(error instanceof NotFound)) return;
       const remedy = "Check the name, or define the job by passing owner and runbookUrl to agent.job";
@@ -190,7 +190,7 @@ export class Worker {
   #follow(session: Session): void {
     this.#session = session;
     this.#byId.clear();
-    this.#started.clear();
+    this.#startedIds.clear();
     const unsubscribe = session.subscribe((event) => this.#inCallersContext(() => this.#onEvent(session, event)));
     session.signal.addEventListener("abort", () => {
       unsubscribe();
@@ -232,7 +232,7 @@ export class Worker {
   #onRun(session: Session, message: RunMessage): void {
     const { runId, job } = message;
     // An entry without a job is a summary. The full run follows in a push.
-    const isNew = job && !this.#started.has(runId) && !this.#byId.has(runId);
+    const isNew = job && !this.#startedIds.has(runId) && !this.#byId.has(runId);
     if (isNew && !session.signal.aborted) {
       this.#rememberStarted(runId);
       this.#start(new Attempt(this.connection, session, message, this.log, this.wiring.providers));
@@ -244,10 +244,10 @@ export class Worker {
   }
 
   #rememberStarted(runId: string): void {
-    this.#started.add(runId);
-    if (this.#started.size <= STARTED_REMEMBERED_MAX) return;
-    const [oldest = ""] = this.#started;
-    this.#started.delete(oldest);
+    this.#startedIds.add(runId);
+    if (this.#startedIds.size <= STARTED_REMEMBERED_MAX) return;
+    const [oldest = ""] = this.#startedIds;
+    this.#startedIds.delete(oldest);
   }
 
   #start(attempt: Attempt): void {
@@ -258,7 +258,7 @@ export class Worker {
     // `execute` returns an aborted run to the cluster without calling its handler.
     if (this.#isAborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
     for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());
-    void execute(attempt, this.#find(job), this.wiring)
+    void execute(attempt, this.#findHandler(job), this.wiring)
       .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
       .finally(() => {
         attempt.end();
@@ -270,7 +270,7 @@ export class Worker {
   }
 
   /** Returns the handler with the job's own name, or else the one with the longest matching pattern. */
-  #find(job: string): Job | undefined {
+  #findHandler(job: string): Job | undefined {
     const exact = this.jobs.get(job);
     if (exact) return exact;
     const patterns = [...this.jobs.keys()].filter((name) => name.endsWith("*") && job.startsWith(name.slice(0, -1)));
@@ -282,7 +282,7 @@ export class Worker {
    * Shuts down in stages: lets the runs finish, aborts the rest, and waits for their reports and late outcomes. Without
    * an explicit time, open effects may finish past the deadline.
    */
-  async #finish(explicitMs: number | undefined): Promise<void> {
+  async #shutDown(explicitMs: number | undefined): Promise<void> {
     const finishMs = explicitMs ?? FINISH_MS;
     const deadline = performance.now() + finishMs;
     const isIdle = (): boolean => !this.#runs.size && !this.working;
@@ -339,7 +339,7 @@ export class Worker {
   }
 
   async #unlessStopped(work: Promise<unknown>): Promise<void> {
-    await this.#untilSettled(work, () => this.#stop.signal.aborted);
+    await this.#untilSettled(work, () => this.#stopping.signal.aborted);
   }
 
   /** Waits for `work` and passes its error on. Returns without an error at the timeout, or once `givesUp`. */

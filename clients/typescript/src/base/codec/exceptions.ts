@@ -91,7 +91,7 @@ async function readBody(response: Response): Promise<string | null> {
 
 class Encoder {
   /** The objects that enclose the present value. A reference to one of them is a cycle. */
-  readonly #open = new Set<object>();
+  readonly #enclosing = new Set<object>();
   #count = 0;
 
   constructor(private readonly bodies: Map<Response, string | null>) {}
@@ -105,10 +105,10 @@ class Encoder {
     if (typeof value === "bigint") return ["bigint", String(value)];
     if (typeof value === "function") return ["function"];
     if (typeof value === "symbol") throw new TypeError("a symbol cannot be rebuilt");
-    if (typeof value !== "object" || this.#open.has(value)) return ["undefined"];
-    this.#open.add(value);
+    if (typeof value !== "object" || this.#enclosing.has(value)) return ["undefined"];
+    this.#enclosing.add(value);
     const stored = this.#encodeObject(value);
-    this.#open.delete(value);
+    this.#enclosing.delete(value);
     return stored;
   }
 
@@ -117,7 +117,8 @@ class Encoder {
     const items = (all: unknown) => [...(all as Iterable<unknown>)].map((each) => this.encode(each));
     // The class's name, which recognizes the types of other libraries without importing them.
     const kind = isPlainObject(value) ? "" : (Reflect.get(value, Symbol.toStringTag) ?? value.constructor?.name);
-    if (value instanceof Error || isNativeError(value)) return ["error", this.#fields(value), describeClass(value)];
+    if (value instanceof Error || isNativeError(value))
+      return ["error", this.#encodeFields(value), describeClass(value)];
     if (Array.isArray(value)) return ["list", items(maskPairs(value, isCredentialName))];
     if (isDate(value)) return ["date", String(value.getTime())];
     if (isUint8Array(value)) return ["bytes", maskText(Buffer.from(value).toString("latin1"))];
@@ -130,23 +131,23 @@ class Encoder {
       return ["metadata", items(Object.entries((value as Metadata).getMap()))];
     if (isResponse(value)) {
       const { status, statusText, headers, url } = value;
-      return ["response", this.#fields({ status, statusText, headers, url }), this.bodies.get(value) ?? null];
+      return ["response", this.#encodeFields({ status, statusText, headers, url }), this.bodies.get(value) ?? null];
     }
     // Only the configuration of an axios request has `transformRequest`.
     if (value instanceof EventEmitter || kind === "Request" || "transformRequest" in value) {
       const { method, url, statusCode, body, headers } = value as Record<string, unknown>;
       // Only a response has a status. The headers and the body of a request may hold credentials.
-      return ["object", this.#fields(statusCode ? { statusCode, body, headers } : { method, url })];
+      return ["object", this.#encodeFields(statusCode ? { statusCode, body, headers } : { method, url })];
     }
-    const isThrownValue = this.#open.size === 1;
+    const isThrownValue = this.#enclosing.size === 1;
     // Only classes that extend Error can be found again.
     // For any other, the handler's `instanceof` would fail in a replay.
     if (kind && isThrownValue) throw new TypeError("the class does not extend Error");
-    return ["object", this.#fields(value)];
+    return ["object", this.#encodeFields(value)];
   }
 
   /** Encodes an object's properties, and the members that rebuilding would lose, with credentials masked. */
-  #fields(value: object): Field[] {
+  #encodeFields(value: object): Field[] {
     const fields: Field[] = [];
     for (const key of new Set([...Reflect.ownKeys(value), ...listLostMembers(value)])) {
       const name = storedName(key);
@@ -224,17 +225,17 @@ class Decoder {
       case "object":
         return this.#assign({}, stored[1]);
       case "error":
-        return this.#error(stored[1], stored[2], { isNested: name !== "" });
+        return this.#decodeError(stored[1], stored[2], { isNested: name !== "" });
       case "response":
-        return this.#response(this.#assign({}, stored[1]), stored[2]);
+        return this.#decodeResponse(this.#assign({}, stored[1]), stored[2]);
     }
   }
 
   /** Rebuilds an error as an instance of its class. A nested one whose class is not loaded gets a base class. */
-  #error(fields: Field[], lineage: Lineage, { isNested }: { isNested: boolean }): Error {
+  #decodeError(fields: Field[], lineage: Lineage, { isNested }: { isNested: boolean }): Error {
     const [prototype, ...copies] = findClasses(lineage, this.attempt);
     // A cause's class may not be loaded yet, as with those inside `fetch`. Its base class is next in the lineage.
-    if (!prototype && isNested && lineage.length > 1) return this.#error(fields, lineage.slice(1), { isNested });
+    if (!prototype && isNested && lineage.length > 1) return this.#decodeError(fields, lineage.slice(1), { isNested });
     // An error that its library recognizes by a symbol works with any copy of its class.
     const hasBrand = fields.some(([name]) => name.startsWith(SYMBOL));
     const isAmbiguous = copies.length > 0 && !hasBrand;
@@ -246,7 +247,7 @@ class Decoder {
   }
 
   /** Rebuilds a response. If its body was not stored, reading it calls a stub. */
-  #response(init: ResponseInit & { url?: string }, text: string | null): Response {
+  #decodeResponse(init: ResponseInit & { url?: string }, text: string | null): Response {
     // With no buffer, the stream calls the stub only when the handler reads it.
     const body = text ?? new ReadableStream({ pull: this.#stub("the response's body") }, { highWaterMark: 0 });
     return Object.defineProperty(new Response(body || null, init), "url", { value: init.url });

@@ -61,7 +61,7 @@ function writeResult(value: unknown, { ascii = false, instances = false, mayBePl
   let plain = mayBePlain;
   const replace = (item: unknown): unknown => {
     if (Array.isArray(item)) return ["list", ...item];
-    const node = tagged(item);
+    const node = toTaggedNode(item);
     if (node === undefined) return flatten(item);
     plain = false;
     return node;
@@ -104,7 +104,7 @@ function needsTag(integer: bigint): boolean {
 }
 
 /** Returns the node `[tag, ...parts]` for a value that JSON lacks, or undefined if no tag applies. */
-function tagged(value: unknown): unknown[] | undefined {
+function toTaggedNode(value: unknown): unknown[] | undefined {
   if (typeof value === "number" && !Number.isFinite(value)) return ["float", nonFiniteName(value)];
   if (typeof value === "bigint" && needsTag(value)) {
     return ["int", value < 0n ? `-0x${(-value).toString(16)}` : `0x${value.toString(16)}`];
@@ -172,15 +172,15 @@ function decode(node: unknown, classes: string[][]): unknown {
   if (!Array.isArray(node)) return node;
   const [tag, ...parts] = node as [string, ...unknown[]];
   if (tag === "datetime") {
-    // Without an offset, the datetime has no time zone, and `build` rejects it.
+    // Without an offset, the datetime has no time zone, and `fromPythonType` rejects it.
     const utcOffset = parts[9];
     if (Array.isArray(utcOffset)) return toDate(parts as number[], utcOffset);
   }
   const items = parts.map((part) => decode(part, classes));
-  if (tag !== "instance") return build(tag, items);
+  if (tag !== "instance") return fromPythonType(tag, items);
   const [index, base, content, state] = items as [number, string, unknown[], Record<string, unknown>];
   // An instance of a subclass of a built-in type, such as a named tuple, becomes that type.
-  if (base !== "object") return build(base, content);
+  if (base !== "object") return fromPythonType(base, content);
   if (classes[index]?.[0] === RESPONSE_CLASS[0]) return toResponse(Number(state.status_code), state.content);
   // A pydantic model, a dataclass or another Python object becomes a plain object with its fields.
   const fields = Object.entries(state).filter(([name]) => !/^__(pydantic_\w+|fields_set)__$/.test(name));
@@ -188,7 +188,7 @@ function decode(node: unknown, classes: string[][]): unknown {
 }
 
 /** Returns the JavaScript counterpart of the Python type `tag`, made from its decoded parts. */
-function build(tag: string, parts: unknown[]): unknown {
+function fromPythonType(tag: string, parts: unknown[]): unknown {
   const [first] = parts;
   switch (tag) {
     case "list":

@@ -12,6 +12,7 @@ import { digest, identify, runKey } from "../../base/codec/keys.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
 import { settleChanges } from "../../replay/call-changes.js";
+import type { Call } from "../../replay/calls.js";
 import { type CurrentRun, currentRun } from "../../replay/current.js";
 import { performEffect } from "../../replay/effects.js";
 import type { Entry } from "../../replay/journal/entries.js";
@@ -32,16 +33,16 @@ type RecordedTurn<T> = [branch: string, response: T];
 export class Loop {
   readonly #scope: Scope;
   readonly #numbering: Numbering;
-  #taking: Promise<Place> | undefined;
+  #takingPlace: Promise<Place> | undefined;
   #place: Place | undefined;
   readonly #failedTries: Entry[] = [];
-  #turn = 0;
+  #turnNumber = 0;
   #openTools = 0;
   /** The token of the run that asked the last turn. It is part of the next turn's key. */
   #branch = "";
   #holdsPlace = false;
-  #hasAsked = false;
-  #stop: unknown;
+  #hasAskedModel = false;
+  #stopError: unknown;
 
   /** Create this in the context from which the agent was started. `subject` tells its loops apart. */
   constructor(
@@ -64,17 +65,18 @@ export class Loop {
   }
 
   get hasStarted(): boolean {
-    return this.#taking !== undefined;
+    return this.#takingPlace !== undefined;
   }
 
   /** Throws the error that has stopped the loop. */
   check(): void {
-    if (this.#stop) throw this.#stop;
+    if (this.#stopError) throw this.#stopError;
   }
 
   /** Records that the loop is over. An adapter calls this before the handler gets the loop's result. */
   async finish(): Promise<void> {
-    if (this.#holdsPlace && !this.#stop) await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
+    if (this.#holdsPlace && !this.#stopError)
+      await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
   }
 
   /**
@@ -88,7 +90,7 @@ export class Loop {
     if (!failure) return;
     // Under the place's key, so that `turn` drops this rejection if the loop is tried again.
     const key = this.#place?.key ?? Symbol();
-    const error = this.#stop ?? failure.error;
+    const error = this.#stopError ?? failure.error;
     state.resume(this.#scope, () => state.reject(key, error));
   }
 
@@ -96,9 +98,9 @@ export class Loop {
   turn<T>(systemPrompt: Prompt, ask: () => Promise<T>, isStream = false): Promise<T> {
     const { state, context } = this.run;
     return this.#enter("step", systemPrompt, async (place) => {
-      const suffix = `turn-${digest([place.key, this.#turn, this.#branch])}`;
+      const suffix = `turn-${digest([place.key, this.#turnNumber, this.#branch])}`;
       const key = runKey(context.message, suffix);
-      const description = describeCall(this.agent, undefined, `turn ${this.#turn + 1}`);
+      const description = describeCall(this.agent, undefined, `turn ${this.#turnNumber + 1}`);
       const work = async (): Promise<RecordedTurn<T>> => {
         const unstored = place.unstored.get(key);
         if (unstored) return unstored as RecordedTurn<T>;
@@ -106,21 +108,11 @@ export class Loop {
       };
       const call = { name: this.agent, description, decorated: true, callee: { fn: Loop }, work } as const;
 
-      // Holds the occurrence if effects followed a lost response. Once a turn was asked again, no later one can be lost.
-      const onMissing = async (lostMs: bigint): Promise<void> => {
-        if (place.unstored.has(key) || this.#hasAsked) return;
-        // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
-        const hold = { ...description, key: runKey(context.message, `${suffix}-lost`) };
-        const admission = await state.path.findLostTurn(hold, place.key, lostMs);
-        if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
-        this.#hasAsked = true;
-      };
-
       // The loop is running, so the failure that `fail` has noted for an earlier try no longer stands.
       state.forget(place.key);
       const step = {
         ...call,
-        onMissing,
+        onMissing: (lostMs: bigint) => this.#holdIfLost(place, call, suffix, lostMs),
         keepsError: isStream ? undefined : keepsError,
         shown: { kind: CallKind.MODEL },
       };
@@ -129,10 +121,23 @@ export class Loop {
       const isStored = state.storedSteps.has(key);
       if (!isStored) place.unstored.set(key, recorded);
       const [branch, response] = recorded;
-      this.#turn += 1;
+      this.#turnNumber += 1;
       this.#branch = branch;
       return response;
     });
+  }
+
+  /** Handles a turn without a stored response: holds the occurrence if effects have followed a lost response. */
+  async #holdIfLost<T>(place: Place, call: Call<T>, suffix: string, lostMs: bigint): Promise<void> {
+    const { state, context } = this.run;
+    const isInMemory = place.unstored.has(runKey(context.message, suffix));
+    if (isInMemory) return;
+    if (this.#hasAskedModel) return; // The loop is on a new branch, whose turns no earlier attempt had.
+    // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
+    const hold = { ...call.description, key: runKey(context.message, `${suffix}-lost`) };
+    const admission = await state.path.findLostTurn(hold, place.key, lostMs);
+    if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
+    this.#hasAskedModel = true;
   }
 
   /** Awaits one try of a turn. A success forgets the failed tries, which the framework has hidden from the handler. */
@@ -159,7 +164,7 @@ export class Loop {
       if (typeof call.state === "object" && call.state && !isRun(call.state)) roots.push(call.state);
       const scope = { ...state.scope, loop: roots.length ? { key, roots } : undefined };
 
-      const which = digest([key, this.#turn, call.index, call.name, call.input]);
+      const which = digest([key, this.#turnNumber, call.index, call.name, call.input]);
       this.#openTools++;
       const result = await state.resume(scope, () => performTool(state, which, call));
       // A tool that has thrown stays open, because its loop has stopped.
@@ -175,8 +180,8 @@ export class Loop {
     const { state } = this.run;
     const inLoop = async (): Promise<T> => {
       // A key alone identifies the loop, so its prompt is not compared.
-      this.#taking ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
-      const place = await this.#taking;
+      this.#takingPlace ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
+      const place = await this.#takingPlace;
       this.#place = place;
       this.#holdsPlace = true;
       place.isTaken = true;
@@ -190,9 +195,9 @@ export class Loop {
     } catch (error) {
       // A tool call ("effect") throws only errors that must stop the loop.
       // A model's ordinary error is left to the framework's retries.
-      this.#stop ??= kind === "effect" ? error : findStop(error);
-      this.fail(this.#stop ? { error } : undefined);
-      throw this.#stop ?? error;
+      this.#stopError ??= kind === "effect" ? error : findStop(error);
+      this.fail(this.#stopError ? { error } : undefined);
+      throw this.#stopError ?? error;
     }
   }
 }

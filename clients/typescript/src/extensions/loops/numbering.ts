@@ -11,7 +11,7 @@
  * Terms
  * - A *place* is one numbered loop of the identity, recorded or new. The keys of its turns derive from its key.
  * - The *sole loop* is the only one that its caller has: there is no other place, prompt or identity.
- * - A `prompt` that is a string is the digest of a system prompt. `own` is that of the loop which is starting.
+ * - A `prompt` that is a string is the digest of a system prompt. `ownPrompt` is that of the loop which is starting.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
@@ -49,9 +49,9 @@ export interface Place {
 export class Numbering {
   readonly #places: Place[] = [];
   /** For each prompt of this attempt, the recorded prompt that it stands for. */
-  readonly #prompts = new Map<string, string>();
+  readonly #recordedPromptOf = new Map<string, string>();
   /** The prompts that have waited for a better claim. */
-  readonly #waiting = new Set<string>();
+  readonly #waitingPrompts = new Set<string>();
   #loaded: Promise<void> | undefined;
 
   /** `isAlone` returns false once the caller has loops of other identities. */
@@ -64,27 +64,27 @@ export class Numbering {
 
   /** Takes the recorded place that a loop continues, or a new one. Adds a notice if the prompt has changed. */
   async take(prompt: Prompt): Promise<Place> {
-    this.#loaded ??= this.#load();
+    this.#loaded ??= this.#loadPlaces();
     await this.#loaded;
 
     // A loop that an older release has recorded has no input, and another digest of the same prompt.
     const older = digestForOlderKey(prompt);
     const hasOlderKey = this.#places.some((each) => !each.input && each.prompt === older);
-    const own = hasOlderKey ? older : digestForKey(prompt);
+    const ownPrompt = hasOlderKey ? older : digestForKey(prompt);
     const digests = digestParts(prompt);
 
-    const standsFor = await this.#match(own, digests);
+    const standsFor = await this.#matchPrompt(ownPrompt, digests);
     const free = this.#listFree().filter((each) => each.prompt === standsFor);
     // The digest omits dates, so prefer the place that was recorded for the same ones.
     const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
-    const place = recorded ?? this.#add(standsFor);
+    const place = recorded ?? this.#addPlace(standsFor);
     place.isTaken = true;
     if (!recorded) await this.#saveNew(place, digests);
 
     const { key, input } = place;
     if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
     const hasOtherDates = input && input.dates !== digests.dates;
-    const hasOtherInput = own !== place.prompt && !hasSameInput(place, digests);
+    const hasOtherInput = ownPrompt !== place.prompt && !hasSameInput(place, digests);
     if (hasOtherDates || hasOtherInput) {
       this.state.notices.add(CallNotice.OTHER_PROMPT, { key, name: this.agent, detail: "" });
     }
@@ -93,7 +93,7 @@ export class Numbering {
 
   /** Records that the handler gets the loop's result. Only a sole loop's end matters, and that has number 0. */
   async finish(place: Place): Promise<void> {
-    if (place.number === 0 && place.input && !place.isFinished) await this.#save(factOf(place, "end"), true);
+    if (place.number === 0 && place.input && !place.isFinished) await this.#saveStep(stepNameOf(place, "end"), true);
     place.isFinished = true;
   }
 
@@ -103,11 +103,11 @@ export class Numbering {
 
   /** Returns the free places whose prompt no prompt of this attempt stands for. */
   #listUnclaimed(): Place[] {
-    const claimed = new Set(this.#prompts.values());
+    const claimed = new Set(this.#recordedPromptOf.values());
     return this.#listFree().filter((each) => !claimed.has(each.prompt));
   }
 
-  #add(prompt: string): Place {
+  #addPlace(prompt: string): Place {
     const number = this.#places.length;
     const place = { key: digest([this.identity, number, prompt]), number, prompt, unstored: new Map() };
     this.#places.push(place);
@@ -115,34 +115,36 @@ export class Numbering {
   }
 
   /** Returns the recorded prompt that a prompt of this attempt stands for. */
-  async #match(own: string, digests: PromptDigests): Promise<string> {
-    const prompts = this.#prompts;
-    const isNewPrompt = !prompts.has(own);
-    const isTakenByOtherPrompt = isNewPrompt && [...prompts.values()].includes(own);
+  async #matchPrompt(ownPrompt: string, digests: PromptDigests): Promise<string> {
+    const prompts = this.#recordedPromptOf;
+    const isNewPrompt = !prompts.has(ownPrompt);
+    const isTakenByOtherPrompt = isNewPrompt && [...prompts.values()].includes(ownPrompt);
     if (isTakenByOtherPrompt) {
       const problem = `two loops of agent ${quoted(this.agent)} differ only in their system prompts`;
       throw invalid("key", `${problem}, so one may have the other's turns. Pass { key } to the adapter`);
     }
-    if (isNewPrompt && this.#findContinued(own, digests)) {
+    if (isNewPrompt && this.#findContinued(ownPrompt, digests)) {
       // A concurrent loop that starts a little later may have exactly the recorded prompt.
-      this.#waiting.add(own);
+      this.#waitingPrompts.add(ownPrompt);
       await delay(TOGETHER_MS);
     }
     // Search again, because other loops may have taken places during the delay.
-    let standsFor = prompts.get(own);
-    standsFor ??= this.#findContinued(own, digests)?.prompt ?? own;
-    prompts.set(own, standsFor);
+    let standsFor = prompts.get(ownPrompt);
+    standsFor ??= this.#findContinued(ownPrompt, digests)?.prompt ?? ownPrompt;
+    prompts.set(ownPrompt, standsFor);
     return standsFor;
   }
 
   /** Returns the recorded loop that a loop continues although its prompt differs. */
-  #findContinued(own: string, digests: PromptDigests): Place | undefined {
+  #findContinued(ownPrompt: string, digests: PromptDigests): Place | undefined {
     const unclaimed = this.#listUnclaimed();
-    const hasExactMatch = unclaimed.some((each) => each.prompt === own);
+    const hasExactMatch = unclaimed.some((each) => each.prompt === ownPrompt);
     if (!unclaimed.length || hasExactMatch) return undefined;
 
     // The first match wins: the same text at another time, the same input, an operator's decision, the sole loop.
-    const isOnlyPrompt = [...this.#prompts.keys(), ...this.#waiting].every((each) => each === own);
+    const isOnlyPrompt = [...this.#recordedPromptOf.keys(), ...this.#waitingPrompts].every(
+      (each) => each === ownPrompt,
+    );
     const alike = unclaimed.filter((each) => hasSameInput(each, digests));
     const atOtherTime = alike.find((each) => digests.whole && each.input?.whole === digests.whole);
     if (atOtherTime) return atOtherTime;
@@ -152,7 +154,7 @@ export class Numbering {
     const isUnambiguous = new Set(alike.map((each) => each.prompt)).size === 1;
     if (isUnambiguous && (isOnlyPrompt || digests.built)) return alike[0];
 
-    const confirmed = this.#findConfirmed(own, unclaimed);
+    const confirmed = this.#findConfirmed(ownPrompt, unclaimed);
     if (confirmed) return confirmed;
 
     const isSoleLoop = this.isAlone() && isOnlyPrompt && this.#places.length === 1;
@@ -160,10 +162,10 @@ export class Numbering {
   }
 
   /** Returns a recorded loop whose replacement was withdrawn, preferably a replacement with this prompt. */
-  #findConfirmed(own: string, unclaimed: Place[]): Place | undefined {
+  #findConfirmed(ownPrompt: string, unclaimed: Place[]): Place | undefined {
     const withdrawn = this.#places.filter((each) => each.isWithdrawn);
-    const withOwnPrompt = withdrawn.filter((each) => each.prompt === own);
-    const others = withdrawn.filter((each) => each.prompt !== own);
+    const withOwnPrompt = withdrawn.filter((each) => each.prompt === ownPrompt);
+    const others = withdrawn.filter((each) => each.prompt !== ownPrompt);
     for (const { input } of [...withOwnPrompt, ...others]) {
       const replaced = unclaimed.find((each) => each.number === input?.replaces);
       if (replaced) return replaced;
@@ -181,38 +183,38 @@ export class Numbering {
     const isConstantPrompt = !digests.built && !digests.dates;
     if (!isConstantPrompt || replaces !== undefined) {
       place.input = { ...digests, token: Number(this.state.context.message.token), replaces };
-      await this.#save(factOf(place, "input"), place.input);
+      await this.#saveStep(stepNameOf(place, "input"), place.input);
     }
-    // This step makes the place exist for `#load`, so it is saved last.
-    await this.#save(place.number, place.prompt);
+    // This step makes the place exist for `#loadPlaces`, so it is saved last.
+    await this.#saveStep(place.number, place.prompt);
   }
 
   /** Rebuilds the recorded places from their steps, up to the first number that has none. */
-  async #load(): Promise<void> {
+  async #loadPlaces(): Promise<void> {
     const { path, replay } = this.state;
     await replay.load();
     for (let number = 0; ; number++) {
       // The step that is named by a place's number holds its prompt.
-      const start = await this.#read<string>(number);
+      const start = await this.#readStep<string>(number);
       if (!start.value) return;
-      const place = this.#add(start.value);
-      place.input = (await this.#read<Input>(factOf(place, "input"))).value;
+      const place = this.#addPlace(start.value);
+      place.input = (await this.#readStep<Input>(stepNameOf(place, "input"))).value;
       place.isWithdrawn = place.input?.replaces !== undefined && path.facts.isSameWorkConfirmed(place.input.token);
 
       // Whether a loop has finished matters only for a sole loop, which has number 0.
       if (number > 0) continue;
       // After another effect, the handler has moved on, even if the loop has failed or has no record of its end.
       const hasMovedOn = path.facts.hasEffectOutside(callId(place.key), start.savedMs);
-      place.isFinished = hasMovedOn || (await this.#read(factOf(place, "end"))).savedMs > 0n;
+      place.isFinished = hasMovedOn || (await this.#readStep(stepNameOf(place, "end"))).savedMs > 0n;
     }
   }
 
-  async #read<T>(name: string | number): Promise<{ value?: T; savedMs: bigint }> {
+  async #readStep<T>(name: string | number): Promise<{ value?: T; savedMs: bigint }> {
     const { result, savedMs = 0n } = await loadStep(this.state, this.#keyOf(name));
     return { value: result && (readResult(result) as T), savedMs };
   }
 
-  #save(name: string | number, value: unknown): Promise<unknown> {
+  #saveStep(name: string | number, value: unknown): Promise<unknown> {
     const description = describeCall(this.agent, undefined, "start");
     const call = {
       name: this.agent,
@@ -233,7 +235,7 @@ export class Numbering {
  * Names the step with a place's "input" or "end". That includes the prompt, because after a crash before the place is
  * stored, another prompt can get its number.
  */
-const factOf = ({ number, prompt }: Place, name: string): string => `${number}-${name}-${prompt.slice(0, 8)}`;
+const stepNameOf = ({ number, prompt }: Place, name: string): string => `${number}-${name}-${prompt.slice(0, 8)}`;
 
 /** Returns whether a prompt differs from the recorded one only in times, or in the part that is code. */
 function hasSameInput({ input }: Place, { whole, built }: PromptDigests): boolean {

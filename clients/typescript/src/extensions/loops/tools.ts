@@ -50,7 +50,7 @@ export function isTold(value: unknown): value is Told {
 /** Returns the part of `error` that must end the loop, and that the model must not see. */
 export function findStop(error: unknown): unknown {
   const isOurs = (each: unknown) => [TenureError, Retry, NotNow, Permanent].some((kind) => each instanceof kind);
-  return unwrap(error, providerErrors).find((each) => isOurs(each) && !isRefusal(each));
+  return unwrap(error, providerErrors).find((each) => isOurs(each) && !isFinalRejection(each));
 }
 
 /**
@@ -60,9 +60,13 @@ export function findStop(error: unknown): unknown {
 export const keepsError = (error: unknown): boolean => !findStop(error);
 
 /** Returns the tool's result or a `Told`. Whatever it throws must end the loop. */
-export function performTool(state: RunState, which: string, { name, input, kind, invoke }: ToolCall): Promise<unknown> {
+export function performTool(
+  state: RunState,
+  callDigest: string,
+  { name, input, kind, invoke }: ToolCall,
+): Promise<unknown> {
   const { callLog } = state.context;
-  const key = runKey(state.context.message, `tool-${which}`);
+  const key = runKey(state.context.message, `tool-${callDigest}`);
   const call = {
     name,
     description: describeCall(name, input, undefined),
@@ -74,8 +78,8 @@ export function performTool(state: RunState, which: string, { name, input, kind,
   const tell = (error: unknown): Told => tellOrStop(state, key, name, error);
 
   /** Calls the tool. The final rejection or failure of an effect inside it becomes its result. */
-  async function act(): Promise<unknown> {
-    const value = await invoke().catch((error) => (isRefusal(error) ? tell(error) : Promise.reject(error)));
+  async function callTool(): Promise<unknown> {
+    const value = await invoke().catch((error) => (isFinalRejection(error) ? tell(error) : Promise.reject(error)));
     throwIfStopped(state, key, name); // A replay of this result would hide the doubt.
     return kind === "wrapped" ? value : storable(value);
   }
@@ -86,18 +90,20 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     return isSettled && value == null ? SETTLED : value;
   }
 
-  function work(): Promise<unknown> {
+  function performInsideStep(): Promise<unknown> {
     callLog.current.isWrapper = kind !== "step";
     const done =
-      kind === "effect" ? performEffect(state, { ...call, work: act, keepsError }, `${name}/${which}`, RULES) : act();
+      kind === "effect"
+        ? performEffect(state, { ...call, work: callTool, keepsError }, `${name}/${callDigest}`, RULES)
+        : callTool();
     return done.then(fillIfSettled, tell);
   }
 
   const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };
-  // An effect or a wrapped function stores its own result, so the step around it stores only what the model receives.
+  // An effect or a wrapped function stores its own result, so the step around it stores only an error for the model.
   const isWrapper = kind !== "step";
   const keeps = (value: unknown) => !isWrapper || isTold(value);
-  return performStep(state, { ...call, shown, work, isWrapper, keeps }, key);
+  return performStep(state, { ...call, shown, work: performInsideStep, isWrapper, keeps }, key);
 }
 
 /** Throws if a call inside the tool was rejected, is in doubt or still runs. The tool's own effect may still run. */
@@ -127,7 +133,7 @@ function tellOrStop(state: RunState, toolKey: string, toolName: string, error: u
 }
 
 /** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */
-function isRefusal(error: unknown): boolean {
+function isFinalRejection(error: unknown): boolean {
   if (error instanceof ResultNotKept) return false; // It extends `RecordFailed`, but the effect has happened.
   return error instanceof ApprovalRejected || error instanceof RecordFailed;
 }

@@ -20,38 +20,46 @@ const waiting = new Map<MeteredRun["account"], Map<string, Settle>>();
 const counted = new Map<string, boolean>();
 
 /** Keeps a reservation open. If the run ends first, the reservation counts as unconfirmed. */
-export function awaitUsage({ account, context }: MeteredRun, key: string, settle: Settle): void {
-  const own = waiting.get(account) ?? new Map<string, Settle>();
-  const giveUp = (): void => {
-    waiting.delete(account);
-    if (!own.size) return;
-    for (const [each, end] of own) {
-      remember(counted, each, false);
-      end();
-    }
-    const text =
-      `a run of job ${context.message.job} did not fetch the final usage of a background response, so the ` +
-      "reservation counts as an unconfirmed cost. The real cost can be higher, and counts when a run retrieves the response";
-    warnOnce(context.log, text, text);
-  };
+export function awaitUsage(run: MeteredRun, key: string, settle: Settle): void {
+  const { account } = run;
+  const reservations = waiting.get(account) ?? new Map<string, Settle>();
+  const giveUp = () => settleAsUnconfirmed(run, reservations);
 
   // One listener serves all of the run's reservations.
   if (!waiting.has(account)) account.finished.addEventListener("abort", giveUp);
   counted.delete(key);
-  own.set(key, settle);
-  waiting.set(account, own);
+  reservations.set(key, settle);
+  waiting.set(account, reservations);
   if (account.finished.aborted) giveUp();
+}
+
+/** Ends the reservations that are still open at the end of a run. A later fetch can still count their real cost. */
+function settleAsUnconfirmed({ account, context }: MeteredRun, reservations: Map<string, Settle>): void {
+  waiting.delete(account);
+  if (!reservations.size) return;
+  for (const [each, end] of reservations) {
+    remember(counted, each, false);
+    end();
+  }
+  const text =
+    `a run of job ${context.message.job} did not fetch the final usage of a background response, so the ` +
+    "reservation counts as an unconfirmed cost. The real cost can be higher, and counts when a run retrieves the response";
+  warnOnce(context.log, text, text);
 }
 
 /**
  * Counts the cost of a finished background response once: by settling its open reservation, or else through `charge`,
- * which returns whether it has counted the cost. `isKnown` is true if this process has started the response.
+ * which returns whether it has counted the cost. `wasStartedHere` is true if this process has started the response.
  */
-export function countFinished(key: string, reader: ResponseReader, charge?: (isKnown: boolean) => boolean): void {
+export function countFinished(
+  key: string,
+  reader: ResponseReader,
+  charge?: (wasStartedHere: boolean) => boolean,
+): void {
   const usage = fields(reader.answer?.usage);
   // A cancelled response may get its usage later.
-  const hasUsage = usage.input_tokens || usage.total_tokens || reader.reported;
-  if (!reader.complete || !hasUsage || counted.get(key)) return;
+  const hasUsage = usage.input_tokens || usage.total_tokens || reader.reportedMicros;
+  if (!reader.hasFullUsage || !hasUsage || counted.get(key)) return;
   const reservations = [...waiting.values()].find((each) => each.has(key));
   if (reservations) {
     reservations.get(key)?.(reader);
@@ -61,9 +69,9 @@ export function countFinished(key: string, reader: ResponseReader, charge?: (isK
   }
 
   // No reservation is open: its run has ended, or another process has started the response.
-  const isKnown = counted.has(key);
-  const isBackground = isKnown || reader.backgroundId !== undefined;
+  const wasStartedHere = counted.has(key);
+  const isBackground = wasStartedHere || reader.backgroundId !== undefined;
   if (!isBackground) return;
-  const isCharged = charge?.(isKnown);
+  const isCharged = charge?.(wasStartedHere);
   if (isCharged) remember(counted, key, true);
 }

@@ -23,52 +23,56 @@ const REASON = "requests to this model time out or get gateway errors";
 /** One try of a metered request. Only its first outcome counts. */
 export class Try {
   readonly #context: RunContext;
-  readonly #requests: RunRequests;
-  readonly #limit: string;
+  readonly #runRequests: RunRequests;
+  readonly #limitName: string;
   readonly #model: Model;
-  readonly #request: string;
+  readonly #requestDigest: string;
   /** The numbers of answers that the model had given, and the run had got, when this try started. */
-  readonly #modelAnswers: number;
-  readonly #runAnswers: number;
-  /** The backoffs that this try probes, often none. Undefined if it is withheld or has ended. */
-  #probed: Backoff[] | undefined;
+  readonly #modelAnswersAtStart: number;
+  readonly #runAnswersAtStart: number;
+  /** The backoffs that this try probes, often none. */
+  readonly #probed: Backoff[];
+  /** False if the request is withheld, or already has its outcome. */
+  #isOpen: boolean;
 
   constructor({ context, account }: MeteredRun, url: string, model: string, content: string | Buffer) {
     this.#context = context;
-    this.#requests = account.requests;
-    this.#limit = limitName(url, model);
-    this.#model = modelOf(context.connection, this.#limit);
-    this.#request = createHash("sha256")
+    this.#runRequests = account.requests;
+    this.#limitName = limitName(url, model);
+    this.#model = modelOf(context.connection, this.#limitName);
+    this.#requestDigest = createHash("sha256")
       .update(`${context.message.idempotencyKey} ${url}`)
       .update(content)
       .digest("hex");
-    this.#modelAnswers = this.#model.answers;
-    this.#runAnswers = this.#requests.answers;
-    this.#probed = this.#model.admit(this.#request, now());
+    this.#modelAnswersAtStart = this.#model.answers;
+    this.#runAnswersAtStart = this.#runRequests.answers;
+    const probed = this.#model.admit(this.#requestDigest, now());
+    this.#isOpen = probed !== undefined;
+    this.#probed = probed ?? [];
   }
 
   /** Returns whether the request may be sent, given this replica's backoff and those of the others. */
   async isAdmitted(): Promise<boolean> {
-    if (!this.#probed) return false;
-    if (!this.#model.followsReplicas(this.#request)) return true;
+    if (!this.#isOpen) return false;
+    if (!this.#model.followsReplicas(this.#requestDigest)) return true;
     const { connection, signal } = this.#context;
     try {
-      await acquireLimit(connection, this.#limit, { wait: 0, signal });
+      await acquireLimit(connection, this.#limitName, { wait: 0, signal });
     } catch (error) {
       // Without an answer from the cluster, this replica's own backoff still applies.
       if (error instanceof TenureError && error.reason === "LIMIT_REACHED") {
         this.skip();
-        this.#model.joinBackoff(this.#request, now());
+        this.#model.joinBackoff(this.#requestDigest, now());
       }
     }
     if (!this.#context.valid) this.skip();
-    // `skip` has unset this if another replica backs off, or if the run has ended meanwhile.
-    return this.#probed !== undefined;
+    // `skip` has closed the try if another replica backs off, or if the run has ended meanwhile.
+    return this.#isOpen;
   }
 
   /** Returns the 503 that stands in for a request that was not sent. */
   withheldResponse(): Response {
-    const code = this.#requests.failed.size ? RETRY_WITHHELD : WITHHELD;
+    const code = this.#runRequests.failed.size ? RETRY_WITHHELD : WITHHELD;
     const message = `Tenure has not sent this request, because ${REASON}. It tries again after a pause`;
     const headers = { "retry-after": "1", "x-should-retry": "false", [BACKOFF_HEADER]: code };
     return Response.json({ error: { type: code, message } }, { status: 503, headers });
@@ -76,16 +80,17 @@ export class Try {
 
   /** Ends a try that has cost nothing, so that the next request can probe in its place. */
   skip(): void {
-    for (const backoff of this.#probed ?? []) backoff.until = 0;
-    this.#probed = undefined;
+    if (!this.#isOpen) return;
+    for (const backoff of this.#probed) backoff.until = 0;
+    this.#isOpen = false;
   }
 
   succeed(): void {
-    if (!this.#probed) return;
-    this.#probed = undefined;
-    this.#requests.answers++;
-    this.#requests.failed.delete(this.#request);
-    this.#model.noteAnswer(this.#request);
+    if (!this.#isOpen) return;
+    this.#isOpen = false;
+    this.#runRequests.answers++;
+    this.#runRequests.failed.delete(this.#requestDigest);
+    this.#model.noteAnswer(this.#requestDigest);
   }
 
   /** Ends an aborted try. SDKs abort at their own timeouts, so it counts as a failure unless the run was stopped. */
@@ -97,25 +102,25 @@ export class Try {
       return;
     }
     // If another request of the run was answered meanwhile, this one may only have lost a race.
-    const hasOtherAnswer = this.#requests.answers !== this.#runAnswers;
+    const hasOtherAnswer = this.#runRequests.answers !== this.#runAnswersAtStart;
     this.fail({ needsPause: !hasOtherAnswer });
   }
 
   /** Counts a failure. One that may have been billed can start a pause, which other replicas then share. */
   fail({ needsPause }: { needsPause: boolean }): void {
-    if (!this.#probed) return;
+    if (!this.#isOpen) return;
     const { connection, message, log } = this.#context;
-    const isAtFault = this.#model.noteFailure(this.#request, message.runId);
-    this.#requests.failed.set(this.#request, isAtFault);
+    const isAtFault = this.#model.noteFailure(this.#requestDigest, message.runId);
+    this.#runRequests.failed.set(this.#requestDigest, isAtFault);
     if (!needsPause) {
       this.skip();
       return;
     }
-    this.#probed = undefined;
-    const pauseMs = this.#model.noteUnconfirmed(this.#request, this.#modelAnswers, now());
+    this.#isOpen = false;
+    const pauseMs = this.#model.noteUnconfirmed(this.#requestDigest, this.#modelAnswersAtStart, now());
     if (!pauseMs) return;
-    holdLimit(connection, this.#limit, pauseMs, REASON).catch((error) => {
-      log.warn(`could not put limit ${JSON.stringify(this.#limit)} on hold: ${error}`);
+    holdLimit(connection, this.#limitName, pauseMs, REASON).catch((error) => {
+      log.warn(`could not put limit ${JSON.stringify(this.#limitName)} on hold: ${error}`);
     });
   }
 }

@@ -1,35 +1,26 @@
 /** A `fetch` that reserves the highest cost of each model request, and charges its real cost to the current run. */
 
-import { AMOUNT_MAX, type Amount, checkTokens, nothingOf } from "../../base/amounts.js";
+import { checkTokens } from "../../base/amounts.js";
 import { checkChoice, checkOptions, wrongValue } from "../../base/arguments.js";
-import { shorten } from "../../base/descriptions.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
-import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
-import type { CallLog, Entry } from "../../replay/reporting/call-log.js";
-import { acquireLimit, holdLimit } from "../../runs/limits.js";
-import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
+import { holdLimit } from "../../runs/limits.js";
 import type { MeteredRun } from "../account.js";
 import { currentMeteredRun } from "../account.js";
-import { deferralOf, isOwnError, LIMIT_HEADER } from "../providers/deferrals.js";
-import { fields } from "../providers/json.js";
-import { deliver, lastFailures } from "../providers/rejections.js";
-import { awaitUsage, countFinished } from "./background.js";
+import { deferralOf, LIMIT_HEADER } from "../providers/deferrals.js";
+import { failWithoutRetry, lastFailures } from "../providers/rejections.js";
+import { countFinished } from "./background.js";
 import { Try } from "./backoff.js";
+import { observeBody, peekAtBody } from "./bodies.js";
 import { Meter } from "./meter.js";
+import { ModelCall, type Target } from "./model-call.js";
 import { checkModels, completePrice, type Price, type Pricing } from "./prices.js";
 import { withRecording } from "./recording/fetch.js";
-import { kindOf, type ModelRequest, readRequest, storedResponseId } from "./requests.js";
+import { kindOf, readRequest, storedResponseId } from "./requests.js";
 import { ResponseReader, withBody } from "./responses.js";
-import { reportedCost } from "./usage.js";
-import { warnAboutWebSockets, watchWebSockets } from "./websockets.js";
+import { watchWebSockets } from "./websockets.js";
 
-const NOTES_MAX = 100;
-const ERROR_BYTES_MAX = 65_536;
-const LIMIT_WAIT_MS = 60_000;
-const NO_PRICE =
-  'If that names a deployment or a router, pass its model: meteredFetch({ models: { NAME: "gpt-4o" } }). ' +
-  "Otherwise, install or upgrade @pydantic/genai-prices, or pass meteredFetch({ price: { input, output } })";
+const ENDPOINTS_MAX = 100;
 const FETCHED_OUTSIDE = "a background response was fetched outside a run, so its cost counts toward no budget";
 const FETCHED_UNKNOWN =
   "a fetched response is unknown to this process, so its cost counts now. If another process has counted it, it counts " +
@@ -63,6 +54,14 @@ export interface MeteredFetchOptions {
 
 /** Returns a `fetch` for the OpenAI, Anthropic and AI SDKs. One serves all runs of a process. */
 export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
+  const sender = new MeteredSender(toSettings(options));
+  watchWebSockets();
+  const metered: typeof fetch = (input, init) => sender.fetch(input, init);
+  return options.record ? withRecording(metered) : metered;
+}
+
+/** Checks the options, and fills in their defaults. */
+function toSettings(options: MeteredFetchOptions) {
   checkOptions(options, "meteredFetch", {
     record: "boolean",
     limit: "string",
@@ -85,284 +84,185 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     input: checkTokens(options.assumedInputTokens ?? 100_000, "assumedInputTokens"),
     output: checkTokens(options.assumedOutputTokens ?? 8_192, "assumedOutputTokens"),
   };
-  const meter = new Meter();
-  const rejectsStreamOptions = new Set<string>();
-  watchWebSockets();
+  return { limit, outsideRun, send, provider: options.provider, price, models, waitMs, assumed };
+}
 
-  /** Reserves the request's highest cost, and waits for the shared limit. */
-  async function admit(run: MeteredRun, request: ModelRequest, pricing: Pricing, cancel?: AbortSignal) {
-    const { context, account } = run;
-    const cost = meter.estimate(run, request, pricing);
-    const reserved = { micros: cost, tokens: Math.min(request.input + request.output, AMOUNT_MAX) };
-    await context.callLog.waiting("budget", account.take(reserved, waitMs, cancel));
+type Input = Parameters<typeof fetch>[0];
+
+/** The arguments of one call of `fetch`. `original` is `input` if that is a `Request`. */
+interface Arguments {
+  readonly input: Input;
+  readonly init: RequestInit | undefined;
+  readonly original: Request | undefined;
+}
+
+class MeteredSender {
+  readonly #meter = new Meter();
+  /** The endpoints that reject `stream_options`, which is added to a stream's request to get its usage. */
+  readonly #withoutUsageOption = new Set<string>();
+
+  constructor(private readonly settings: ReturnType<typeof toSettings>) {}
+
+  /** Like the global `fetch`, this reports every error as a rejection. */
+  fetch(input: Input, init: RequestInit | undefined): Promise<Response> {
     try {
-      warnAboutWebSockets(run);
-      const unpriced = `the price of model ${JSON.stringify(request.model)} is unknown`;
-      // Only an admitted run knows which units are capped.
-      if (cost === undefined && account.capsDollars) {
-        const problem = `job ${context.message.job} has a cap in dollars, but ${unpriced}, so the request was not sent`;
-        throw new InvalidArgument(`${problem}. ${NO_PRICE}. For a model that costs nothing, both prices are 0`);
-      }
-      if (cost === undefined)
-        meter.warnOnce(run, `${unpriced}, so only its tokens and a reported charge count. ${NO_PRICE}`);
-      if (limit) {
-        // The wait must end before the run times out, because a timeout would use up an attempt.
-        const wait = Math.min(LIMIT_WAIT_MS, Math.max(context.remainingMs() / 2, 0));
-        const signal = cancel ? AbortSignal.any([cancel, context.signal]) : context.signal;
-        await acquireLimit(context.connection, limit, { tokens: request.typical, wait, signal });
-      }
-      cancel?.throwIfAborted();
-      context.throwIfEnded();
+      const original = typeof input === "object" && "url" in input ? input : undefined;
+      return Promise.resolve(this.#route({ input, init, original }));
     } catch (error) {
-      account.release(reserved, nothingOf(reserved));
-      throw error;
+      return Promise.reject(error);
     }
-    return reserved;
   }
 
-  /** Passes on a response that an earlier request has started, and counts it if it has finished in the background. */
-  function observeStored(run: MeteredRun | undefined, key: string, response: Response, pricing: Pricing): Response {
+  /** Decides whether a request is passed on, rejected or metered. */
+  #route(args: Arguments): Response | Promise<Response> {
+    const { input, init, original } = args;
+    const { send, outsideRun } = this.settings;
+    const target = this.#targetOf(new URL(original?.url ?? String(input)));
+    const method = init?.method ?? original?.method ?? "GET";
+    const run = currentMeteredRun();
+
+    const storedId = storedResponseId(method, target.path);
+    if (storedId) return this.#fetchStored(run, args, target, storedId);
+
+    const kind = kindOf(method, target.path);
+    if (kind === "unknown") this.#warnUnmetered(run, target.path);
+    if (kind === "free" || kind === "unknown") return send(input, init);
+    if (!run && outsideRun === "allow") return send(input, init);
+
+    const headers = new Headers(init?.headers ?? original?.headers);
+    if (!run) return rejectOutsideRun(target.path, headers);
+    if (kind === "foreign") return rejectForeignFormat(run, target.path, headers);
+    return this.#callModel(run, args, target, headers);
+  }
+
+  #targetOf(url: URL): Target {
+    const { provider, price, models } = this.settings;
+    const path = url.pathname.replace(/\/+$/, "");
+    const endpoint = url.origin + path;
+    return { host: url.host, path, endpoint, pricing: { seller: provider ?? endpoint, price, models } };
+  }
+
+  #warnUnmetered(run: MeteredRun | undefined, path: string): void {
+    // Without its IDs, each endpoint gives only one warning.
+    const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
+    this.#meter.warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
+  }
+
+  /** Fetches a response that an earlier request has started, and counts it if it has finished in the background. */
+  async #fetchStored(run: MeteredRun | undefined, args: Arguments, target: Target, id: string): Promise<Response> {
+    const { send } = this.settings;
+    const response = await send(args.input, args.init);
+    if (!response.ok) return response;
     const choices = 1;
     const hidesUsage = false;
     const reader = new ResponseReader(choices, hidesUsage);
-    const charge = (isKnown: boolean): boolean => {
-      if (!run || run.account.finished.aborted) {
-        if (outsideRun === "throw") meter.warnOnce(run, FETCHED_OUTSIDE);
-        return false;
-      }
-      if (!isKnown) meter.warnOnce(run, FETCHED_UNKNOWN);
-      const { known, atLeast } = meter.measure(run, reader, pricing);
-      run.account.release({}, known, atLeast);
-      return true;
-    };
-    return observe(response, reader, () => countFinished(key, reader, charge));
+    const charge = (wasStartedHere: boolean) => this.#chargeStored(run, reader, target.pricing, wasStartedHere);
+    return observeBody(response, reader, () => countFinished(`${target.host} ${id}`, reader, charge));
   }
 
-  /** Sends one request. For a model, it reserves the highest cost first, and settles that however the request ends. */
-  const metered: typeof fetch = async (input, init) => {
-    const original = typeof input === "object" && "url" in input ? input : undefined;
-    const url = new URL(original?.url ?? String(input));
-    // The query is left out, because it can contain an API key.
-    const path = url.pathname.replace(/\/+$/, "");
-    const method = init?.method ?? original?.method ?? "GET";
-    const endpoint = url.origin + path;
-    const kind = kindOf(method, path);
-    const storedId = storedResponseId(method, path);
-    const run = currentMeteredRun();
-    const pricing = { seller: options.provider ?? endpoint, price, models };
+  /** Charges a background response without a reservation to the fetching run. Returns false without a live run. */
+  #chargeStored(
+    run: MeteredRun | undefined,
+    reader: ResponseReader,
+    pricing: Pricing,
+    wasStartedHere: boolean,
+  ): boolean {
+    if (!run || run.account.finished.aborted) {
+      if (this.settings.outsideRun === "throw") this.#meter.warnOnce(run, FETCHED_OUTSIDE);
+      return false;
+    }
+    if (!wasStartedHere) this.#meter.warnOnce(run, FETCHED_UNKNOWN);
+    const { known, atLeast } = this.#meter.measure(run, reader, pricing);
+    run.account.release({}, known, atLeast);
+    return true;
+  }
 
-    // First, the requests that get no reservation: they are passed on, or rejected.
-    if (storedId) {
-      const response = await send(input, init);
-      return response.ok ? observeStored(run, `${url.host} ${storedId}`, response, pricing) : response;
-    }
-    if (kind === "unknown") {
-      // Without its IDs, each endpoint gives only one warning.
-      const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
-      meter.warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
-    }
-    if (kind === "free" || kind === "unknown") return send(input, init);
-    if (!run && outsideRun === "allow") return send(input, init);
-    const headers = new Headers(init?.headers ?? original?.headers);
-    if (!run) {
-      const problem = `a metered fetch was asked to call ${path} outside a run, so the request was not sent`;
-      const remedy = 'Call it from a handler, or pass outsideRun: "allow" to send such requests uncounted';
-      return deliver(new InvalidArgument(`${problem}. ${remedy}`), headers);
-    }
-    if (kind === "foreign") {
-      const problem = `a metered fetch reads only the formats of OpenAI and Anthropic, so ${path} was not called`;
-      const remedy = "Use the provider's OpenAI-compatible API, or a plain fetch with run.reserve()";
-      const error = new InvalidArgument(`${problem}. ${remedy}`);
-      lastFailures.set(run.account, error);
-      return deliver(error, headers);
-    }
-
-    // Reserve the highest cost.
-    const { account, context } = run;
+  /** Reserves a model request's highest cost, sends it unless its model is backing off, and settles the cost. */
+  async #callModel(run: MeteredRun, args: Arguments, target: Target, headers: Headers): Promise<Response> {
+    const { input, init, original } = args;
+    const { send, assumed, models, waitMs, limit } = this.settings;
     const given = init?.body ?? original?.body;
     const content = typeof given === "string" ? given : Buffer.from(await new Response(given).arrayBuffer());
-    const request = readRequest(path, content.toString(), assumed, meter.sizes, models);
-    const { entry, end } = showRequest(context.callLog, request.model);
-    let reserved: Partial<Amount>;
+    const request = readRequest(target.path, content.toString(), assumed, this.#meter.sizes, models);
+
+    const call = new ModelCall(run, this.#meter, target, request, init?.signal ?? original?.signal);
     try {
-      reserved = await context.callLog.inside(entry, () =>
-        admit(run, request, pricing, init?.signal ?? original?.signal),
-      );
-      lastFailures.delete(account);
+      await call.reserve(waitMs, limit);
+      lastFailures.delete(run.account);
     } catch (error) {
-      end(error);
-      lastFailures.set(account, error);
-      return deliver(error, headers);
+      call.endUnreserved(error);
+      return failWithoutRetry(error, headers);
     }
 
-    // Withhold the request if its model is backing off.
-    const thisTry = new Try(run, endpoint, request.model, content);
-    if (!(await thisTry.isAdmitted())) {
-      account.release(reserved, nothingOf(reserved));
-      end("not sent, because the model has not answered recent requests");
-      const withheld = thisTry.withheldResponse();
-      lastFailures.set(account, withheld);
-      return withheld;
-    }
-    const noteError = (error: unknown): void => {
-      lastFailures.set(account, error);
-      if ((init?.signal ?? original?.signal)?.aborted) thisTry.cancel();
-      else thisTry.fail({ needsPause: classifyError(error) !== "notDone" });
-    };
+    const thisTry = new Try(run, target.endpoint, request.model, content);
+    if (!(await thisTry.isAdmitted())) return call.endWithheld(thisTry);
 
-    // The signature covers the body, so that must not change.
-    const isSigned = headers.get("authorization")?.startsWith("AWS4-");
-    const bodyWithUsage = isSigned || rejectsStreamOptions.has(endpoint) ? undefined : request.bodyWithUsage;
+    const bodyWithUsage = this.#mayAddUsageOption(target.endpoint, headers) ? request.bodyWithUsage : undefined;
     if (bodyWithUsage) headers.delete("content-length");
     let response: Response;
     try {
       response = await send(input, { ...init, headers: [...headers], body: bodyWithUsage ?? content });
     } catch (error) {
-      const known = classifyError(error) === "notDone" ? nothingOf(reserved) : {};
-      const ifAborted = context.signal.aborted ? "unsettled" : "timeout"; // SDKs abort a request at their timeout
-      account.release(reserved, known, {}, entry, causeOf(error, ifAborted));
-      noteError(error);
-      end(error);
+      call.endWithoutResponse(thisTry, error);
       throw error;
     }
+    if (response.ok) return call.endAfterBody(thisTry, response, { hidesUsage: bodyWithUsage !== undefined });
 
-    // The usage is in the body, so the reservation is settled while the caller reads that.
-    if (response.ok) {
-      const reader = new ResponseReader(request.choices, bodyWithUsage !== undefined);
-      reader.reported = reportedCost({ cost: response.headers.get("x-litellm-response-cost") });
-      const settle = (final = reader, cause = "background"): void => {
-        const { known, atLeast } = meter.measure(run, final, pricing, request);
-        account.release(reserved, known, atLeast, entry, cause);
-      };
-      reader.onBackground = (id) => awaitUsage(run, `${url.host} ${id}`, settle);
-      return observe(response, reader, (ended, thrown) => {
-        const error = thrown ?? describeFailedBody(reader, ended);
-        // An SDK aborts a stream that its caller stops reading.
-        if (error === undefined || fields(thrown).name === "AbortError") thisTry.succeed();
-        else noteError(error);
-        if (reader.backgroundId) countFinished(`${url.host} ${reader.backgroundId}`, reader);
-        else settle(reader, reader.failed ? "error" : causeOf(error));
-        if (ended && !reader.answer && !reader.backgroundId)
-          meter.warnOnce(run, `${endpoint} reported no usage, so its cost is unconfirmed`);
-        end(error);
-      });
+    call.endWithErrorStatus(thisTry, response);
+    const text = await peekAtBody(response);
+    if (bodyWithUsage && rejectsUsageOption(response.status, text)) {
+      const isTurnedOff = this.#turnOffUsageOption(target.endpoint);
+      if (isTurnedOff) return this.fetch(input, { ...init, body: content });
     }
+    const { failed, deferral } = this.#noteErrorResponse(run, target.endpoint, response, text);
+    if (limit && deferral?.afterMs) await holdOrWarn(run, limit, deferral.afterMs, deferral.reason);
+    return failed;
+  }
 
-    const { status } = response;
-    // A clear rejection and the provider's own 500 are not billed. After a gateway's error, the cost is unconfirmed.
-    const isOwn = isOwnError(status, response.headers);
-    const isRejected = outcomeOfStatus(status) === "notDone";
-    account.release(reserved, isOwn || isRejected ? nothingOf(reserved) : {}, {}, entry, `http_${status}`);
-    if (isRejected) thisTry.skip();
-    else thisTry.fail({ needsPause: !isOwn });
-    end(`HTTP ${status} ${response.statusText}`.trim());
+  #mayAddUsageOption(endpoint: string, headers: Headers): boolean {
+    // AWS's signature covers the body, so that must not change.
+    const isSigned = headers.get("authorization")?.startsWith("AWS4-");
+    return !isSigned && !this.#withoutUsageOption.has(endpoint);
+  }
 
-    const text = await peek(response);
-    if (bodyWithUsage && [400, 422].includes(status) && /stream_options|include_usage/.test(text)) {
-      // The server has rejected only the field that was added to the caller's request.
-      if (rejectsStreamOptions.size < NOTES_MAX) rejectsStreamOptions.add(endpoint);
-      // If the set is full, another try would add the field again.
-      if (rejectsStreamOptions.has(endpoint)) return metered(input, { ...init, body: content });
-    }
+  /** Stops adding `stream_options` for an endpoint. Returns false if no further endpoint can be remembered. */
+  #turnOffUsageOption(endpoint: string): boolean {
+    if (this.#withoutUsageOption.size < ENDPOINTS_MAX) this.#withoutUsageOption.add(endpoint);
+    return this.#withoutUsageOption.has(endpoint);
+  }
 
+  /** Remembers the run's latest failure. Returns the response for the caller, and a deferral if waiting helps. */
+  #noteErrorResponse(run: MeteredRun, endpoint: string, response: Response, text: string) {
     // The headers of a fetched response cannot be changed, but those of a copy can.
     const failed = withBody(response, response.body);
-    if (limit) failed.headers.set(LIMIT_HEADER, "own");
-    const failure = { status, headers: failed.headers, responseBody: text, url: endpoint };
-    lastFailures.set(account, failure);
-    const deferral = deferralOf(failure);
-    if (limit && deferral?.afterMs) {
-      await holdLimit(context.connection, limit, deferral.afterMs, deferral.reason).catch((error) => {
-        context.log.warn(`could not put limit ${JSON.stringify(limit)} on hold: ${error}`);
-      });
-    }
-    return failed;
-  };
-  return options.record ? withRecording(metered) : metered;
-}
-
-function describeFailedBody(reader: ResponseReader, hasBodyEnded: boolean): string | undefined {
-  if (reader.failed) return "the response is an error";
-  if (hasBodyEnded && !reader.complete && !reader.ended) return "the response was cut off";
-  return undefined;
-}
-
-/** Returns the code of `CostCause` for a request that ended without its usage. */
-function causeOf(error: unknown, ifAborted = "unsettled"): string {
-  if (error === undefined) return "no_usage";
-  const names = `${fields(error).name} ${fields(fields(error).cause).name}`;
-  if (names.includes("Timeout")) return "timeout";
-  return names.includes("Abort") ? ifAborted : "connection";
-}
-
-/**
- * Reports a request as a call.
- * Inside a loop's turn, it reuses the turn's entry, and leaves ending that to the turn.
- */
-function showRequest(callLog: CallLog, model: string): { entry: Entry; end(error: unknown): void } {
-  const turn = callLog.current;
-  const name = shorten(model || "model", 128);
-  if (turn.shown.kind === CallKind.MODEL) {
-    // After an earlier try, the detail already names a model, as in "turn 2, gpt-4o".
-    const turnLabel = turn.shown.detail?.split(",")[0];
-    turn.shown.detail = `${turnLabel}, ${name}`;
-    return { entry: turn, end() {} };
+    // This header keeps the run's deferral from holding a second limit.
+    if (this.settings.limit) failed.headers.set(LIMIT_HEADER, "own");
+    const failure = { status: response.status, headers: failed.headers, responseBody: text, url: endpoint };
+    lastFailures.set(run.account, failure);
+    return { failed, deferral: deferralOf(failure) };
   }
-  const entry = callLog.start({ kind: CallKind.MODEL, name });
-  const end = (error: unknown): void => {
-    if (error !== undefined) entry.fail(error);
-    entry.end();
-  };
-  return { entry, end };
 }
 
-/** Passes the body through `reader`, and calls `settle` once: when the usage is final, or the body ends in any way. */
-function observe(
-  response: Response,
-  reader: ResponseReader,
-  settle: (ended: boolean, error: unknown) => void,
-): Response {
-  let isOpen = true;
-  const finish = ({ hasBodyEnded, error }: { hasBodyEnded: boolean; error?: unknown }): void => {
-    if (isOpen) settle(hasBodyEnded, error);
-    isOpen = false;
-  };
-  if (!response.body) {
-    finish({ hasBodyEnded: true });
-    return response;
-  }
-  const source = response.body.getReader();
-  source.closed.catch((error) => finish({ hasBodyEnded: false, error }));
-  const body = new ReadableStream<Uint8Array>({
-    async pull(controller) {
-      for (;;) {
-        const { done, value } = await source.read();
-        const bytes = done ? reader.end() : reader.feed(value);
-        // Settle before the caller sees the last event, because it may stop reading there.
-        if (done || reader.final) finish({ hasBodyEnded: done });
-        if (bytes.length) controller.enqueue(new Uint8Array(bytes));
-        if (done) controller.close();
-        // The reader withholds a partial event. Keep reading then, because a pull without a chunk is not repeated.
-        if (done || bytes.length) return;
-      }
-    },
-    cancel(reason) {
-      finish({ hasBodyEnded: false });
-      return source.cancel(reason);
-    },
+function rejectOutsideRun(path: string, headers: Headers): Response {
+  const problem = `a metered fetch was asked to call ${path} outside a run, so the request was not sent`;
+  const remedy = 'Call it from a handler, or pass outsideRun: "allow" to send such requests uncounted';
+  return failWithoutRetry(new InvalidArgument(`${problem}. ${remedy}`), headers);
+}
+
+function rejectForeignFormat(run: MeteredRun, path: string, headers: Headers): Response {
+  const problem = `a metered fetch reads only the formats of OpenAI and Anthropic, so ${path} was not called`;
+  const remedy = "Use the provider's OpenAI-compatible API, or a plain fetch with run.reserve()";
+  const error = new InvalidArgument(`${problem}. ${remedy}`);
+  lastFailures.set(run.account, error);
+  return failWithoutRetry(error, headers);
+}
+
+function rejectsUsageOption(status: number, errorBody: string): boolean {
+  return [400, 422].includes(status) && /stream_options|include_usage/.test(errorBody);
+}
+
+function holdOrWarn({ context }: MeteredRun, limit: string, ms: number, reason: string): Promise<void> {
+  return holdLimit(context.connection, limit, ms, reason).catch((error) => {
+    context.log.warn(`could not put limit ${JSON.stringify(limit)} on hold: ${error}`);
   });
-  return withBody(response, body);
-}
-
-/** Returns the start of a body, which stays readable. */
-async function peek(response: Response): Promise<string> {
-  const source = response.clone().body?.getReader();
-  let text = "";
-  while (source && text.length < ERROR_BYTES_MAX) {
-    const value = (await source.read().catch(() => undefined))?.value;
-    if (!value) break;
-    text += Buffer.from(value).toString();
-  }
-  source?.cancel().catch(() => {});
-  return text;
 }

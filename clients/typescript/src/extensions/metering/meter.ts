@@ -40,7 +40,7 @@ export class Meter {
 
   /** Returns the cost that a response has confirmed, and its least cost. A fetched response has no `request`. */
   measure(run: MeteredRun, reader: ResponseReader, pricing: Pricing, request?: ModelRequest) {
-    const { answer, complete, reported } = reader;
+    const { answer, hasFullUsage, reportedMicros } = reader;
     const unpriced = [...(request?.unpriced ?? [])];
     let cost: Partial<Amount> = {};
     try {
@@ -51,19 +51,19 @@ export class Meter {
     }
 
     // If the provider reports its own charge, the higher amount counts. A charge of 0 counts only with a token count.
-    const isReportedFree = reported === 0 && Boolean(cost.tokens);
-    if (reported || isReportedFree) cost.micros = Math.max(cost.micros ?? 0, roundUp(reported ?? 0));
+    const isReportedFree = reportedMicros === 0 && Boolean(cost.tokens);
+    if (reportedMicros || isReportedFree) cost.micros = Math.max(cost.micros ?? 0, roundUp(reportedMicros ?? 0));
     // Without such a charge, the unpriced parts are missing from the cost.
-    if (reported === undefined && run.account.capsDollars) {
+    if (reportedMicros === undefined && run.account.capsDollars) {
       for (const name of unpriced) this.warnOnce(run, unpricedWarning(name));
     }
     if (request && cost.micros) this.#learnSurcharge(run, request, pricing, cost.micros);
-    return { known: complete ? cost : {}, atLeast: cost };
+    return { known: hasFullUsage ? cost : {}, atLeast: cost };
   }
 
   /** Returns the cost of a response's usage, and remembers its size. Adds what has no price to `unpriced`. */
   #priceUsage(reader: ResponseReader, pricing: Pricing, unpriced: string[], request?: ModelRequest): Partial<Amount> {
-    const { answer = {}, complete } = reader;
+    const { answer = {}, hasFullUsage } = reader;
     const calls = readUsage(answer, imageModelOf(answer) ?? request?.imageModel);
     const model = request?.model ?? String(answer.model);
     const tokens = calls.reduce((sum, call) => sum + call.input + call.output + call.unexplained, 0);
@@ -77,7 +77,7 @@ export class Meter {
     }
     if (Number.isNaN(micros)) unpriced.push(`the model ${model}`);
 
-    if (complete) {
+    if (hasFullUsage) {
       this.#rememberSize(answer.id, tokens);
       // No usage is reported for a single item, so the whole output is its bound.
       const itemTokens = calls[0]?.output || tokens;

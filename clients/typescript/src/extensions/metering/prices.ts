@@ -96,36 +96,42 @@ export function highestCost(request: ModelRequest, pricing: Pricing): number | u
   const contexts = [{}, ...variants.map((variant) => variant.when)];
   const times = [new Date(), new Date(Date.now() + 3_600_000)];
   const lists = contexts.flatMap((each) => times.map((time) => listing.calculate({}, each, time)?.model_price ?? {}));
-  return Math.max(...lists.map((prices) => dearest(prices, input, output)));
+  return Math.max(...lists.map((prices) => costAtHighestRates(prices, input, output)));
 }
 
 /** Returns the cost of a call, or undefined if it has no price. Adds what that cost leaves out to `unpriced`. */
 export function costOf(usage: Usage, requested: string, pricing: Pricing, unpriced: string[] = []): number | undefined {
   const { helper, context } = usage;
   const fallback = helper === "image" ? IMAGE_MODEL : requested;
-  const own = lookUp(usage.model, pricing);
-  const listing = own ?? lookUp(fallback, pricing);
+  const exactListing = lookUp(usage.model, pricing);
+  const listing = exactListing ?? lookUp(fallback, pricing);
   // The user's price is for the requested model. A helper usually costs more, so its listed price applies.
   const price = helper && listing ? undefined : pricing.price;
 
   // Name what the price may not cover: an unlisted helper, a router's variant, and a tier, speed or region.
-  if (helper && !own) unpriced.push(`the ${helper} model ${usage.model ?? "(unnamed)"}, priced as ${fallback},`);
-  const variant = VARIANT.exec(requested)?.[0];
-  if (variant && ![":free", ":latest"].includes(variant)) unpriced.push(`the model variant ${variant}`);
+  if (helper && !exactListing)
+    unpriced.push(`the ${helper} model ${usage.model ?? "(unnamed)"}, priced as ${fallback},`);
+  const suffix = VARIANT.exec(requested)?.[0];
+  if (suffix && ![":free", ":latest"].includes(suffix)) unpriced.push(`the model variant ${suffix}`);
   const listed = listing?.calculate({}, context);
-  const variants = price ? [] : (listed?.model.price_variants ?? []);
+  const listedTiers = price ? [] : (listed?.model.price_variants ?? []);
   const isUs = context.inference_geo === "us";
-  for (const [key, value] of Object.entries(context)) {
-    if (key === "inference_geo" && isUs) continue; // `US_FACTOR` covers it.
-    const isListed = variants.some(({ when }) => when[key] === value);
-    if (!isListed && !isPlain(value)) unpriced.push(`${key} ${JSON.stringify(value)}`);
+  for (const [key, value] of listPaidOptions(context)) {
+    const isListed = listedTiers.some(({ when }) => when[key] === value);
+    if (!isListed) unpriced.push(`${key} ${JSON.stringify(value)}`);
   }
 
   const fees = feesOf(usage, listed?.model_price ?? {}, unpriced);
   const factor = isUs ? US_FACTOR : 1;
-  if (price) return givenCost(usage, price) * factor + fees;
-  if (listing) return listedCost(usage, listing) * factor + fees;
+  if (price) return costAtUsersPrice(usage, price) * factor + fees;
+  if (listing) return costAtListedPrice(usage, listing) * factor + fees;
   return undefined;
+}
+
+/** Returns the tier, speed and region that may cost extra, except the region that `US_FACTOR` covers. */
+function listPaidOptions(context: Usage["context"]): [string, string][] {
+  const isUs = (key: string, value: string) => key === "inference_geo" && value === "us";
+  return Object.entries(context).filter(([key, value]) => !isUs(key, value) && !isPlain(value));
 }
 
 /** Returns the fees of a call's searches. Adds the tools whose fee is not listed to `unpriced`. */
@@ -142,7 +148,7 @@ function feesOf(usage: Usage, prices: Library.ModelPrice, unpriced: string[]): n
 }
 
 /** Returns the cost of a call's model tokens at the user's own price. */
-function givenCost(usage: Usage, price: Required<Price>): number {
+function costAtUsersPrice(usage: Usage, price: Required<Price>): number {
   const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
   const cache =
     cacheRead * price.cacheRead + (cacheWrite - longWrite) * price.cacheWrite + longWrite * price.cacheWrite1h;
@@ -152,7 +158,7 @@ function givenCost(usage: Usage, price: Required<Price>): number {
 }
 
 /** Returns the cost of a call's model tokens at the listed prices, without the fees of its searches. */
-function listedCost(usage: Usage, listing: NonNullable<ReturnType<typeof find>>): number {
+function costAtListedPrice(usage: Usage, listing: NonNullable<ReturnType<typeof findListing>>): number {
   const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
   const prices = listing.calculate({}, usage.context)?.model_price ?? {};
   const rateOf = (key: string) => rate(prices[key], input);
@@ -167,7 +173,7 @@ function listedCost(usage: Usage, listing: NonNullable<ReturnType<typeof find>>)
   };
   const listed = listing.calculate(counts, usage.context)?.total_price;
   // The library rejects counts that contradict each other.
-  const cost = listed === undefined ? dearest(prices, input, output) : listed * 1e6;
+  const cost = listed === undefined ? costAtHighestRates(prices, input, output) : listed * 1e6;
   // If the list has priced long-lived cache writes as short-lived ones, add the difference.
   const unlisted = longWrite * Math.max(unlistedLongWrite(prices, input) - rateOf("cache_write_mtok"), 0);
   return cost + unlisted + unexplained * Math.max(rateOf("input_mtok"), rateOf("output_mtok"));
@@ -188,7 +194,7 @@ function unlistedLongWrite(prices: Library.ModelPrice, input: number): number {
 }
 
 /** Returns the cost of a request if each of its tokens is of the most expensive kind. */
-function dearest(prices: Library.ModelPrice, input: number, output: number): number {
+function costAtHighestRates(prices: Library.ModelPrice, input: number, output: number): number {
   const tokenKeys = Object.keys(prices).filter((key) => key.endsWith("_mtok"));
   // `input` is only a bound, so both the base price and that of its tier can apply.
   const ratesOf = (key: string) => [rate(prices[key], 0), rate(prices[key], input)];
@@ -206,19 +212,19 @@ function lookUp(model: string | undefined, { seller, models }: Pricing) {
   const base = model.replace(VARIANT, "");
   const mapped = models?.get(model) ?? models?.get(base);
   if (mapped) return findMapped(mapped, seller);
-  const exact = find(model, seller);
+  const exact = findListing(model, seller);
   if (exact) return exact;
   const isPaidVariant = base !== model && !model.includes(":free");
-  return isPaidVariant ? find(base, seller) : undefined;
+  return isPaidVariant ? findListing(base, seller) : undefined;
 }
 
 /** Finds the listing of a mapped model, which may be named as its maker does, and not as its reseller does. */
 function findMapped(model: string, seller: string) {
-  return find(model, seller) ?? find(model, "openai");
+  return findListing(model, seller) ?? findListing(model, "openai");
 }
 
 /** Returns a calculator for the model's listed prices, trying its name with and without the "vendor/" prefix. */
-function find(model: string, seller: string) {
+function findListing(model: string, seller: string) {
   if (library === undefined) library = load();
   if (!library) return undefined;
   const { calcPrice, findProvider } = library;

@@ -26,32 +26,32 @@ export class ResponseReader {
   /** The latest object with a usage, in the format of a response that is not streamed. */
   answer?: Fields;
   /** True if `answer` covers all the output. */
-  complete = false;
+  hasFullUsage = false;
   /** True if no later event can change `answer`. */
-  final = false;
-  /** Whether the body has held an error, and whether it has reached its end, with or without a usage. */
-  failed = false;
-  ended = false;
+  isUsageFinal = false;
+  hasError = false;
+  /** True once the model has finished its output. The usage may still follow. */
+  hasOutputEnded = false;
   /** True after the event that closes a stream. */
-  closed = false;
-  /** The last one that the response has stated. */
+  hasLastEvent = false;
+  /** The last status that the response has stated. */
   status: unknown;
   /** The highest charge that the provider has reported, in millionths of a dollar. */
-  reported?: number;
+  reportedMicros?: number;
   /** The ID of a response that the provider continues without this connection. */
   backgroundId?: string;
   /** Called once, as soon as that ID is known. */
   onBackground?: (id: string) => void;
   /** The number of choices that have not stated why they finished. */
-  #unfinished: number;
+  #unfinishedChoices: number;
   readonly #hidesUsage: boolean;
   /** The first byte shows the format, because not every server sends the right content type. */
   #format?: "json" | "events" | "unread";
-  #text = "";
+  #buffered = "";
 
   /** `hidesUsage` removes the event that only reports usage, because the caller may expect a choice in each event. */
   constructor(choices: number, hidesUsage: boolean) {
-    this.#unfinished = choices;
+    this.#unfinishedChoices = choices;
     this.#hidesUsage = hidesUsage;
   }
 
@@ -61,36 +61,36 @@ export class ResponseReader {
     const added = Buffer.from(chunk).toString("latin1");
     this.#format ??= detectFormat(added);
     if (!this.#format) return chunk;
-    this.#text += added;
+    this.#buffered += added;
 
-    // A blank line ends an event. A partial one stays in `#text`, and so does a JSON document until its end.
+    // A blank line ends an event. A partial one stays in `#buffered`, and so does a JSON document until its end.
     let passed = "";
     if (this.#format === "events" && /[\r\n]/.test(added)) {
-      const events = this.#text.split(/(?<=\n\n|\r\r|\r\n\r\n)/);
-      const isLastEventWhole = /(\n\n|\r\r|\r\n\r\n)$/.test(this.#text.slice(-4));
-      this.#text = isLastEventWhole ? "" : (events.pop() ?? "");
+      const events = this.#buffered.split(/(?<=\n\n|\r\r|\r\n\r\n)/);
+      const isLastEventWhole = /(\n\n|\r\r|\r\n\r\n)$/.test(this.#buffered.slice(-4));
+      this.#buffered = isLastEventWhole ? "" : (events.pop() ?? "");
       passed = events.filter((event) => this.#readEvent(event)).join("");
     }
     const bytes = this.#format === "json" ? chunk : Buffer.from(passed, "latin1");
-    if (this.#text.length <= BYTES_MAX) return bytes;
+    if (this.#buffered.length <= BYTES_MAX) return bytes;
     // The text is too large to read. Pass on what was held back, and all further chunks.
-    const withheld = Buffer.from(this.#format === "json" ? "" : this.#text, "latin1");
+    const withheld = Buffer.from(this.#format === "json" ? "" : this.#buffered, "latin1");
     this.#format = "unread";
-    this.#text = "";
+    this.#buffered = "";
     return Buffer.concat([bytes, withheld]);
   }
 
   /** Reads what is left at the end of the body, and returns the bytes that the caller has not yet got. */
   end(): Uint8Array {
     if (this.#format === "events") {
-      // The end alone does not set `complete`, because a stream also ends cleanly if a proxy cuts it off.
-      const isPassedOn = this.#readEvent(this.#text);
-      return Buffer.from(isPassedOn ? this.#text : "", "latin1");
+      // The end alone does not set `hasFullUsage`, because a stream also ends cleanly if a proxy cuts it off.
+      const isPassedOn = this.#readEvent(this.#buffered);
+      return Buffer.from(isPassedOn ? this.#buffered : "", "latin1");
     }
-    const document = fields(parse(this.#text.slice(this.#text.indexOf("{"))));
-    this.failed = Boolean(document.error);
-    this.ended = this.#format === "unread" || Object.keys(document).length > 0;
-    if (this.#noteAnswer(document)) this.complete = !UNFINISHED.includes(document.status);
+    const document = fields(parse(this.#buffered.slice(this.#buffered.indexOf("{"))));
+    this.hasError = Boolean(document.error);
+    this.hasOutputEnded = this.#format === "unread" || Object.keys(document).length > 0;
+    if (this.#noteAnswer(document)) this.hasFullUsage = !UNFINISHED.includes(document.status);
     return new Uint8Array();
   }
 
@@ -100,29 +100,26 @@ export class ResponseReader {
     const dataLines = lines.filter((line) => line.startsWith("data:"));
     const data = dataLines.map((line) => line.slice("data:".length)).join("\n");
     const event = fields(parse(data));
-    this.failed ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
-    this.closed ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
-    this.ended ||= this.closed;
+    this.hasError ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
+    this.hasLastEvent ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
+    this.hasOutputEnded ||= this.hasLastEvent;
 
     if (data.trim() === "[DONE]") {
       // The last usage of a chat covers everything, unless an error has cut the stream short.
-      const isCutShort = this.failed && !this.complete;
-      this.complete = this.answer !== undefined && !isCutShort;
-      this.final = this.complete;
+      const isCutShort = this.hasError && !this.hasFullUsage;
+      this.hasFullUsage = this.answer !== undefined && !isCutShort;
+      this.isUsageFinal = this.hasFullUsage;
     } else if (event.type === "message_start") {
       this.#noteAnswer(fields(event.message));
     } else if (event.type === "message_delta" && event.usage) {
-      // The counts of a delta replace those of "message_start". The ones that it omits stay.
-      const counts = Object.entries(fields(event.usage)).filter(([, value]) => value !== null);
-      const usage = { ...fields(this.answer?.usage), ...Object.fromEntries(counts) };
-      this.complete = this.#noteAnswer({ ...this.answer, usage }) && "input_tokens" in usage;
+      this.#readUsageDelta(fields(event.usage));
     } else if (event.type === "message_stop") {
-      this.final = this.complete;
+      this.isUsageFinal = this.hasFullUsage;
     } else if (event.response) {
       const response = fields(event.response);
       if (this.#noteAnswer(response)) {
-        this.complete = !UNFINISHED.includes(response.status);
-        this.final = this.complete;
+        this.hasFullUsage = !UNFINISHED.includes(response.status);
+        this.isUsageFinal = this.hasFullUsage;
       }
     } else {
       return this.#readChatChunk(event);
@@ -130,17 +127,24 @@ export class ResponseReader {
     return true;
   }
 
-  /** Returns whether the caller gets the chunk. Some servers report a running total in each one. */
+  /** Replaces the counts of Anthropic's "message_start" with those that a delta states. */
+  #readUsageDelta(delta: Fields): void {
+    const counts = Object.entries(delta).filter(([, value]) => value !== null);
+    const usage = { ...fields(this.answer?.usage), ...Object.fromEntries(counts) };
+    this.hasFullUsage = this.#noteAnswer({ ...this.answer, usage }) && "input_tokens" in usage;
+  }
+
+  /** Reads a chunk of a chat, and returns whether the caller gets it. Its usage may be only a running total. */
   #readChatChunk(chunk: Fields): boolean {
     const choices = entries(chunk.choices);
-    this.#unfinished -= choices.filter((choice) => choice.finish_reason).length;
-    this.ended ||= this.#unfinished <= 0;
+    this.#unfinishedChoices -= choices.filter((choice) => choice.finish_reason).length;
+    this.hasOutputEnded ||= this.#unfinishedChoices <= 0;
     const hasUsage = this.#noteAnswer(chunk);
     if (!hasUsage) return true;
     const onlyUsage = !choices.length && !chunk.error;
     // OpenAI sends the final usage in a chunk whose list of choices is empty.
     const isFinalUsage = onlyUsage && "choices" in chunk;
-    this.complete = this.#unfinished <= 0 || isFinalUsage;
+    this.hasFullUsage = this.#unfinishedChoices <= 0 || isFinalUsage;
     const isHidden = onlyUsage && this.#hidesUsage;
     return !isHidden;
   }
@@ -158,7 +162,7 @@ export class ResponseReader {
     }
     if (!Object.keys(fields(answer.usage)).length) return false;
     const reported = reportedCost(fields(answer.usage));
-    if (reported !== undefined) this.reported = Math.max(reported, this.reported ?? 0);
+    if (reported !== undefined) this.reportedMicros = Math.max(reported, this.reportedMicros ?? 0);
     this.answer = answer;
     return true;
   }

@@ -81,9 +81,9 @@ export function patient<A extends unknown[], R>(
 function defer(cause: unknown, limit: string | null | undefined): NotNow | undefined {
   const known = deferralOf(cause);
   if (!known) return deferForOutage(cause, undefined);
-  const limitToHold = known.held ? null : limit; // A metered `fetch` may have held its own limit already.
+  const limitToHold = known.hasHeldLimit ? null : limit; // A metered `fetch` may have held its own limit already.
   const deferral = new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: limitToHold });
-  const isThrottling = !known.failed;
+  const isThrottling = !known.isModelFailure;
   return isThrottling ? deferral : deferForOutage(cause, deferral);
 }
 
@@ -155,20 +155,20 @@ function classify(error: unknown, depth: number): Deferral | undefined {
     if (each instanceof AggregateError) return classifyAll(each.errors, depth);
     chain.push(readError(each));
   }
-  const overload = chain.find((each) => each.isOverload) ?? chain.find((each) => each.isModelFailure);
-  if (!overload || chain.some((each) => each.isPermanent)) return undefined;
+  const deciding = chain.find((each) => each.isOverload) ?? chain.find((each) => each.isModelFailure);
+  if (!deciding || chain.some((each) => each.isPermanent)) return undefined;
   const delay = chooseDelay(chain);
   // Name only the host, because the full URL could contain an API key.
   const host = chain.findLast((each) => each.url)?.url?.hostname ?? "";
-  const answer = overload.status ? `answers ${overload.status}` : "reports an error";
+  const answer = deciding.status ? `answers ${deciding.status}` : "reports an error";
   const servesModels = chain.some((each) => each.servesModels);
   return {
     afterMs: Math.ceil(delay?.ms ?? 0),
-    guessed: delay?.guessed ?? false,
-    reason: `${host || "the provider"} ${answer}: ${overload.text.slice(0, 300)}`,
-    held: chain.some((each) => each.headers.has(LIMIT_HEADER)),
-    failed: !overload.isOverload,
-    findLimit: (limits) => findLimit(limits, host, overload.sdk, servesModels),
+    isDelayGuessed: delay?.guessed ?? false,
+    reason: `${host || "the provider"} ${answer}: ${deciding.text.slice(0, 300)}`,
+    hasHeldLimit: chain.some((each) => each.headers.has(LIMIT_HEADER)),
+    isModelFailure: !deciding.isOverload,
+    findLimit: (limits) => findLimit(limits, host, deciding.sdk, servesModels),
   };
 }
 
@@ -191,7 +191,7 @@ function classifyAll(errors: unknown[], depth: number): Deferral | undefined {
 }
 
 /** Reads an error of the OpenAI, Anthropic or AI SDK, one that has a `response`, or a response itself. */
-function readError(error: object) {
+function readResponseIn(error: object) {
   // Each library has its own names for the status, the headers, the body and the URL.
   const own = fields(error);
   const response = fields(fields(error).response);
@@ -206,15 +206,21 @@ function readError(error: object) {
   const codes = codesIn(body, DEPTH_MAX);
   if (status) codes.push(...codesIn({ code: own.code, type: own.type }, 1));
   const address = String(own.url ?? fields(own.request).url ?? response.url);
+  const url = URL.canParse(address) ? new URL(address) : undefined;
+  return { status, headers, text, codes, url };
+}
+
+/** Returns the response in one error, and the kinds of failure that it shows. */
+function readError(error: object) {
+  const { status, headers, text, codes, url } = readResponseIn(error);
   const sdk = findSdkClass(error);
 
   const isOverload = [String(status), ...codes].some((code) => OVERLOAD_CODE.test(code));
   const forbidden = status === 402 || status === 413 || headers.get("x-should-retry") === "false";
   const isPermanent = forbidden || codes.some((code) => PERMANENT_CODE.test(code)) || PERMANENT_MESSAGE.test(text);
 
-  const url = URL.canParse(address) ? new URL(address) : undefined;
   const servesModels = sdk !== "" || MODEL_PATH.test(url?.pathname ?? "");
-  const isOfModel = servesModels || own.name === "AI_APICallError";
+  const isOfModel = servesModels || fields(error).name === "AI_APICallError";
   const isServerError = status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code));
   const isModelFailure = isOfModel && isServerError;
 

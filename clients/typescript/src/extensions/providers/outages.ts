@@ -30,7 +30,7 @@ export class Backoff {
 }
 
 interface FailedRequest {
-  /** That of the model after the request's last failure. */
+  /** The model's answers minus its failures, after the request's last failure. */
   balance: number;
   /** The run in which it failed last. */
   runId: string;
@@ -42,12 +42,11 @@ interface FailedRequest {
 /** One model at one endpoint. */
 export class Model {
   answers = 0;
-  /** Answers minus failures. */
-  #balance = 0;
+  #answersMinusFailures = 0;
   /** The first requests with an unconfirmed failure since the last answer. */
   readonly #unanswered = new Set<string>();
   #backoff: Backoff | undefined;
-  readonly #failed = new Map<string, FailedRequest>();
+  readonly #failedRequests = new Map<string, FailedRequest>();
 
   /** Returns whether the request must also wait for the pauses of other replicas. */
   followsReplicas(request: string): boolean {
@@ -56,7 +55,7 @@ export class Model {
 
   /** Returns the backoffs that the request probes, or undefined if it must wait. */
   admit(request: string, now: number): Backoff[] | undefined {
-    const backoffs = [this.#backoff, this.#failed.get(request)?.backoff].filter((each) => each !== undefined);
+    const backoffs = [this.#backoff, this.#failedRequests.get(request)?.backoff].filter((each) => each !== undefined);
     if (backoffs.some((each) => now < each.until)) return undefined;
     // The next pause starts now, so that this request is the only probe.
     for (const each of backoffs) each.pause(now);
@@ -65,28 +64,33 @@ export class Model {
 
   /** Backs off because another replica does. */
   joinBackoff(request: string, now: number): void {
-    const failed = this.#failed.get(request);
+    const failed = this.#failedRequests.get(request);
     if (this.#backoff) this.#backoff.until = now + PAUSE_MIN_MS;
     else if (failed) failed.backoff ??= new Backoff(now);
   }
 
   noteAnswer(request: string): void {
     this.answers++;
-    this.#balance++;
+    this.#answersMinusFailures++;
     this.#unanswered.clear();
     this.#backoff = undefined;
-    this.#failed.delete(request);
+    this.#failedRequests.delete(request);
   }
 
   /** Counts a failure of any kind. Returns whether the request is at fault. */
   noteFailure(request: string, runId: string): boolean {
-    const failed = this.#failed.get(request) ?? { balance: this.#balance, runId, faults: 0, unconfirmed: 0 };
-    remember(this.#failed, request, failed);
-    const hasMostlyAnsweredSince = this.#balance > failed.balance;
+    const failed = this.#failedRequests.get(request) ?? {
+      balance: this.#answersMinusFailures,
+      runId,
+      faults: 0,
+      unconfirmed: 0,
+    };
+    remember(this.#failedRequests, request, failed);
+    const hasMostlyAnsweredSince = this.#answersMinusFailures > failed.balance;
     // Only failures in different runs count, so an SDK's quick retries add no faults.
     if (failed.runId !== runId && hasMostlyAnsweredSince) failed.faults++;
-    this.#balance--;
-    failed.balance = this.#balance;
+    this.#answersMinusFailures--;
+    failed.balance = this.#answersMinusFailures;
     failed.runId = runId;
     return failed.faults >= FAILURES_MAX;
   }
@@ -110,7 +114,7 @@ export class Model {
 
   /** Counts an unconfirmed failure of one request. Returns the pause that this starts for that request, or 0. */
   #backOffRequest(request: string, now: number): number {
-    const failed = this.#failed.get(request);
+    const failed = this.#failedRequests.get(request);
     if (!failed) return 0;
     failed.unconfirmed += 1;
     if (failed.unconfirmed >= FAILURES_MAX) failed.backoff ??= new Backoff(now);

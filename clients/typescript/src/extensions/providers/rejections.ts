@@ -10,7 +10,7 @@ const CAUSES_MAX = 20;
 const rejections = new WeakMap<object, TenureError>();
 /** The failure of each run's latest metered request. */
 export const lastFailures = new WeakMap<Costs, unknown>();
-const dropped = new WeakMap<object, unknown>();
+const droppedCauses = new WeakMap<object, unknown>();
 
 /** Yields an error and its causes, outermost first. */
 export function* causesOf(
@@ -21,10 +21,10 @@ export function* causesOf(
     yield error;
     const { name, cause, lastError } = fields(error);
     // The AI SDK's `streamText` throws this error without its cause. The run's last failed request stands in for that.
-    if (name === "AI_NoOutputGeneratedError" && account && !dropped.has(error)) {
-      dropped.set(error, lastFailures.get(account));
+    if (name === "AI_NoOutputGeneratedError" && account && !droppedCauses.has(error)) {
+      droppedCauses.set(error, lastFailures.get(account));
     }
-    error = cause ?? lastError ?? dropped.get(error);
+    error = cause ?? lastError ?? droppedCauses.get(error);
   }
 }
 
@@ -45,7 +45,7 @@ export function rejectionIn(error: unknown, account?: Costs): TenureError | unde
  * The SDKs of OpenAI and Anthropic retry whatever `fetch` throws. They get a response that forbids retries instead,
  * and whose `text` throws the error at them. If an SDK makes its own error of it, `rejectionIn` knows the headers.
  */
-export function deliver(error: unknown, requestHeaders: Headers): Response {
+export function failWithoutRetry(error: unknown, requestHeaders: Headers): Response {
   if (!(error instanceof TenureError)) throw error;
   rejections.set(error, error);
   // Stainless generates both SDKs.

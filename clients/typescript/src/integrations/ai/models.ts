@@ -56,48 +56,62 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
     return live ?? stored;
   }
 
-  /**
-   * Streams a live or a stored turn. Rejects if the request fails before its stream starts, so that the SDK can retry
-   * it.
-   */
   function doStream(request: Request): Promise<Streamed> {
-    const { readable: stream, writable } = new TransformStream<Part, Part>();
-    const writer = writable.getWriter();
-    // The turn is read and stored even if its reader has left, because it is paid for.
-    const emit = (part: Part): void => void writer.write(part).catch(() => {});
-    // The parts of a live stream that wait until the turn is stored. In a replay, this stays undefined.
-    let held: Part[] | undefined;
-    // A live turn resolves this as soon as its stream starts. The later `resolve` and `reject` then do nothing.
-    return new Promise((resolve, reject) => {
-      const ask = async (): Promise<Turn> => {
-        const live = await model.doStream(request);
-        resolve({ ...live, stream });
-        held = [];
-        return assemble(live.stream, emit, held);
-      };
-      const finish = (turn: Turn): void => {
-        for (const part of held ?? toParts(turn)) emit(part);
-        resolve({ stream });
-      };
-      const fail = (error: unknown): void => {
-        loop.fail(request.abortSignal?.aborted ? undefined : { error }); // `streamText` hides errors from the handler.
-        if (request.abortSignal?.aborted) writer.abort(error).catch(() => {});
-        else emit({ type: "error", error });
-        reject(error);
-      };
-      const noteEnd = async (turn: Turn): Promise<Turn> => {
-        const isLastTurn = !turn.content.some(callsApplicationTool);
-        if (isLastTurn) await loop.finish();
-        return turn;
-      };
-      void record(request, ask, { isStream: true })
-        .then(noteEnd)
-        .then(finish, fail)
-        .then(() => writer.close().catch(() => {}));
-    });
+    return streamTurn(model, loop, request, (ask) => record(request, ask, { isStream: true }));
   }
 
   return { specificationVersion, provider, modelId, supportedUrls, doGenerate, doStream };
+}
+
+/**
+ * Streams a live or a stored turn. `record` returns the stored turn, or else calls `ask` and stores its result.
+ * Rejects if the request fails before its stream starts, so that the SDK can retry it.
+ */
+function streamTurn(
+  model: Model,
+  loop: Loop,
+  request: Request,
+  record: (ask: () => Promise<Turn>) => Promise<Turn>,
+): Promise<Streamed> {
+  const { readable: stream, writable } = new TransformStream<Part, Part>();
+  const writer = writable.getWriter();
+  // The turn is read and stored even if its reader has left, because it is paid for.
+  const emit = (part: Part): void => void writer.write(part).catch(() => {});
+  // The parts of a live stream that wait until the turn is stored. In a replay, this stays undefined.
+  let held: Part[] | undefined;
+  // A live turn resolves this as soon as its stream starts. The later `resolve` and `reject` then do nothing.
+  return new Promise((resolve, reject) => {
+    const ask = async (): Promise<Turn> => {
+      const live = await model.doStream(request);
+      resolve({ ...live, stream });
+      held = [];
+      return assemble(live.stream, emit, held);
+    };
+    const emitRest = (turn: Turn): void => {
+      for (const part of held ?? toParts(turn)) emit(part);
+      resolve({ stream });
+    };
+    const fail = (error: unknown): void => {
+      if (request.abortSignal?.aborted) {
+        loop.fail();
+        writer.abort(error).catch(() => {});
+      } else {
+        loop.fail({ error }); // `streamText` hides errors from the handler, so the loop has to fail the run.
+        emit({ type: "error", error });
+      }
+      reject(error);
+    };
+    void record(ask)
+      .then((turn) => finishLoopIfLast(loop, turn))
+      .then(emitRest, fail)
+      .then(() => writer.close().catch(() => {}));
+  });
+}
+
+async function finishLoopIfLast(loop: Loop, turn: Turn): Promise<Turn> {
+  const isLastTurn = !turn.content.some(callsApplicationTool);
+  if (isLastTurn) await loop.finish();
+  return turn;
 }
 
 function callsApplicationTool(part: Part | Turn["content"][number]): boolean {

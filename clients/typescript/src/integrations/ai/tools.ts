@@ -13,8 +13,11 @@ import { isTold, SETTLED } from "../../extensions/loops/tools.js";
 /** The tool calls of the last turn that have not started, by their positions in its response. */
 export type OpenCalls = Map<number | string, { toolCallId: string; toolName: string; input: string }>;
 
+/** Receives each value that a generator yields. */
+type Emit = (value: unknown) => void;
+
 /** The JSON-RPC codes of an unknown method and of invalid arguments. */
-const MCP_ANSWERS: unknown[] = [-32601, -32602];
+const MCP_REJECTIONS: unknown[] = [-32601, -32602];
 
 /** Returns a tool whose calls go through the loop. One without `execute` stays as it is. */
 export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCalls, prompt: Prompt): Tool {
@@ -23,24 +26,13 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
   const isReadOnly = get(tool, "metadata", "annotations", "readOnlyHint") === true;
   const kindIfUnwrapped = isReadOnly ? "step" : "effect";
   const kind = wrappers.has(own) ? "wrapped" : kindIfUnwrapped;
+  // A wrapped function gets no `this`. If two tools shared it, their identical calls would otherwise conflict.
+  const self = kind === "wrapped" ? undefined : tool;
 
-  async function execute(input: unknown, context: ToolExecutionOptions, emit?: (value: unknown) => void) {
-    async function invoke(): Promise<unknown> {
-      try {
-        // A wrapped function gets no `this`. If two tools shared it, their identical calls would otherwise conflict.
-        const result: unknown = own?.call(kind === "wrapped" ? undefined : tool, input, context);
-        if (!(Symbol.asyncIterator in Object(result))) return await result;
-        // A generator yields preliminary results, and its last value is the final one.
-        let last: unknown;
-        for await (last of result as AsyncIterable<unknown>) emit?.(last);
-        return last;
-      } catch (cause) {
-        const isAnswer = get(cause, "name") === "MCPClientError" && MCP_ANSWERS.includes(get(cause, "code"));
-        throw isAnswer ? new NotDone((cause as Error).message, { cause }) : cause;
-      }
-    }
+  async function execute(input: unknown, context: ToolExecutionOptions, emit?: Emit) {
+    const invoke = bindToolCall(own, self, [input, context], emit);
     const value = await loop.tool(prompt, {
-      ...take(calls, name, context.toolCallId, input),
+      ...takeOpenCall(calls, name, context.toolCallId, input),
       name,
       kind,
       invoke,
@@ -53,22 +45,53 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
     return value;
   }
 
-  // For a generator. Only its last value is stored, so a replay yields just that one.
   const stream = (input: unknown, context: ToolExecutionOptions) =>
-    new ReadableStream({
-      async start(values) {
-        let isLive = false;
-        const last = await execute(input, context, (value) => {
-          isLive = true;
-          values.enqueue(value);
-        });
-        if (!isLive) values.enqueue(last);
-        values.close();
-      },
-    });
+    streamResults((emit) => execute(input, context, emit));
+  const recorded = { ...tool, execute: isGeneratorFunction(own) ? stream : execute } as Tool;
+  if (tool.toModelOutput) recorded.toModelOutput = acceptSettledResults(tool);
+  return recorded;
+}
 
-  // An operator who settles a doubt may supply text or a number, where the tool's own conversion expects an object.
-  const toModelOutput: Tool["toModelOutput"] = async (result) => {
+/** Returns a function that calls a tool and awaits its final result. An MCP server's rejection becomes `NotDone`. */
+function bindToolCall(
+  execute: Tool["execute"],
+  self: Tool | undefined,
+  args: [unknown, ToolExecutionOptions],
+  emit?: Emit,
+) {
+  return async (): Promise<unknown> => {
+    try {
+      const result: unknown = execute?.call(self, ...args);
+      if (!(Symbol.asyncIterator in Object(result))) return await result;
+      // A generator yields preliminary results, and its last value is the final one.
+      let last: unknown;
+      for await (last of result as AsyncIterable<unknown>) emit?.(last);
+      return last;
+    } catch (cause) {
+      const isRejection = get(cause, "name") === "MCPClientError" && MCP_REJECTIONS.includes(get(cause, "code"));
+      throw isRejection ? new NotDone((cause as Error).message, { cause }) : cause;
+    }
+  };
+}
+
+/** Streams the values of a generator. Only its last value is stored, so a replay yields just that one. */
+function streamResults(execute: (emit: Emit) => Promise<unknown>): ReadableStream {
+  return new ReadableStream({
+    async start(values) {
+      let isLive = false;
+      const last = await execute((value) => {
+        isLive = true;
+        values.enqueue(value);
+      });
+      if (!isLive) values.enqueue(last);
+      values.close();
+    },
+  });
+}
+
+/** Wraps a tool's `toModelOutput`, which may expect an object. An operator who settles a doubt may supply text. */
+function acceptSettledResults(tool: Tool): Tool["toModelOutput"] {
+  return async (result) => {
     if (result.output === SETTLED) return { type: "text", value: SETTLED };
     try {
       return await (tool as Required<Tool>).toModelOutput(result);
@@ -78,16 +101,18 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
       return { type: "json", value: result.output ?? null };
     }
   };
-  const recorded = { ...tool, execute: isGeneratorFunction(own) ? stream : execute } as Tool;
-  if (tool.toModelOutput) recorded.toModelOutput = toModelOutput;
-  return recorded;
 }
 
 /**
  * Removes the best match from `calls`, and returns its position and the model's own arguments. IDs can repeat, and a
  * schema may add generated values.
  */
-function take(calls: OpenCalls, name: string, id: string, input: unknown): { index: number | string; input: unknown } {
+function takeOpenCall(
+  calls: OpenCalls,
+  name: string,
+  id: string,
+  input: unknown,
+): { index: number | string; input: unknown } {
   const same = [...calls].filter(([, each]) => each.toolCallId === id);
   const named = same.filter(([, each]) => each.toolName === name);
   const exact = named.find(([, each]) => looseFingerprint([parse(each.input)]) === looseFingerprint([input]));

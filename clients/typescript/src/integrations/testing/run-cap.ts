@@ -12,45 +12,45 @@ type Unit = (typeof UNITS)[number];
 export class RunCap {
   /** True if the cap denied the current attempt's last request for a larger allowance. */
   reached = false;
-  readonly #capped: Unit[];
+  readonly #cappedUnits: Unit[];
   /** The rest of the cap when the current attempt started. */
-  readonly #left: Record<Unit, bigint>;
+  readonly #leftAtStart: Record<Unit, bigint>;
   /** The most that the current attempt may have spent. */
-  readonly #current = { usdMicros: 0n, tokens: 0n };
+  readonly #attemptCost = { usdMicros: 0n, tokens: 0n };
   readonly #share = create(ShareSchema);
 
   constructor(spec: JobSpec) {
-    this.#left = { usdMicros: spec.maxCostMicros, tokens: spec.maxTokens };
-    this.#capped = UNITS.filter((unit) => this.#left[unit] > 0n);
+    this.#leftAtStart = { usdMicros: spec.maxCostMicros, tokens: spec.maxTokens };
+    this.#cappedUnits = UNITS.filter((unit) => this.#leftAtStart[unit] > 0n);
   }
 
   /** The error for the occurrence if nothing of the cap is left, or "". */
   get error(): string {
-    const unit = this.#capped.find((each) => this.#left[each] <= this.#current[each]);
+    const unit = this.#cappedUnits.find((each) => this.#leftAtStart[each] <= this.#attemptCost[each]);
     return unit ? describe(unit) : "";
   }
 
   /** Returns the first allowance. It is 0, so that each reservation is seen, and counts if the attempt is lost. */
   startAttempt(): Share | undefined {
     this.reached = false;
-    for (const unit of this.#capped) {
-      this.#left[unit] -= this.#current[unit];
-      this.#current[unit] = 0n;
+    for (const unit of this.#cappedUnits) {
+      this.#leftAtStart[unit] -= this.#attemptCost[unit];
+      this.#attemptCost[unit] = 0n;
       this.#share[unit] = 0n;
     }
-    return this.#capped.length ? { ...this.#share } : undefined;
+    return this.#cappedUnits.length ? { ...this.#share } : undefined;
   }
 
   /** Raises the allowance to the needed amount, or rejects that if it exceeds the rest of the cap. */
   extend({ spent, needed }: ExtendShareRequest): { share: Share; refusedBy?: string; explanation?: string } {
-    this.#raiseCurrentTo(spent);
-    const over = this.#capped.find((unit) => needed && needed[unit] > this.#left[unit]);
+    this.#raiseAttemptCostTo(spent);
+    const over = this.#cappedUnits.find((unit) => needed && needed[unit] > this.#leftAtStart[unit]);
     if (over) {
       this.reached = true;
       return { share: { ...this.#share }, refusedBy: FIELDS[over], explanation: describe(over) };
     }
-    this.#raiseCurrentTo(needed);
-    for (const unit of this.#capped) {
+    this.#raiseAttemptCostTo(needed);
+    for (const unit of this.#cappedUnits) {
       if (!needed || needed[unit] <= (this.#share[unit] ?? 0n)) continue;
       this.#share[unit] = needed[unit];
       this.reached = false;
@@ -60,11 +60,12 @@ export class RunCap {
 
   /** Records the real cost of the attempt. */
   settle(spent: Cost): void {
-    for (const unit of UNITS) this.#current[unit] = spent[unit];
+    for (const unit of UNITS) this.#attemptCost[unit] = spent[unit];
   }
 
-  #raiseCurrentTo(amount?: Cost): void {
-    for (const unit of UNITS) if (amount && amount[unit] > this.#current[unit]) this.#current[unit] = amount[unit];
+  #raiseAttemptCostTo(amount?: Cost): void {
+    for (const unit of UNITS)
+      if (amount && amount[unit] > this.#attemptCost[unit]) this.#attemptCost[unit] = amount[unit];
   }
 }
 

@@ -14,7 +14,7 @@ export interface ThreadData {
   /** The index of the address to dial first. */
   addressIndex: number;
   /** Whether the connection has had a session before. If not, a rejection means that its options are wrong. */
-  proven: boolean;
+  hasHadSession: boolean;
 }
 
 export type ToThread =
@@ -31,7 +31,7 @@ export type FromThread =
   | { type: "result"; call: number; outcome: OperationResult["outcome"]; lease?: string }
   | { type: "failure"; call: number; failure: Failure }
   | { type: "log"; level: "info" | "warn"; message: string }
-  /** `abandoned` is true if the cluster may still have the session, so that it should be closed. */
-  | { type: "ended"; failure: Failure; abandoned: boolean };
+  /** `needsClosing` is true if the cluster may still have the session, so that it should be closed. */
+  | { type: "ended"; failure: Failure; needsClosing: boolean };
 
 export type Post = (message: FromThread) => void;

@@ -30,11 +30,11 @@ interface Call {
   readonly expiresAt: number;
   /** The end of an acquire's wait in the queue. Sending it again must not start the wait over. */
   readonly waitsUntil: number;
-  readonly deadline: NodeJS.Timeout;
+  readonly timer: NodeJS.Timeout;
   /** The operation's id, or 0 while no try is open. */
-  id: bigint;
+  operationId: bigint;
   /** How often the current id was sent. */
-  sent: number;
+  timesSent: number;
   rejections: number;
   abandoned: boolean;
 }
@@ -65,12 +65,12 @@ export class Operations {
   submit({ call: number, operation, timeoutMs, expiresAt }: ToThread & { type: "call" }): void {
     const { body } = fromBinary(OperationSchema, operation);
     const timeOut = (): void => {
-      const inDoubt = call.sent > 0 && !isReadOnly(String(body.case));
+      const inDoubt = call.timesSent > 0 && !isReadOnly(String(body.case));
       const failure = timedOut(`${body.case}`, timeoutMs, inDoubt, this.problem);
       this.post({ type: "failure", call: number, failure });
       this.abandon(number);
     };
-    const deadline = setTimeout(timeOut, Math.max(expiresAt - now(), 1));
+    const timer = setTimeout(timeOut, Math.max(expiresAt - now(), 1));
     const size = operation.length;
     const waitsUntil = now() + (body.case === "acquireLease" ? Number(body.value.waitMs ?? 0) : 0);
     const call: Call = {
@@ -79,9 +79,9 @@ export class Operations {
       size,
       expiresAt,
       waitsUntil,
-      deadline,
-      id: 0n,
-      sent: 0,
+      timer,
+      operationId: 0n,
+      timesSent: 0,
       rejections: 0,
       abandoned: false,
     };
@@ -97,14 +97,15 @@ export class Operations {
     this.stopWaiting(call);
     call.abandoned = true;
     this.unsent.delete(call);
-    if (call.id && call.body.case === "acquireLease") this.cancelled.add(call.id);
+    if (call.operationId && call.body.case === "acquireLease") this.cancelled.add(call.operationId);
     this.wake();
   }
 
   /** Queues every operation without an answer for a new stream. */
   resend(): void {
     // An abandoned call is sent again only if what it may have obtained has to be undone.
-    for (const call of this.pending.values()) if (call.abandoned && !needsUndo(call)) this.pending.delete(call.id);
+    for (const call of this.pending.values())
+      if (call.abandoned && !needsUndo(call)) this.pending.delete(call.operationId);
     this.repeats = new Set(this.pending.values());
   }
 
@@ -125,10 +126,10 @@ export class Operations {
         // Each try asks only for the rest of the wait. That is at least 1 ms, because 0 means "do not queue".
         call.body.value.waitMs = BigInt(Math.max(Math.ceil(call.waitsUntil - now()), 1));
       }
-      message.operations.push(create(OperationSchema, { id: call.id, timeoutMs, body: call.body }));
+      message.operations.push(create(OperationSchema, { id: call.operationId, timeoutMs, body: call.body }));
       // The cancellation of an abandoned acquire may have been lost with an earlier stream, so it is sent again.
-      if (call.abandoned && call.body.case === "acquireLease") this.cancelled.add(call.id);
-      call.sent += 1;
+      if (call.abandoned && call.body.case === "acquireLease") this.cancelled.add(call.operationId);
+      call.timesSent += 1;
       size += call.size;
     }
     return message;
@@ -139,7 +140,7 @@ export class Operations {
     const call = this.pending.get(id);
     if (!call) return true;
     if (outcome.case !== "error") {
-      this.forget(call);
+      this.endOperation(call);
       this.stopWaiting(call);
       const lease = call.body.case === "acquireLease" ? call.body.value.name : undefined;
       this.post({ type: "result", call: call.number, outcome, lease });
@@ -148,7 +149,7 @@ export class Operations {
     const { code, message, detail } = outcome.value;
     const failure = fromDetail(code, message, detail, isReadOnly(String(call.body.case)));
     const isSessionAlive = failure.kind !== "SessionLost";
-    const isFirstTry = call.sent === 1;
+    const isFirstTry = call.timesSent === 1;
     // "Session lost" does not say whether an earlier try has happened.
     // So a repeated call is left open here, and the main thread rejects it when the session ends.
     if (isSessionAlive || isFirstTry) this.retryOrFail(call, failure);
@@ -157,7 +158,7 @@ export class Operations {
 
   /** Handles an error result: sends the call again after a delay if that can help, and otherwise fails it. */
   private retryOrFail(call: Call, failure: Failure): void {
-    const isRepeatedWrite = call.sent > 1 && !isReadOnly(String(call.body.case));
+    const isRepeatedWrite = call.timesSent > 1 && !isReadOnly(String(call.body.case));
     if (failure.kind === "Unavailable" && isRepeatedWrite) {
       failure = { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };
     }
@@ -171,29 +172,29 @@ export class Operations {
     const retry = failure.kind === "Unavailable" && inTime;
 
     if (repeat) {
-      this.repeatLater(call, delayMs);
+      this.resendWithSameId(call, delayMs);
       return;
     }
-    this.forget(call);
+    this.endOperation(call);
     if (retry) {
-      this.retryLater(call, delayMs);
+      this.resendWithNewId(call, delayMs);
     } else if (!call.abandoned) {
       this.stopWaiting(call);
       this.post({ type: "failure", call: call.number, failure });
     }
   }
 
-  private repeatLater(call: Call, delayMs: number): void {
-    const sentBefore = call.sent;
+  private resendWithSameId(call: Call, delayMs: number): void {
+    const sentBefore = call.timesSent;
     setTimeout(() => {
-      const isAnswered = call.id === 0n;
-      const wasSentOnNewStream = call.sent !== sentBefore;
+      const isAnswered = call.operationId === 0n;
+      const wasSentOnNewStream = call.timesSent !== sentBefore;
       if (!isAnswered && !wasSentOnNewStream) this.repeats.add(call);
       this.wake();
     }, delayMs);
   }
 
-  private retryLater(call: Call, delayMs: number): void {
+  private resendWithNewId(call: Call, delayMs: number): void {
     setTimeout(() => {
       if (!call.abandoned) this.unsent.add(call);
       this.wake();
@@ -210,8 +211,8 @@ export class Operations {
     const [call] = this.unsent;
     if (!call || this.pending.size >= PENDING_MAX) return undefined;
     this.unsent.delete(call);
-    call.id = ++this.lastId;
-    this.pending.set(call.id, call);
+    call.operationId = ++this.lastId;
+    this.pending.set(call.operationId, call);
     return call;
   }
 
@@ -222,15 +223,15 @@ export class Operations {
   }
 
   /** Ends the call's present operation. A further try gets a new id. */
-  private forget(call: Call): void {
-    this.pending.delete(call.id);
+  private endOperation(call: Call): void {
+    this.pending.delete(call.operationId);
     this.repeats.delete(call);
-    call.id = 0n;
-    call.sent = 0;
+    call.operationId = 0n;
+    call.timesSent = 0;
   }
 
   private stopWaiting(call: Call): void {
-    clearTimeout(call.deadline);
+    clearTimeout(call.timer);
     this.awaited.delete(call.number);
   }
 }

@@ -68,15 +68,15 @@ export class ThreadSession implements Session {
   problem: Failure | undefined;
   private readonly begins = new Begins();
   /** The tightest known bound on cluster time: it was at most `clusterMs` at the local time `sentAt`. */
-  private observed: { sentAt: number; clusterMs: bigint } | undefined;
+  private clockBound: { sentAt: number; clusterMs: bigint } | undefined;
   private closing: Promise<void> | undefined;
 
   constructor(private readonly host: SessionHost) {
     setMaxListeners(0, this.signal);
     const { port1, port2: port } = new MessageChannel();
     const { settings, addressIndex = 0 } = host;
-    const proven = host.addressIndex !== undefined;
-    const workerData: ThreadData = { settings, port, safeUntil: this.safeUntil, addressIndex, proven };
+    const hasHadSession = host.addressIndex !== undefined;
+    const workerData: ThreadData = { settings, port, safeUntil: this.safeUntil, addressIndex, hasHadSession };
     // The program's flags and loaders are not meant for this thread, and some of them keep it from starting.
     this.thread = new Worker(join(__dirname, "thread.js"), { workerData, transferList: [port], execArgv: [] });
     this.thread.on("error", (error) => this.crashed(error));
@@ -94,11 +94,11 @@ export class ThreadSession implements Session {
     const call = ++this.lastCall;
     const giveUp = () => {
       const message = `no sidecar within ${timeoutMs} ms: ${this.problem?.message ?? "no answer"}`;
-      this.take(call)?.reject(new Unavailable(message, { reason: this.problem?.reason || "NO_SIDECAR" }));
+      this.takeCaller(call)?.reject(new Unavailable(message, { reason: this.problem?.reason || "NO_SIDECAR" }));
     };
     // After a blocked loop, timers run before the thread's messages are read.
     const timer = setTimeout(() => setImmediate(giveUp), timeoutMs);
-    await this.wait(call, { name: "open" }, options.signal).finally(() => clearTimeout(timer));
+    await this.waitForAnswer(call, { name: "open" }, options.signal).finally(() => clearTimeout(timer));
   }
 
   remainingMs(): number {
@@ -110,10 +110,10 @@ export class ThreadSession implements Session {
   }
 
   localTime(clusterMs: bigint): number | undefined {
-    const { observed } = this;
-    if (!observed) return undefined;
-    const driftMs = (now() - observed.sentAt) * DRIFT;
-    return observed.sentAt + Number(clusterMs - observed.clusterMs) - driftMs;
+    const { clockBound } = this;
+    if (!clockBound) return undefined;
+    const driftMs = (now() - clockBound.sentAt) * DRIFT;
+    return clockBound.sentAt + Number(clusterMs - clockBound.clusterMs) - driftMs;
   }
 
   async call<N extends OperationName>(name: N, request: OperationRequest<N>, options: CallOptions = {}) {
@@ -133,7 +133,7 @@ export class ThreadSession implements Session {
     // Track the records whose work may never start. With `lostSessionId`, a record is that of an earlier session.
     const record = request as { key: string; attempt?: number; lostSessionId?: string };
     if (options.startsWork) this.begins.sent(call, record.key);
-    const response = await this.wait(call, caller, options.signal);
+    const response = await this.waitForAnswer(call, caller, options.signal);
     const endsRecord = name === "completeRecord" || name === "failRecord";
     if (endsRecord && !record.lostSessionId) this.begins.ended(record);
     return response as OperationResponse<N>;
@@ -159,14 +159,14 @@ export class ThreadSession implements Session {
   }
 
   /** Registers a caller. The process stays alive for as long as there is one. */
-  private wait(
+  private waitForAnswer(
     call: number,
     caller: Pick<Caller, "name" | "lease">,
     signal: AbortSignal | undefined,
   ): Promise<unknown> {
     const abort = () => {
       this.send({ type: "abandon", call });
-      this.take(call)?.reject(signal?.reason);
+      this.takeCaller(call)?.reject(signal?.reason);
       this.leases.sweep();
     };
     signal?.addEventListener("abort", abort);
@@ -176,7 +176,7 @@ export class ThreadSession implements Session {
   }
 
   /** Removes and returns a call's caller, if it still waits. */
-  private take(call: number): Caller | undefined {
+  private takeCaller(call: number): Caller | undefined {
     const caller = this.callers.get(call);
     this.callers.delete(call);
     if (!this.callers.size) this.port.unref();
@@ -190,13 +190,13 @@ export class ThreadSession implements Session {
         this.id = message.sessionId;
         this.problem = undefined;
         this.host.attached(message.addressIndex);
-        for (const [call, { name }] of this.callers) if (name === "open") this.take(call)?.resolve(undefined);
+        for (const [call, { name }] of this.callers) if (name === "open") this.takeCaller(call)?.resolve(undefined);
         break;
       case "detached":
         this.problem = message.failure;
         break;
       case "clock":
-        if (this.isTighterBound(message)) this.observed = message;
+        if (this.isTighterBound(message)) this.clockBound = message;
         break;
       case "event":
         this.dispatch(message.event);
@@ -207,14 +207,14 @@ export class ThreadSession implements Session {
       case "failure":
         // Only a definite failure shows that the call has begun no record.
         if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.rejected(message.call);
-        this.take(message.call)?.reject(toError(message.failure));
+        this.takeCaller(message.call)?.reject(toError(message.failure));
         this.leases.sweep();
         break;
       case "log":
         this.host.log[message.level](message.message);
         break;
       case "ended":
-        this.end(toError(message.failure), { retire: message.abandoned });
+        this.end(toError(message.failure), { retire: message.needsClosing });
     }
   }
 
@@ -239,7 +239,7 @@ export class ThreadSession implements Session {
 
   /** Gives a result to its caller. If that has left, undoes the lease or the record that the call has obtained. */
   private deliver({ call, outcome, lease = "" }: FromThread & { type: "result" }): void {
-    const caller = this.take(call);
+    const caller = this.takeCaller(call);
     caller?.resolve(outcome.value);
     this.begins.answered(call, outcome, caller !== undefined);
     if (outcome.case === "acquireLease") {

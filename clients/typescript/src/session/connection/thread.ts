@@ -30,7 +30,7 @@ const UNANSWERED_MAX = 16;
 /** As `Link.keptAliveAt`, this makes the next tick send a keepalive. */
 const LONG_AGO = Number.NEGATIVE_INFINITY;
 
-const { settings, port, safeUntil, addressIndex, proven } = workerData as ThreadData;
+const { settings, port, safeUntil, addressIndex, hasHadSession } = workerData as ThreadData;
 const { addresses, ttlMs, tenant, info } = settings;
 const keepAliveMs = Math.min(ttlMs / 3, 5_000);
 const stallMs = Math.min(Math.max(ttlMs / 5, 200), 3_000);
@@ -66,7 +66,7 @@ class Keeper {
   /** The address and the time at which a direct stream broke. See `EXIT_NOTICED_MS`. */
   private broken: { index: number; at: number } | undefined;
   /** The time of the warning that no sidecar answers, until one does. */
-  private lostAt: number | undefined;
+  private outageWarnedAt: number | undefined;
   private timer: NodeJS.Timeout | undefined;
   private immediate: NodeJS.Immediate | undefined;
 
@@ -164,7 +164,11 @@ class Keeper {
       this.openingId = randomUUID();
     } else if (failure.reason === "SESSION_TAKEN_OVER") {
       this.lose("another process has taken it over", { needsClosing: false });
-    } else if (!proven && !this.sessionId && /^(InvalidArgument|PermissionDenied|NotFound)$/.test(failure.kind)) {
+    } else if (
+      !hasHadSession &&
+      !this.sessionId &&
+      /^(InvalidArgument|PermissionDenied|NotFound)$/.test(failure.kind)
+    ) {
       // This connection has never had a session, so its options are wrong.
       this.end(failure, { needsClosing: false });
     } else if (!this.link) {
@@ -175,9 +179,9 @@ class Keeper {
   }
 
   private warnOncePerOutage(failure: Failure): void {
-    if (this.lostAt !== undefined) return;
-    this.lostAt = now();
-    const left = this.validity.describeRemaining(this.lostAt);
+    if (this.outageWarnedAt !== undefined) return;
+    this.outageWarnedAt = now();
+    const left = this.validity.describeRemaining(this.outageWarnedAt);
     const message = `no sidecar answers; leases and runs stay valid for ${left}: ${failure.message}`;
     post({ type: "log", level: "warn", message });
   }
@@ -190,12 +194,9 @@ class Keeper {
     const id = socketId(address);
     const client = await openChannel(address, settings, this.ended.signal, keepsWaiting);
     if (!(client instanceof Client)) {
-      const { broken } = this;
-      // Nothing listens where the stream has just broken. That sidecar has exited, and cannot have cut the session.
-      if (client.refused && broken?.index === index && now() - broken.at <= EXIT_NOTICED_MS) {
-        this.validity.sidecarExited(broken.at);
-      }
-      return client;
+      const failure = client;
+      if (failure.refused) this.noteRefusal(index);
+      return failure;
     }
 
     const stream = new Stream(client, metadataOf(settings));
@@ -203,8 +204,24 @@ class Keeper {
     const sentAt = now();
     this.generation += 1n;
     stream.write({ attach: { tenant, sessionId: this.sessionId, generation: this.generation, socketId: id, open } });
+    return this.awaitAttached(stream, index, sentAt, keepsWaiting);
+  }
 
-    // The first message answers the attach. All later ones go to `receive`.
+  /** Lifts the grace period if nothing listens where the stream has just broken. An exited sidecar cuts no session. */
+  private noteRefusal(index: number): void {
+    const { broken } = this;
+    if (broken?.index !== index) return;
+    if (now() - broken.at <= EXIT_NOTICED_MS) this.validity.sidecarExited(broken.at);
+  }
+
+  /** Adopts the stream if its first message confirms the attach. Otherwise closes it, and returns the failure. */
+  private awaitAttached(
+    stream: Stream,
+    index: number,
+    sentAt: number,
+    keepsWaiting: () => boolean,
+  ): Promise<Failure | undefined> {
+    const address = addresses[index] as Address;
     return new Promise((resolve) => {
       const fail = (failure: Failure) => {
         clearInterval(timer);
@@ -246,12 +263,12 @@ class Keeper {
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
     this.operations.resend();
 
-    if (this.lostAt !== undefined) {
-      const after = ((now() - this.lostAt) / 1_000).toFixed(1);
+    if (this.outageWarnedAt !== undefined) {
+      const after = ((now() - this.outageWarnedAt) / 1_000).toFixed(1);
       post({ type: "log", level: "info", message: `sidecar ${attached.nodeId} answers after ${after} s` });
     }
     this.broken = undefined;
-    this.lostAt = undefined;
+    this.outageWarnedAt = undefined;
     this.operations.problem = undefined;
 
     // The deadline minus the TTL is the cluster time of the session's renewal.
@@ -328,7 +345,7 @@ class Keeper {
     this.ended.abort();
     this.validity.end();
     this.link?.stream.close();
-    post({ type: "ended", failure, abandoned: needsClosing });
+    post({ type: "ended", failure, needsClosing });
   }
 }
 

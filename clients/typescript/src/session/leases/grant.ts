@@ -3,7 +3,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { CallOptions, OperationRequest, Session } from "../connection/types.js";
 import { appliesTo, kills } from "../switches.js";
-import { HeldLease, persist } from "./lease.js";
+import { HeldLease, retryOrGiveUp } from "./lease.js";
 
 const POLL_MS = 50;
 
@@ -36,7 +36,7 @@ export async function requestLease(
     let grant = await session.call("acquireLease", request, options);
     // A lease that is already held is left over from an abandoned request, and the session may be about to release it.
     if (grant.alreadyHeld) {
-      await persist(session, () => session.call("releaseLease", { name, token: grant.token }));
+      await retryOrGiveUp(session, () => session.call("releaseLease", { name, token: grant.token }));
       grant = await session.call("acquireLease", request, options);
     }
     const held: HeldLease = new HeldLease(name, grant.token, session, Number(grant.ttlMs), () => {
@@ -55,7 +55,7 @@ export async function requestLease(
 
 /** Waits until an abandoned request is undone. Before that, its cancellation could end the grant of the next one. */
 export async function untilUndone(session: Session, name: string): Promise<void> {
-  await persist(session, async () => {
+  await retryOrGiveUp(session, async () => {
     for (;;) {
       const { lease } = await session.call("getLease", { name });
       const parties = [...(lease?.holders ?? []), ...(lease?.waiters ?? [])];

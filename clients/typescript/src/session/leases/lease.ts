@@ -29,7 +29,7 @@ const CHECK_MS = 200;
 const RETRY_DELAY_MS = 200;
 
 /** Repeats `call` until it has an answer. Returns undefined after a final rejection, or when the session has ended. */
-export async function persist<T>(session: Session, call: () => Promise<T>, onDelay?: () => void) {
+export async function retryOrGiveUp<T>(session: Session, call: () => Promise<T>, onDelay?: () => void) {
   while (!session.signal.aborted) {
     try {
       return await call();
@@ -101,7 +101,11 @@ export class HeldLease implements Lease {
       const onDelay = (): void => reject(new Indefinite(message, { reason: "CLIENT_TIMEOUT" }));
       // The request is deferred, so that `lose` below stops the holder before the cluster can pass the lease on.
       void Promise.resolve().then(async () => {
-        const answer = await persist(this.#session, () => this.#session.call("releaseLease", { name, token }), onDelay);
+        const answer = await retryOrGiveUp(
+          this.#session,
+          () => this.#session.call("releaseLease", { name, token }),
+          onDelay,
+        );
         // The cluster confirms a release even after a kill.
         // So the lease was held only if this agent itself has ended it.
         const { cause = "" } = (this.signal.reason as LeaseLost).facts;

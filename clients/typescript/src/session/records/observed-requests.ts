@@ -21,7 +21,7 @@ interface Request {
   readonly identity: string;
   readonly isIdempotent: boolean;
   /** Any failure after a followed redirect is in doubt. */
-  readonly redirected: boolean;
+  readonly followsRedirect: boolean;
   /** An HTTP status, or `NO_ANSWER`. */
   status: number;
   /** True after a clear rejection or a failure to connect. */
@@ -43,7 +43,7 @@ let subscribed = false;
 export class RequestLog {
   readonly all: Request[] = [];
   /** The errors of nested effects. */
-  readonly foreign = new Set<unknown>();
+  readonly nestedErrors = new Set<unknown>();
   #hasCommand = false;
   readonly #outer = current.getStore();
   readonly #inner: RequestLog[] = [];
@@ -107,9 +107,9 @@ export class RequestLog {
     return current.run(this, work);
   }
 
-  /** Marks `error` as foreign in the enclosing effects, so that they do not take this effect's `NotDone` as theirs. */
+  /** Lists `error` as nested in the enclosing effects, so that they do not take this effect's `NotDone` as theirs. */
   disown(error: unknown): void {
-    for (let log = this.#outer; log; log = log.#outer) log.foreign.add(error);
+    for (let log = this.#outer; log; log = log.#outer) log.nestedErrors.add(error);
   }
 
   /** Notes that the innermost call starts a command, which may do anything. */
@@ -137,13 +137,13 @@ function noteStart({ request }: Message): void {
   if (!all) return;
   const kind = kindOf(request);
   if (kind === "telemetry") return;
-  const redirected = all.some(({ status }) => status === 307 || status === 308);
+  const followsRedirect = all.some(({ status }) => status === 307 || status === 308);
   const entry: Request = {
     kind,
     method: request.method,
     identity: identityOf(request),
     isIdempotent: isIdempotent(request),
-    redirected,
+    followsRedirect,
     status: NO_ANSWER,
     rejected: false,
     hasEnded: false,
@@ -174,12 +174,12 @@ function noteEnd(request: object, outcome: Pick<Request, "status" | "rejected">)
   observed.delete(request);
 }
 
-function isUnclear({ status, rejected, redirected }: Request): boolean {
-  if (redirected) return true;
+function isUnclear({ status, rejected, followsRedirect }: Request): boolean {
+  if (followsRedirect) return true;
   if (rejected || status === 503) return false; // `run.once` takes any 503 for a rejection.
   return status === NO_ANSWER || status >= 300;
 }
 
-const isClearlyRejected = ({ rejected, redirected }: Request): boolean => rejected && !redirected;
+const isClearlyRejected = ({ rejected, followsRedirect }: Request): boolean => rejected && !followsRedirect;
 const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isErrorStatus(status);
 const isUnknownWrite = (each: Request): boolean => each.kind === "write" && !each.rejected && !hasSucceeded(each);

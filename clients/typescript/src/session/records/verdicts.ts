@@ -57,11 +57,11 @@ export function isTurnedBack(error: unknown, requests: RequestLog, isTool = fals
 /** Returns whether the call that threw `error` is certain to have had no effect. */
 export function provesNotDone(error: unknown, requests: RequestLog, isTool = false): boolean {
   // `NotDone` is the user's own statement. If a nested effect has thrown it, it says nothing about this effect.
-  if (error instanceof NotDone) return !requests.foreign.has(error);
+  if (error instanceof NotDone) return !requests.nestedErrors.has(error);
   const cause = get(error, "cause");
   // A request that was not clearly rejected, or a command, may have had an effect.
   if (!requests.allRejected) return false;
-  const wrapsOwnNotDone = cause instanceof NotDone && !requests.foreign.has(cause);
+  const wrapsOwnNotDone = cause instanceof NotDone && !requests.nestedErrors.has(cause);
   if (wrapsOwnNotDone) return true;
   if (isUnreportedFailure(error)) return false;
 

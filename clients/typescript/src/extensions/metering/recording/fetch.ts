@@ -2,7 +2,7 @@
 
 import { TenureError } from "../../../base/errors.js";
 import { currentMeteredRun } from "../../account.js";
-import { deliver, lastFailures } from "../../providers/rejections.js";
+import { failWithoutRetry, lastFailures } from "../../providers/rejections.js";
 import { kindOf } from "../requests.js";
 import { withBody } from "../responses.js";
 import { identify } from "./identity.js";
@@ -26,12 +26,12 @@ export function withRecording(send: typeof fetch): typeof fetch {
     // The query is left out, because it can contain an API key.
     const endpoint = url.host + path;
     const method = (init?.method ?? original?.method ?? "GET").toUpperCase();
-    const isFetch = method === "GET" && url.searchParams.get("stream") !== "true";
+    const mayBePoll = method === "GET" && url.searchParams.get("stream") !== "true";
     // Set if this polls a background response of this attempt: its waiting step, or its stored result.
-    const known = isFetch ? memoryOf(run).background.get(endpoint) : undefined;
+    const polled = mayBePoll ? memoryOf(run).background.get(endpoint) : undefined;
     // A nested request is not recorded, because the enclosing step, effect or turn stores its own result.
     const isTopLevelModelCall = () => kindOf(method, path) === "model" && run.state.scope.inside.length === 0;
-    if (!known && !isTopLevelModelCall()) return send(input, init);
+    if (!polled && !isTopLevelModelCall()) return send(input, init);
     const headers = new Headers(init?.headers ?? original?.headers);
     const signal = init?.signal ?? original?.signal;
     signal?.throwIfAborted();
@@ -42,15 +42,15 @@ export function withRecording(send: typeof fetch): typeof fetch {
       return send(`${url.origin}${path}/${encodeURIComponent(id)}${url.search}`, options);
     };
     try {
-      if (known instanceof RequestStep) return await poll(known, endpoint, () => send(input, init));
-      if (known) return rebuild(known);
+      if (polled instanceof RequestStep) return await poll(polled, endpoint, () => send(input, init));
+      if (polled) return rebuild(polled);
       const given = init?.body ?? original?.body;
       const body = typeof given === "string" ? given : Buffer.from(await new Response(given).arrayBuffer());
       const step = new RequestStep(run, identify(endpoint, body));
       return await new Recording(step, endpoint, () => send(input, { ...init, body }), retrieve).respond();
     } catch (error) {
       if (error instanceof TenureError) lastFailures.set(run.account, error);
-      return deliver(error, headers);
+      return failWithoutRetry(error, headers);
     }
   };
 }

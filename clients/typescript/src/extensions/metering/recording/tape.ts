@@ -23,7 +23,7 @@ export class Tape {
   readonly reader: ResponseReader;
   readonly #headers: Record<string, string>;
   readonly #chunks: Buffer[] = [];
-  #live = 0;
+  #passedBytes = 0;
 
   constructor(headers: Headers, choices = 1) {
     this.reader = new ResponseReader(choices, false);
@@ -34,22 +34,22 @@ export class Tape {
   feed(chunk: Uint8Array): boolean {
     this.reader.feed(chunk);
     this.#chunks.push(Buffer.from(chunk));
-    if (this.reader.ended || this.hasFailed) return false;
-    this.#live += chunk.length;
+    if (this.reader.hasOutputEnded || this.hasFailed) return false;
+    this.#passedBytes += chunk.length;
     return true;
   }
 
   get withheld(): Buffer {
-    return Buffer.concat(this.#chunks).subarray(this.#live);
+    return Buffer.concat(this.#chunks).subarray(this.#passedBytes);
   }
 
   /** True after the last event, even if the server keeps the connection open. */
   get isOver(): boolean {
-    return this.reader.closed || this.hasFailed;
+    return this.reader.hasLastEvent || this.hasFailed;
   }
 
   get hasFailed(): boolean {
-    return this.reader.failed || this.reader.status === "failed" || this.reader.status === "cancelled";
+    return this.reader.hasError || this.reader.status === "failed" || this.reader.status === "cancelled";
   }
 
   get isPending(): boolean {
@@ -57,12 +57,12 @@ export class Tape {
   }
 
   get isSuccess(): boolean {
-    return this.reader.ended && !this.hasFailed && !this.isPending;
+    return this.reader.hasOutputEnded && !this.hasFailed && !this.isPending;
   }
 
   pack(dates: string, background = ""): Stored {
     const body = deflateSync(Buffer.concat(this.#chunks)).toString("base64");
-    return { headers: this.#headers, body, live: this.#live, dates, background };
+    return { headers: this.#headers, body, live: this.#passedBytes, dates, background };
   }
 }
 

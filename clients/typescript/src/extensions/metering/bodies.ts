@@ -1,0 +1,56 @@
+/** Reads the body of a response without taking it from the caller. */
+
+import { type ResponseReader, withBody } from "./responses.js";
+
+const ERROR_BYTES_MAX = 65_536;
+
+/** Passes the body through `reader`, and calls `settle` once: when the usage is final, or the body ends in any way. */
+export function observeBody(
+  response: Response,
+  reader: ResponseReader,
+  settle: (hasBodyEnded: boolean, error: unknown) => void,
+): Response {
+  let isOpen = true;
+  const finish = ({ hasBodyEnded, error }: { hasBodyEnded: boolean; error?: unknown }): void => {
+    if (isOpen) settle(hasBodyEnded, error);
+    isOpen = false;
+  };
+  if (!response.body) {
+    finish({ hasBodyEnded: true });
+    return response;
+  }
+  const source = response.body.getReader();
+  source.closed.catch((error) => finish({ hasBodyEnded: false, error }));
+  const body = new ReadableStream<Uint8Array>({
+    async pull(controller) {
+      for (;;) {
+        const { done, value } = await source.read();
+        const bytes = done ? reader.end() : reader.feed(value);
+        // Settle before the caller sees the last event, because it may stop reading there.
+        if (done || reader.isUsageFinal) finish({ hasBodyEnded: done });
+        if (bytes.length) controller.enqueue(new Uint8Array(bytes));
+        if (done) controller.close();
+        // The reader withholds a partial event. Keep reading then, because a pull without a chunk is not repeated.
+        if (done || bytes.length) return;
+      }
+    },
+    cancel(reason) {
+      finish({ hasBodyEnded: false });
+      return source.cancel(reason);
+    },
+  });
+  return withBody(response, body);
+}
+
+/** Returns the start of a body, which stays readable. */
+export async function peekAtBody(response: Response): Promise<string> {
+  const source = response.clone().body?.getReader();
+  let text = "";
+  while (source && text.length < ERROR_BYTES_MAX) {
+    const value = (await source.read().catch(() => undefined))?.value;
+    if (!value) break;
+    text += Buffer.from(value).toString();
+  }
+  source?.cancel().catch(() => {});
+  return text;
+}
