@@ -23,11 +23,13 @@ from bench.command import (
     require_disk,
     run_until_signal,
 )
+from bench.cost import kill
 from bench.cost import timing as cost
+from bench.durable import soak
 from bench.etcd_cluster import CLUSTERS
 from bench.figures import HOW_TO_READ, Results, format_plain, table
 from bench.schedulers import NotMeasured
-from bench.snapshots import catch_up
+from bench.snapshots import catch_up, disk_writes
 from bench.targets import check_targets
 from bench.workloads import QUICK, Context, Size, Workload
 
@@ -35,22 +37,28 @@ EXIT_USAGE = 2
 REPORT = Path("bench-report")
 STANDALONE = {
     "cost": cost.main,
+    "disk": disk_writes.main,
     "fleet": fleet.main,
     "jobs": jobs.main,
+    "kill": kill.main,
     "neighbours": neighbours.main,
     "outage": outage.main,
     "snapshot": catch_up.main,
+    "soak": soak.main,
     "spending": spending.main,
 }
 STANDALONE_HELP = """
 Standalone benchmarks, each with its own options (see its --help):
 outage       recovery from more leader and lock holder faults than failover covers, also under load
-jobs         scheduled jobs, steps and takeover, compared with DBOS, Celery and Temporal
+jobs         scheduled jobs, steps, takeover, agent loops and replays, compared with DBOS, Celery and Temporal
 neighbours   the effect of a noisy tenant on another tenant
 fleet        thousands of agents behind relays (non-voting sidecars)
 snapshot     how long a large snapshot blocks the event loop of each node
+disk         the bytes that a node writes for each byte of step results
+soak         memory and effects during an hour of agent loops and deploys
 spending     the overhead of budgets
 cost         how the cost of each command and read grows with the state
+kill         how long a kill, deletion, pause or resume of many queued occurrences blocks the event loop
 """
 PRODUCTS = ("tenure", "etcd", "redis")
 WORKLOADS: dict[str, Workload] = {
@@ -60,9 +68,7 @@ WORKLOADS: dict[str, Workload] = {
     "failover": workloads.failover,
     "sessions": resource_usage.sessions,
     "growth": runs.growth,
-    "soak": runs.soak,
 }
-DEFAULT_WORKLOADS = tuple(name for name in WORKLOADS if name != "soak")
 QUICK_WORKLOADS = ("idle", "locks", "failover")
 
 
@@ -106,7 +112,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("workloads", nargs="*", metavar="WORKLOAD", help=f"{', '.join(WORKLOADS)} [all except soak; 20 minutes]")
+    add("workloads", nargs="*", metavar="WORKLOAD", help=f"{', '.join(WORKLOADS)} [all; 20 minutes]")
     add(
         "--quick",
         action="store_true",
@@ -117,10 +123,9 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     add(
         "--rounds",
         type=at_least(1),
-        help="rounds per measurement [5; failover: 30 and 10; quick: 1]; growth and soak always have one",
+        help="rounds per measurement [5; failover: 30 and 10; quick: 1]; growth always has one",
     )
     add("--round-ms", type=at_least(500), metavar="MS", help="duration of each throughput round [2000; quick: 1000]")
-    add("--soak-minutes", type=at_least(1), metavar="MINUTES", help="duration of the soak [180]")
     add(
         "--beside",
         type=checkout,
@@ -134,17 +139,13 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     unknown = [name for name in options.workloads if name not in WORKLOADS]
     if unknown:
         parser.error(f"unknown workload {', '.join(unknown)}: choose from {', '.join(WORKLOADS)}")
-    options.workloads = list(
-        dict.fromkeys(options.workloads or (QUICK_WORKLOADS if options.quick else DEFAULT_WORKLOADS))
-    )
+    options.workloads = list(dict.fromkeys(options.workloads or (QUICK_WORKLOADS if options.quick else WORKLOADS)))
     return options
 
 
 def _size(options: argparse.Namespace) -> Size:
     size = QUICK if options.quick else Size()
     rounds = options.rounds
-    if options.soak_minutes:
-        size = msgspec.structs.replace(size, soak_s=options.soak_minutes * 60)
     if options.round_ms:
         size = msgspec.structs.replace(size, seconds=options.round_ms / 1_000)
     return msgspec.structs.replace(size, rounds=rounds, outages=rounds, holders=rounds) if rounds else size

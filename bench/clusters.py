@@ -35,6 +35,7 @@ HEALTHY_WITHIN_S = 60.0
 POLL_S = 0.05
 STOP_S = 5.0
 NO_DASHBOARD = {"TENURE_PAGE_LISTEN": ""}  # leaves the default port to a sidecar that the user runs
+NEW_CLUSTER = {"TENURE_BOOTSTRAP_LISTEN_MS": "0"}  # skips the wait for an existing cluster
 
 
 class Cluster(ABC):
@@ -182,7 +183,7 @@ class Tenure(Cluster):
         library come from that checkout.
         """
         super().__init__(folder, size, breakable=breakable)
-        if checkout is None or _has_dashboard(checkout):
+        if checkout is None or _has_setting(checkout, "page_listen"):
             settings = NO_DASHBOARD | dict(settings or {})
         if checkout is not None:
             self.label = f" ({checkout.name})"
@@ -190,6 +191,8 @@ class Tenure(Cluster):
             client = str(checkout / "clients/python/src")
             self.client_variables = {"PYTHONPATH": client}
             settings = {**(settings or {}), "PYTHONPATH": f"{client}{os.pathsep}{checkout}", "PYTHONSAFEPATH": "1"}
+            if _has_setting(checkout, "bootstrap_listen_ms"):
+                settings = NEW_CLUSTER | settings
         write_development_certificates(folder.certificates, self.names, "bench")
         sidecars = {
             node: Sidecar(node, "bench", self.peers(node), folder, lambda _: None, settings) for node in self.names
@@ -208,9 +211,9 @@ class Tenure(Cluster):
         return ""
 
 
-def _has_dashboard(checkout: Path) -> bool:
-    """Return False for release 0.1.0, which has no dashboard and rejects its setting."""
-    return any("page_listen" in file.read_text() for file in checkout.glob("sidecar/**/*.py"))
+def _has_setting(checkout: Path, name: str) -> bool:
+    """Return whether the checkout knows a setting. An older release rejects those that were added later."""
+    return any(name in file.read_text() for file in checkout.glob("sidecar/**/*.py"))
 
 
 def find_redis() -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import re
 import signal
 import sys
 import tempfile
@@ -44,6 +45,14 @@ def at_least(least: int) -> Callable[[str], int]:
         return int(text)
 
     return parse
+
+
+def pattern(text: str) -> re.Pattern[str]:
+    """Parse a regular expression, as an argparse type."""
+    try:
+        return re.compile(text)
+    except re.error as why:
+        raise argparse.ArgumentTypeError(f"{text} is not a regular expression: {why}") from None
 
 
 def checkout(text: str) -> Path:

@@ -1,4 +1,4 @@
-"""Benchmark results, and their formatting as tables with medians, spreads and ratios."""
+"""Benchmark results, and their formatting as tables with medians, ranges and ratios."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import msgspec
 
 REFERENCE = "etcd"
 HOW_TO_READ = (
-    'Each figure is the median of its rounds. "spread" is half the range of the rounds, and "/ etcd" is the figure '
+    'Each figure is the median of its rounds. "range" is their lowest and highest value, and "/ etcd" is the figure '
     "divided by etcd's. Both refer to the first measure in the row, so a ratio above 1 is better for a rate and worse "
     'for a time or a size. "CPU µs" is the CPU time per operation over all processes. The columns after it break that '
     "time down by process."
@@ -83,14 +83,14 @@ class Results(msgspec.Struct, kw_only=True):
 def table(figures: Sequence[Figure]) -> list[list[str]]:
     """Return a header and one row per figure, grouped by case. Omit empty columns. See ``HOW_TO_READ``."""
     measures = list(dict.fromkeys(name for figure in figures for name in figure.rounds))
-    rows = [["case", "clients", "product", *map(_heading, measures), "spread", f"/ {REFERENCE}"]]
+    rows = [["case", "clients", "product", *map(_heading, measures), "range", f"/ {REFERENCE}"]]
     for case, clients in dict.fromkeys((figure.case, figure.clients) for figure in figures):
         together = [each for each in figures if (each.case, each.clients) == (case, clients)]
         reference = next((each for each in together if each.product == REFERENCE), None)
         for each in together:
             shown = [_format_value(name, each.median(name)) if name in each.rounds else "" for name in measures]
             crowd = f"{clients:,}" if clients else ""
-            rows.append([case, crowd, each.product, *shown, _spread(each), _ratio(each, reference)])
+            rows.append([case, crowd, each.product, *shown, _range(each), _ratio(each, reference)])
     filled = [any(column[1:]) for column in zip(*rows, strict=True)]
     return [list(itertools.compress(row, filled)) for row in rows]
 
@@ -106,10 +106,11 @@ def _format_value(measure: str, value: float) -> str:
     )
 
 
-def _spread(figure: Figure) -> str:
-    values = next(iter(figure.rounds.values()))
-    middle = statistics.median(values)
-    return f"±{(max(values) - min(values)) / 2 / middle:.0%}" if len(values) > 1 and middle else ""
+def _range(figure: Figure) -> str:
+    measure, values = next(iter(figure.rounds.items()))
+    if len(values) == 1:
+        return ""
+    return f"{_format_value(measure, min(values))} to {_format_value(measure, max(values))}"
 
 
 def _ratio(figure: Figure, reference: Figure | None) -> str:
@@ -128,7 +129,7 @@ def format_plain(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def _is_number(cell: str) -> bool:
-    return cell[:1] in tuple("±0123456789") and " " not in cell
+    return cell[:1] in tuple("0123456789") and " " not in cell
 
 
 def format_markdown(rows: Sequence[Sequence[str]]) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Compare Tenure's jobs with DBOS on Postgres, Celery beat on Redis, and Temporal on its development server.
 
 Each product has its default settings, and runs the same small program (bench/programs) on three workers. The products
-take turns in each round, on new servers.
+take turns in each round, on new servers except in replay.
 
 burst     Many daily jobs are due in the same second. Lateness is the time from the due time to the handler's first
           line. CPU time and memory (PSS, at rest, with the jobs defined) cover all servers and workers.
@@ -10,6 +10,8 @@ takeover  The time from kill -9 of a busy worker until its run starts again on a
 loops     Concurrent agent loops. A turn is one step, which takes the conversation so far and returns 2 kB.
 pydantic-ai
           The same loops in pydantic-ai, with a fake model. A turn is a model call and a tool call.
+replay    A new worker continues a workflow of many finished calls of 2 kB. The rows are "Tenure, KIND, FORM", with the
+          kinds steps, effects and gather, and the forms sync, async and TypeScript.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from bench import loops, peer_jobs
 from bench.clients import describe_error
@@ -36,15 +39,19 @@ from bench.command import (
     checkout,
     comma_separated,
     parse_options,
+    pattern,
     run_until_signal,
 )
+from bench.durable import replay, typescript
 from bench.figures import format_markdown
 from bench.programs import work
 from bench.programs.loops import PLAIN, PYDANTIC, PYDANTIC_EFFECTS, Plan
+from bench.programs.replay import TYPESCRIPT
 from bench.schedulers import WORKERS, NotMeasured, Scheduler, run_scheduler
 from bench.tenure_jobs import AT_FOLLOWER, AT_LEADER, Tenure
 
-CASES = ("burst", "steps", "takeover", PLAIN, PYDANTIC)
+REPLAY = "replay"
+CASES = ("burst", "steps", "takeover", PLAIN, PYDANTIC, REPLAY)
 PRODUCTS = ("tenure", "dbos", "celery", "temporal")
 REFERENCE = peer_jobs.Dbos.name
 COUNTS = ("missing", "duplicates")
@@ -53,6 +60,7 @@ STARTED_WITHIN_S = 180.0
 # The wait after the last start. It lets the product record its results, and a duplicate run appear.
 SETTLE_S = 1.0
 Contender = tuple[str, Callable[[Path], Scheduler]]
+S = TypeVar("S", bound=Scheduler)
 
 
 async def until(condition: Callable[[], bool], within_s: float) -> bool:
@@ -80,15 +88,21 @@ def format_number(value: float) -> str:
     return "never" if value == math.inf else f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
+def format_ratio(values: Sequence[float], reference: Sequence[float]) -> str:
+    """Format the ratio of the medians. Return "" if there is none."""
+    middle = statistics.median(values or [math.inf])
+    base = statistics.median(reference or [math.inf])
+    return f"{middle / base:.2f}×" if 0 < base < math.inf and middle < math.inf else ""
+
+
 def format_cell(measure: str, values: Sequence[float], reference: Sequence[float]) -> str:
     """Format a count as its total, and any other measure as its median, its range and its ratio to the reference."""
     if not values or measure in COUNTS:
         return f"{sum(values):,.0f}" if values else ""
-    middle = statistics.median(values)
-    base = statistics.median(reference or [math.inf])
     spread = f" ({format_number(min(values))} to {format_number(max(values))})" if min(values) < max(values) else ""
-    ratio = f", {middle / base:.2f}×" if values is not reference and 0 < base < math.inf and middle < math.inf else ""
-    return format_number(middle) + spread + ratio
+    cell = format_number(statistics.median(values)) + spread
+    ratio = "" if values is reference else format_ratio(values, reference)
+    return f"{cell}, {ratio}" if ratio else cell
 
 
 class Comparison:
@@ -98,6 +112,7 @@ class Comparison:
         self.options = options
         self.python = str(options.peers.absolute() / "bin/python")
         self.figures: dict[str, dict[str, dict[str, list[float]]]] = {}  # by case, row and measure
+        self.references: dict[str, str] = {}  # the row that a row is compared with, unless that is REFERENCE
         self.versions: dict[str, str] = {}
         self.notes: list[str] = []
         self.failed = False
@@ -106,17 +121,27 @@ class Comparison:
         self.notes += await check_cpu_load()
         for number in range(1, self.options.rounds + 1):
             for case in self.options.cases:
-                print(f"round {number}: {case}", file=sys.stderr)
-                if case == "takeover":
-                    await self.takeovers()
-                    continue
-                for name, make in self.loop_contenders(case) if case in (PLAIN, PYDANTIC) else self.contenders(case):
-                    with self.note_failure(name):
-                        async with self.running(make) as scheduler:
-                            if isinstance(scheduler, loops.Looping):
-                                self.add(case, name, await scheduler.measure())
-                            else:
-                                await (self.burst if case == "burst" else self.steps)(name, scheduler)
+                if case != REPLAY:
+                    print(f"round {number}: {case}", file=sys.stderr)
+                    await self.run_round(case)
+        if REPLAY in self.options.cases:
+            await self.replays()
+
+    async def run_round(self, case: str) -> None:
+        if case == "takeover":
+            await self.takeovers()
+            return
+        for name, make in self.select_contenders(case):
+            with self.note_failure(name):
+                async with self.running(make) as scheduler:
+                    if isinstance(scheduler, loops.Looping):
+                        self.add(case, name, await scheduler.measure())
+                    else:
+                        await (self.burst if case == "burst" else self.steps)(name, scheduler)
+
+    def select_contenders(self, case: str) -> list[Contender]:
+        contenders = self.loop_contenders(case) if case in (PLAIN, PYDANTIC) else self.contenders(case)
+        return [(name, make) for name, make in contenders if name == REFERENCE or self.options.rows.search(name)]
 
     def contenders(self, case: str) -> Iterator[Contender]:
         variants = {
@@ -157,13 +182,16 @@ class Comparison:
         return [("Tenure", None), *((f"Tenure ({folder.name})", folder) for folder in self.options.beside)]
 
     @contextlib.asynccontextmanager
-    async def running(self, make: Callable[[Path], Scheduler]) -> AsyncIterator[Scheduler]:
+    async def running(self, make: Callable[[Path], S]) -> AsyncIterator[S]:
         with tempfile.TemporaryDirectory(prefix="bench-") as folder:
             async with run_scheduler(scheduler := make(Path(folder))):
-                (version,), *_ = scheduler.notes("ready").values()
-                server = f" with {scheduler.server_version}" if scheduler.server_version else ""
-                self.versions[scheduler.name.partition(",")[0]] = version + server
+                self.note_version(scheduler)
                 yield scheduler
+
+    def note_version(self, scheduler: Scheduler) -> None:
+        server = f" with {scheduler.server_version}" if scheduler.server_version else ""
+        for version, *_ in scheduler.notes("ready").values():
+            self.versions[scheduler.name.partition(",")[0]] = version + server
 
     @contextlib.contextmanager
     def note_failure(self, name: str) -> Iterator[None]:
@@ -222,14 +250,14 @@ class Comparison:
             raise NotMeasured(f"the steps did not finish within {STARTED_WITHIN_S:.0f} s")
         for noted, (took_ms, *_) in sorted(scheduler.notes("step").items(), reverse=True):
             call, style = noted.split()
-            row = f"{name}, run.{call}" if isinstance(scheduler, Tenure) else name
+            row = f"{name}, @tenure.{call}" if isinstance(scheduler, Tenure) else name
             self.add("steps", row, {f"{style} handler, ms": took_ms})
 
     async def takeovers(self) -> None:
         """Start the products and kill their workers in turn, but wait for the slow takeovers together."""
         async with contextlib.AsyncExitStack() as stack:
             killed = []
-            for name, make in self.contenders("takeover"):
+            for name, make in self.select_contenders("takeover"):
                 with self.note_failure(name):
                     scheduler = await stack.enter_async_context(self.running(make))
                     killed.append((name, scheduler, await self.kill_busy_worker(scheduler)))
@@ -260,13 +288,60 @@ class Comparison:
         await scheduler.wait_for(lambda: len(scheduler.notes("start")[work.LONG]) > 1, within_s)
         return float(sorted([*scheduler.notes("start")[work.LONG], math.inf])[1])
 
+    async def replays(self) -> None:
+        """Record each row once, because that is the slow part, and replay it in each round."""
+        async with contextlib.AsyncExitStack() as stack:
+            recorded = []
+            for name, make, rows in self.replay_contenders():
+                if not rows:
+                    continue
+                print(f"recording on {name}", file=sys.stderr)
+                with self.note_failure(name):
+                    scheduler = await stack.enter_async_context(self.running(make))
+                    await scheduler.record(rows, self.options.calls)
+                    self.note_version(scheduler)
+                    recorded += [(row.title(name), scheduler, row) for row in rows]
+            for number in range(1, self.options.rounds + 1):
+                print(f"round {number}: {REPLAY}", file=sys.stderr)
+                for title, scheduler, row in recorded:
+                    self.references[title] = row.peer.title(REFERENCE)
+                    with self.note_failure(title):
+                        self.add(REPLAY, title, await scheduler.replay(row))
+
+    def replay_contenders(self) -> Iterator[tuple[str, Callable[[Path], replay.Replaying], list[replay.Row]]]:
+        rows = [row for row in replay.ROWS if self.options.rows.search(row.title("Tenure"))]
+        if not rows:
+            self.notes.append(f"--rows matches no replay, such as '{replay.ROWS[0].title('Tenure')}'")
+        in_python = [row for row in rows if row.form != TYPESCRIPT]
+        if rows != in_python and not typescript.is_installed():
+            self.notes.append("TypeScript was skipped: with Node installed, make bench-jobs installs its packages")
+            rows = in_python
+        for name, folder in self.checkouts() if "tenure" in self.options.products else ():
+            # Only this checkout's TypeScript client is built.
+            yield name, partial(replay.Tenure, workers=(), checkout=folder), in_python if folder else rows
+        if "dbos" in self.options.products:
+            peers = list(dict.fromkeys(row.peer for row in rows))
+            yield REFERENCE, partial(replay.Dbos, workers=(), python=self.python), peers
+
+    def compare_checkouts(self, case: str, measures: Sequence[str]) -> Iterator[list[str]]:
+        """Yield a row of ratios for each row that another checkout has too."""
+        rows = self.figures[case]
+        for folder in self.options.beside:
+            for name, ours in rows.items():
+                theirs = rows.get(f"Tenure ({folder.name}){name.removeprefix('Tenure')}")
+                if theirs:
+                    ratios = [format_ratio(ours.get(m, []), theirs.get(m, [])) for m in measures]
+                    yield [f"{name} / {folder.name}", *ratios]
+
     def format(self) -> Iterator[str]:
+        titles = {"burst": f"burst of {self.options.jobs:,} jobs", REPLAY: f"replay of {self.options.calls:,} calls"}
         for case, rows in self.figures.items():
             measures = list(dict.fromkeys(measure for row in rows.values() for measure in row))
-            reference = rows.get(REFERENCE, {})
-            table = [[f"burst of {self.options.jobs:,} jobs" if case == "burst" else case, *measures]]
+            table = [[titles.get(case, case), *measures]]
             for name, row in rows.items():
+                reference = rows.get(self.references.get(name, REFERENCE), {})
                 table.append([name, *(format_cell(m, row.get(m, []), reference.get(m, [])) for m in measures)])
+            table += self.compare_checkouts(case, measures)
             within_s = self.options.within if case == "takeover" else STARTED_WITHIN_S
             yield from (line.replace("never", f"not within {within_s:.0f} s") for line in format_markdown(table))
             yield ""
@@ -288,6 +363,10 @@ def main(arguments: Sequence[str]) -> int:
     add("--jobs", type=at_least(1), default=1_000, help="jobs in the burst [1000]")
     add("--loops", type=at_least(len(WORKERS)), default=96, help="concurrent loops, a multiple of the 3 workers [96]")
     add("--turns", type=at_least(1), default=30, help="turns of each loop [30]")
+    add("--calls", type=at_least(1), default=2_000, help="finished calls in a replay [2000]")
+    add(
+        "--rows", type=pattern, default="", metavar="REGEX", help="only the matching setups, and DBOS beside them [all]"
+    )
     add("--cron", action="store_true", help="wait for a whole minute, so Tenure and Celery use cron, not intervals")
     add("--within", type=at_least(1), default=30, metavar="SECONDS", help="the longest wait for a takeover [30]")
     add("--lead", type=at_least(0), default=0, metavar="SECONDS", help="extra time to define jobs on a slow machine")

@@ -66,7 +66,7 @@ class Tenure(Looping, tenure_jobs.Tenure):
         if self.plan.kind != loops.PLAIN:
             await peer_jobs.require_package(self.python, "pydantic-ai-slim")
         await super().start(cleanup)
-        await self.apply(dict.fromkeys(self.loop_names, tenure_jobs.once(int(time.time() * 1_000))))
+        await self.apply(dict.fromkeys(self.loop_names, tenure_jobs.now()))
 
     async def count_stored(self) -> int:
         count = 0

@@ -1,11 +1,10 @@
-"""Workloads that measure how Tenure copes with many jobs and with a long time. ``bench.jobs`` has the comparisons."""
+"""A workload that measures how Tenure copes with many jobs. ``bench.jobs`` has the comparisons."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import math
-import statistics
 import tempfile
 import time
 from collections.abc import AsyncIterator
@@ -13,13 +12,10 @@ from pathlib import Path
 
 from bench.resource_usage import ResourceUsage
 from bench.schedulers import NotMeasured, run_scheduler
-from bench.tenure_jobs import Tenure, once
+from bench.tenure_jobs import Tenure
 from bench.workloads import FOLLOWER, Context
 from sidecar.core.commands import Limits
 
-EACH_SECOND = 100
-PARTS = 10
-SAMPLES = 60
 # The time allowed for defining the jobs, and for starting them: a fixed part, and a part for each job.
 LEAD_S = 3.0
 LEAD_PER_JOB_S = 0.0008
@@ -87,30 +83,3 @@ async def _measure_growth(tenure: Tenure, count: int) -> dict[str, float]:
         "memory_mb": memory_mb,
         "restart_s": time.time() - killed_s,
     }
-
-
-async def soak(context: Context) -> None:
-    """Resource usage while 100 jobs run every second. Each figure is the highest of the three sidecars. Memory rises
-    and falls with each snapshot, so the results are the mean and the peak of each part.
-    """
-    part_s = context.size.soak_s / PARTS
-    spec = once(0)
-    spec.schedule.interval.every_ms = 1_000
-    spec.ClearField("history_count")
-    async with _run_tenure(context, EACH_SECOND) as tenure:
-        await tenure.apply({f"job-{number}": spec for number in range(EACH_SECOND)})
-        done = 0
-        for part in range(1, PARTS + 1):
-            uses = [ResourceUsage(server.pid) for server in tenure.servers]
-            samples = []
-            for _ in range(SAMPLES):
-                await asyncio.sleep(part_s / SAMPLES)
-                tenure.require_running()
-                samples.append(_memory_mb(tenure))
-            before = done
-            done = _count_starts(tenure)
-            found = ResourceUsage.highest([use.figures() for use in uses])
-            found |= {"memory_mb": statistics.mean(samples), "peak_mb": max(samples)}
-            found |= {"runs_per_s": (done - before) / part_s, "minutes": part * part_s / 60}
-            context.add(f"part {part} of {PARTS}", tenure.name, found)
-            context.print_progress(f"{done:,} runs: {found['memory_mb']:.1f} MB, at most {max(samples):.1f} MB")

@@ -64,16 +64,23 @@ class Scheduler(ABC):
         cleanup.push_async_callback(server.stop, STOP_S)
         await server.start()
 
-    async def start_worker(self, cleanup: contextlib.AsyncExitStack, name: str, **variables: str) -> None:
-        """Start a worker, and wait until it is ready."""
-        worker = self.workers[name] = self.process(name, [self.python, "-m", self.program, "work"], **variables)
+    async def launch_worker(
+        self, cleanup: contextlib.AsyncExitStack, name: str, *command: object, **variables: str
+    ) -> None:
+        """Start a worker without waiting for it. The default command runs the product's program."""
+        worker = self.process(name, command or [self.python, "-m", self.program, "work"], **variables)
+        self.workers[name] = worker
         cleanup.push_async_callback(worker.kill)
         await worker.start()
+
+    async def start_worker(self, cleanup: contextlib.AsyncExitStack, name: str, **variables: str) -> None:
+        """Start a worker, and wait until it is ready."""
+        await self.launch_worker(cleanup, name, **variables)
         await self.wait_until_ready(name)
 
-    async def wait_until_ready(self, name: str) -> None:
-        if not await self.wait_for(lambda: name in self.notes("ready"), READY_S):
-            raise NotMeasured(f"{name} was not ready within {READY_S:.0f} s")
+    async def wait_until_ready(self, name: str, within_s: float = READY_S) -> None:
+        if not await self.wait_for(lambda: name in self.notes("ready", name), within_s):
+            raise NotMeasured(f"{name} was not ready within {within_s:.0f} s")
 
     async def wait_for(self, condition: Callable[[], bool], within_s: float) -> bool:
         """Return whether the condition became true in time. Raise ``NotMeasured`` if a process exits."""

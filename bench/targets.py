@@ -55,16 +55,6 @@ class _TargetChecks:
             raise _NotMeasured(f"only {renewals:,.0f} of 2,000 renewals/s")
         return f"{leader.median('cpu_cores'):.0%}", leader.median("cpu_cores") <= 0.15
 
-    def soak(self) -> tuple[str, bool]:
-        # The histories and the Raft log fill up during the first part.
-        first, last = (self._figure("soak", f"part {part} of 10", TENURE) for part in (2, 10))
-        minutes = last.median("minutes")
-        rate = last.median("runs_per_s")
-        if minutes < 180 or rate < 90:
-            raise _NotMeasured(f"only {minutes:.0f} minutes, {rate:.0f} runs/s at the end")
-        memory, files = (last.median(measure) / first.median(measure) - 1 for measure in ("memory_mb", "files"))
-        return f"{memory:+.0%} memory, {files:+.0%} files", memory < 0.03 and files < 0.1
-
     def _worst(self, fault: str) -> tuple[float, Figure]:
         """Return Tenure's longest outage under ``fault`` in milliseconds, and the figure that contains it.
 
@@ -107,7 +97,6 @@ def check_targets(results: Results) -> Iterator[Aim]:
         "leader stopped gracefully: no write fails twice, worst outage below 100 ms": checks.terminate,
         "holder killed: the lock passes on within 1.2 s, or 0.1 s without a grace period": checks.holder,
         "10,000 idle sessions: at most 15 % of a core on the leader": checks.sessions,
-        "three hours of 100 runs per second: memory grows by less than 3 %, open files by less than 10 %": checks.soak,
     }
     for text, check in targets.items():
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import time
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -59,7 +60,9 @@ class Tenure(Scheduler):
         self.address = cluster.addresses[leader]
         for worker, node in zip(WORKERS, sorted(cluster.names, key=lambda node: node != leader), strict=True):
             if worker in self.worker_names:
-                await self.start_worker(cleanup, worker, **{work.ADDRESS: cluster.addresses[node]})
+                await self.launch_worker(cleanup, worker, **{work.ADDRESS: cluster.addresses[node]})
+        for worker in self.worker_names:
+            await self.wait_until_ready(worker)
 
     async def define(self, due_s: Mapping[str, int]) -> None:
         await self.apply({name: daily(at_s) for name, at_s in due_s.items()})
@@ -80,6 +83,10 @@ def daily(due_s: int) -> job_pb2.JobSpec:
     interval = job_pb2.IntervalSchedule(every_ms=work.DAY_S * 1_000, anchor_wall_ms=due_s * 1_000)
     schedule = job_pb2.Schedule(interval=interval) if due_s % 60 else job_pb2.Schedule(cron=work.daily_cron(due_s))
     return job_pb2.JobSpec(owner="bench", runbook_url="https://example.org/bench", schedule=schedule)
+
+
+def now() -> job_pb2.JobSpec:
+    return once(int(time.time() * 1_000))
 
 
 def once(at_ms: int) -> job_pb2.JobSpec:

@@ -45,10 +45,9 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
     holders: int = 10
     sessions: int = 10_000
     jobs: tuple[int, ...] = (1_000, 10_000, 100_000)
-    soak_s: int = 3 * 3_600
 
 
-QUICK = Size(rounds=1, seconds=1.0, outages=1, holders=1, sessions=1_000, jobs=(100, 1_000), soak_s=20)
+QUICK = Size(rounds=1, seconds=1.0, outages=1, holders=1, sessions=1_000, jobs=(100, 1_000))
 
 
 class Context:

@@ -10,6 +10,8 @@ import tenure
 from bench.programs import work
 
 agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], slots=int(os.environ[work.OPTION]))
+# A checkout from before the decorators can still run the other cases.
+DECORATORS = {name: getattr(tenure, name) for name in ("step", "effect") if hasattr(tenure, name)}
 
 
 @agent.job("*")
@@ -19,22 +21,19 @@ def job(run: tenure.Run) -> None:
 
 @agent.job(work.STEPS)
 def steps(run: tenure.SyncRun) -> None:
-    if hasattr(run, "step"):  # release 0.2.0 has only run.once
-        for number in work.time_steps("step sync"):
-            run.step("echo", work.echo, number)
-    for number in work.time_steps("once sync"):
-        run.once("echo", {"number": number}, work.echo)
+    for name, decorate in DECORATORS.items():
+        echo = decorate(work.echo, name=f"{name}-sync")
+        for number in work.time_steps(f"{name} sync"):
+            echo(number)
     work.do(run.job)
 
 
 @agent.job(work.STEPS_ASYNC)
 async def steps_async(run: tenure.Run) -> None:
-    if hasattr(run, "step"):
-        for number in work.time_steps("step async"):
-            echoed = await run.step("echo", work.echo_async, number)
-            assert echoed == number
-    for number in work.time_steps("once async"):
-        await run.once("echo", {"number": number}, work.echo_async)
+    for name, decorate in DECORATORS.items():
+        echo = decorate(work.echo_async, name=f"{name}-async")
+        for number in work.time_steps(f"{name} async"):
+            await echo(number)
     work.do(run.job)
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import math
+import re
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -68,6 +70,7 @@ def test_table_cells_are_formatted(measure: str, values: list[float], reference:
     [
         ("--products=nosuch", "unknown name nosuch: choose from tenure, dbos"),
         ("--jobs=0", "0 is not an integer of at least 1"),
+        ("--rows=(", "( is not a regular expression"),
         ("--loops=4", "pass a multiple of 3 to --loops"),
         ("nosuch", "unknown case nosuch: choose from burst, steps, takeover"),
     ],
@@ -77,6 +80,26 @@ def test_bad_arguments_are_rejected(argument: str, why: str, capsys, monkeypatch
     with pytest.raises(SystemExit, match="2"):
         jobs.main([argument])
     assert why in capsys.readouterr().err
+
+
+def compare(rows: str) -> jobs.Comparison:
+    options = argparse.Namespace(rows=re.compile(rows), products=jobs.PRODUCTS, beside=[Path("old")], peers=Path())
+    vars(options).update(jobs=1, calls=1, rounds=1)
+    return jobs.Comparison(options)
+
+
+def test_selected_rows_keep_their_reference() -> None:
+    names = [name for name, _ in compare("64 slots").select_contenders("burst")]
+    assert names == ["Tenure, 64 slots", "Tenure (old), 64 slots", "DBOS"]
+    titles = [row.title(name) for name, _, rows in compare("effects, sync").replay_contenders() for row in rows]
+    assert titles == ["Tenure, effects, sync", "Tenure (old), effects, sync", "DBOS, steps, sync"]
+
+
+def test_table_has_ratios_to_peer_and_checkout() -> None:
+    comparison = compare("")
+    for row, value in (("Tenure", 1), ("Tenure", 3), ("Tenure (old)", 4), ("DBOS", 8)):
+        comparison.add(PLAIN, row, {"ms": value})
+    assert {"| Tenure | 2 (1 to 3), 0.25× |", "| DBOS | 8 |", "| Tenure / old | 0.50× |"} <= set(comparison.format())
 
 
 @pytest.mark.process
@@ -101,7 +124,7 @@ async def test_tenure_benchmark_runs_each_job_once_and_times_steps(tmp_path: Pat
         await tenure.apply(dict.fromkeys(names, tenure_jobs.once(int(time.time() * 1_000))))
         assert await tenure.wait_for(lambda: tenure.notes("start").keys() == names, WAIT_S)
         assert tenure.cpu_s() > 0 and tenure.memory_mb() > 0
-    assert tenure.notes("step").keys() == {"step sync", "once sync"}
+    assert tenure.notes("step").keys() == {"step sync", "effect sync"}
 
 
 @pytest.mark.process

@@ -55,14 +55,14 @@ def test_etcd_messages_use_its_field_numbers() -> None:
     assert put_if_absent(b"k", b"v").SerializeToString() == b"\x0a\x05" + compared + b"\x12\x08\x12\x06" + put
 
 
-def test_table_shows_medians_spreads_and_ratios() -> None:
+def test_table_shows_medians_ranges_and_ratios() -> None:
     results = Results(machine=MACHINE)
     lock(results, "etcd", 64, 90, 100, 110)
     lock(results, "Tenure, stream", 64, 400, 500, 300)
     heading, etcd, ours = table(results.figures)
-    assert heading == ["case", "clients", "product", "done/s", "p50 ms", "spread", "/ etcd"]
-    assert etcd == [LEADER, "64", "etcd", "100", "640.00", "±10%", "1.00"]
-    assert ours == [LEADER, "64", "Tenure, stream", "400", "160.00", "±25%", "4.00"]
+    assert heading == ["case", "clients", "product", "done/s", "p50 ms", "range", "/ etcd"]
+    assert etcd == [LEADER, "64", "etcd", "100", "640.00", "90 to 110", "1.00"]
+    assert ours == [LEADER, "64", "Tenure, stream", "400", "160.00", "300 to 500", "4.00"]
     assert len(list(format_plain(table(results.figures)))) == len(list(format_markdown(table(results.figures)))) - 1
 
 
@@ -102,18 +102,6 @@ def test_a_report_has_descriptions_tables_and_notes(tmp_path: Path) -> None:
     assert "| at the leader | 64 | Tenure, stream | 12,800 | 5.00 | 2.00 |" in text
     assert "What a lock costs." in text and "* Redis was skipped: not installed" in text
     assert len(json.loads((tmp_path / "results.json").read_text())["figures"]) == 4
-
-
-@pytest.mark.parametrize(
-    ("minutes", "rate", "memory_mb", "verdict"),
-    [(180, 100, 102, "met"), (180, 100, 104, "MISSED"), (60, 100, 100, ""), (180, 0, 100, "")],
-)
-def test_memory_target_needs_three_hours_of_job_runs(minutes, rate, memory_mb, verdict):
-    results = Results(machine=MACHINE)
-    results.add("soak", "part 2 of 10", "Tenure", {"memory_mb": 100, "files": 9})
-    last = {"memory_mb": memory_mb, "files": 9, "minutes": minutes, "runs_per_s": rate}
-    results.add("soak", "part 10 of 10", "Tenure", last)
-    assert list(targets.check_targets(results))[-1].verdict == verdict
 
 
 class Slow(Client):
