@@ -1,1 +1,1 @@
-"""The benchmark of a follower that catches up through a large snapshot."""
+"""The benchmarks of a large state: catching up through its snapshot, and the disk writes that it causes."""

@@ -25,8 +25,14 @@ HELD_FACTOR = 4
 # Compaction keeps the newest entries, up to the log's size limits divided by this number. A follower that is slightly
 # behind can then catch up without a snapshot.
 TAIL_FRACTION = 2
-# The log is held in memory, where it repeats the state's data. It may grow to the last snapshot's size divided by this.
+# The log may always grow to the last snapshot's size divided by this.
 LOG_FRACTION = 8
+# A snapshot rewrites the whole state. A log that is quick to apply may therefore grow further, by this multiple of the
+# last snapshot's size. Snapshots then write half a byte for each byte of the log, or up to 1.5 while the state grows.
+EXTRA_FACTOR = 2
+EXTRA_BYTES_MAX = 1 << 30
+# A restart applies the log again, which takes time for each request, whatever its size. This many take a few seconds.
+QUICK_REQUESTS_MAX = 100_000
 # During a snapshot transfer and for this long after it, the log may grow to the snapshot's whole size. Under heavy
 # writes, the follower would otherwise need one snapshot after another.
 CATCH_UP_S = 30.0
@@ -41,6 +47,11 @@ class CompactionSettings(msgspec.Struct, frozen=True):
     entries: int
     size_bytes: int
     rest_s: float  # time for which compaction is postponed after a snapshot; see HELD_FACTOR
+
+
+def extra_log_bytes(snapshot_bytes: int) -> int:
+    """Return by how much a log that is quick to apply may exceed its size limit."""
+    return min(EXTRA_FACTOR * snapshot_bytes, EXTRA_BYTES_MAX)
 
 
 class Compaction:
@@ -73,6 +84,7 @@ class Compaction:
         self._retry_s = 0.0  # the earliest time of another attempt after a failed write
         self._cooldown_until_s = 0.0
         self._catching_up_until_s = 0.0
+        self._requests_at_snapshot = 0  # the application's count of applied requests when the last snapshot was stored
         # True if obsolete snapshot files may exist, which ``retain`` deletes.
         self._retain_due = store.snapshot is not None
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
@@ -136,27 +148,38 @@ class Compaction:
     def _log_is_long(self) -> bool:
         """Return True if the log has enough entries or bytes to be compacted.
 
-        The limit on bytes grows with the last snapshot. Otherwise a large state would be rewritten after only a few
-        changes. While compaction is postponed, both limits are multiplied by HELD_FACTOR.
+        While compaction is postponed, the limits are multiplied by HELD_FACTOR.
         """
         if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
             return False
 
-        # A follower that is catching up from a snapshot needs the entries after it, so allow a longer log.
-        snapshot = self._store.snapshot
         now_s = self._clock.monotonic_s()
         if self._raft.transfers():
             self._catching_up_until_s = now_s + CATCH_UP_S
-        is_catching_up = now_s < self._catching_up_until_s
-        snapshot_bytes = snapshot.size_bytes if snapshot else 0
-        scaled_bytes_max = snapshot_bytes if is_catching_up else snapshot_bytes // LOG_FRACTION
-        bytes_max = max(self._settings.size_bytes, scaled_bytes_max)
-        times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
+        snapshot = self._store.snapshot
+        snapshot_is_current = snapshot is not None and snapshot.index >= self._raft.applied_index()
+        if snapshot_is_current or now_s < self._retry_s:
+            return False
 
         is_postponed = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
-        snapshot_is_current = snapshot is not None and snapshot.index >= self._raft.applied_index()
-        times_allowed = HELD_FACTOR if is_postponed else 1
-        return times_too_long > times_allowed and not snapshot_is_current and now_s >= self._retry_s
+        factor = HELD_FACTOR if is_postponed else 1
+        has_too_many_entries = len(self._store) > factor * self._settings.entries
+        return has_too_many_entries or self._store.size_bytes > self._log_bytes_max(factor, now_s)
+
+    def _log_bytes_max(self, factor: int, now_s: float) -> int:
+        """Return the log's size limit. It grows with the last snapshot, so that a large state is rarely rewritten."""
+        snapshot = self._store.snapshot
+        snapshot_bytes = snapshot.size_bytes if snapshot else 0
+        bytes_max = factor * max(self._settings.size_bytes, snapshot_bytes // LOG_FRACTION)
+
+        requests = self._application.requests_applied() - self._requests_at_snapshot
+        is_quick_to_apply = requests <= factor * QUICK_REQUESTS_MAX
+        if is_quick_to_apply:
+            bytes_max += extra_log_bytes(snapshot_bytes)
+
+        # A follower that is catching up from a snapshot needs the entries after it.
+        is_catching_up = now_s < self._catching_up_until_s
+        return max(bytes_max, factor * snapshot_bytes) if is_catching_up else bytes_max
 
     def _on_written(self, result: object | BaseException, replacements: int) -> None:
         """Compact the log up to the snapshot that was just written, or report why it cannot be used.
@@ -183,6 +206,7 @@ class Compaction:
         if snapshot is None or result.index > snapshot.index:
             keep_entries = self._settings.entries // TAIL_FRACTION
             self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
+            self._requests_at_snapshot = self._application.requests_applied()
         self._retain_due = True  # ``retain`` deletes the older of the two snapshot files.
         self._cooldown_until_s = self._clock.monotonic_s() + self._settings.rest_s
         self._end(result.index, result.size_bytes, error=None)
@@ -225,6 +249,7 @@ class Compaction:
         meta, roster, swap = result
         if self._raft.install(meta, roster, swap):
             logger.info("the state was replaced by the leader's snapshot up to entry %d", meta.index)
+            self._requests_at_snapshot = self._application.requests_applied()
         # Either the old state or the loaded one is now unused. Have its file deleted and its memory freed.
         self._retain_due = True
         self._complete(self.on_state_dropped)

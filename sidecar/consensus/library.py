@@ -176,8 +176,8 @@ class StoreJournal(Journal):
     def getRaftCommitIndex(self) -> int:
         """Return the stored commit index, but at least the snapshot's index and at most the log's last index."""
         snapshot = self.store.snapshot
-        first = self.store.entry(0).index
-        last = self.store.entry(-1).index
+        first = self.store.index_at(0)
+        last = self.store.index_at(-1)
         return min(max(self.store.commit_index, first, snapshot.index if snapshot else 1), last)
 
     def _destroy(self) -> None: ...
@@ -212,6 +212,7 @@ if TYPE_CHECKING:
         """Type declarations for the parts of pysyncobj's SyncObj that are used here, including private names."""
 
         _SyncObj__raftState: int
+        _SyncObj__raftLog: StoreJournal
         _SyncObj__raftCurrentTerm: int
         _SyncObj__raftLeader: Member | None
         _SyncObj__raftCommitIndex: int
@@ -374,6 +375,12 @@ class Library(_SyncObj):
 
     def _checkCommandsToApply(self) -> None:
         self.append_next()
+
+    def _SyncObj__getEntries(self, index: int, count: int) -> Any:
+        """Return entries for pysyncobj's commit rule. The original also reads the first entry, which may be on disk."""
+        journal = self._SyncObj__raftLog
+        position = index - journal.store.index_at(0)
+        return journal[position : position + count] if position >= 0 else []
 
     def _SyncObj__tryLogCompaction(self) -> None:
         """Do nothing. compaction.py compacts the log instead."""

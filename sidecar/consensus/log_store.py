@@ -1,10 +1,12 @@
-"""The log store of one node: SQLite in WAL mode, with one transaction per turn and all reads served from memory.
+"""The log store of one node: SQLite in WAL mode, with one transaction per turn and the newest entries in memory.
 
 Rules
   * A transaction is durable once COMMIT returns, because ``synchronous=FULL`` syncs the WAL first. After a failed
     commit, the store is unusable until the process restarts, so a write with an unknown outcome is never acknowledged.
-  * Once the store is open, the event loop never calls SQLite. A write updates the in-memory copy and is queued.
-    ``take`` returns a function that commits the queued writes on another thread.
+  * The event loop never waits for a write. A write updates the in-memory copy and is queued. ``take`` returns a
+    function that commits the queued writes on another thread.
+  * Older commands are kept only on disk, so that a long log needs little memory. They are read back after a restart, or
+    for a node that is far behind. That happens before a turn's commit starts, so a read does not wait for a sync.
   * A store is verified through a read-only connection before it is opened. If that fails, the store is left unchanged
     and the error explains what to do. Data is never erased, repaired or guessed.
 
@@ -33,6 +35,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
 from enum import IntEnum
 from pathlib import Path
 from urllib.parse import quote
@@ -62,6 +65,10 @@ _SQLITE_MAGIC = b"SQLite format 3\x00"
 _PAGE_BYTES = 4_096
 # Maximum number of compacted entries that one transaction deletes. Deleting 50,000 rows at once would stall the node.
 _DELETE_ROWS_MAX = 1_000
+# The same limit in bytes, because SQLite reads every page of a row that it deletes.
+_DELETE_BYTES_MAX = 8 << 20
+# The size of the newest entries whose commands stay in memory.
+LOADED_BYTES_MAX = 8 << 20
 _ENTRY_OVERHEAD_BYTES = 48
 _STORE_ID_BYTES = 16
 # This marker is stored instead of the voter ids once the log or the snapshot holds the member list (the roster).
@@ -103,6 +110,49 @@ class _State(msgspec.Struct, kw_only=True):
     cluster_identity: str = ""  # a copy of the identity in the replicated state; empty below feature level 3
 
 
+class _Unloaded(msgspec.Struct, frozen=True):
+    """An entry whose command is only on disk."""
+
+    index: int
+    term: int
+    size_bytes: int
+
+
+class _Entries:
+    """The in-memory copy of the log. Its oldest entries may be unloaded."""
+
+    def __init__(self) -> None:
+        self.items: list[Entry | _Unloaded] = []
+        self.size_bytes = 0
+        self._loaded_bytes = 0
+        self._first_loaded = 0  # a position in ``items``
+
+    def append(self, entry: Entry) -> None:
+        size_bytes = _size_bytes(entry)
+        self.items.append(entry)
+        self.size_bytes += size_bytes
+        self._loaded_bytes += size_bytes
+
+    def drop(self, positions: slice) -> None:
+        for entry in self.items[positions]:
+            size_bytes = _size_bytes(entry)
+            self.size_bytes -= size_bytes
+            if isinstance(entry, _Unloaded):
+                self._first_loaded -= 1
+            else:
+                self._loaded_bytes -= size_bytes
+        del self.items[positions]
+
+    def unload_oldest(self) -> None:
+        """Free the commands that exceed the memory limit. All entries must be on disk."""
+        while self._loaded_bytes > LOADED_BYTES_MAX:
+            entry = self.items[self._first_loaded]
+            size_bytes = _size_bytes(entry)
+            self.items[self._first_loaded] = _Unloaded(entry.index, entry.term, size_bytes)
+            self._first_loaded += 1
+            self._loaded_bytes -= size_bytes
+
+
 class _Kind(IntEnum):
     APPEND = 1
     DELETE_FROM = 2
@@ -132,8 +182,7 @@ class SqliteLogStore:
         self._path = data_dir / "log.sqlite3"
         self._identity = identity
         self._voters = voters
-        self._entries: list[Entry] = []
-        self._size_bytes = 0
+        self._entries = _Entries()
         self._queue: list[_Operation] = []
         self._dirty = False  # a change must be durable before this turn's messages are sent
         self._changed = False  # there is any change, including one that can wait for a later transaction
@@ -164,7 +213,6 @@ class SqliteLogStore:
             mark = self._read_watermark()
             self._verify_head()
             self._state, self._entries, self._lowest_row = self._verify(mark)
-            self._size_bytes = sum(len(entry.command) + _ENTRY_OVERHEAD_BYTES for entry in self._entries)
             self._fresh = self._never_used()
             promised_nothing = self._fresh or self._state.amnesiac_term == NOT_A_VOTER_YET
             self._continues = 0 if promised_nothing else self._state.incarnation
@@ -259,7 +307,7 @@ class SqliteLogStore:
         if len(head) < _PAGE_BYTES or not head.startswith(_SQLITE_MAGIC):
             raise corruption_error(self._path, "it is not an SQLite file, or its first page is truncated")
 
-    def _verify(self, mark: int) -> tuple[_State, list[Entry], int]:
+    def _verify(self, mark: int) -> tuple[_State, _Entries, int]:
         """Read and verify the whole store through a read-only connection, which writes only to the -shm file.
 
         ``mark`` is the watermark. Return the state row, the entries, and the lowest index on disk.
@@ -274,9 +322,9 @@ class SqliteLogStore:
         finally:
             connection.close()
         snapshot = state.snapshot
-        if snapshot is not None and entries and entries[0].index > snapshot.index + 1:
+        if snapshot is not None and entries.items and state.first_index > snapshot.index + 1:
             raise corruption_error(
-                self._path, f"entries between snapshot {snapshot.index} and {entries[0].index} are missing"
+                self._path, f"entries between snapshot {snapshot.index} and {state.first_index} are missing"
             )
         return state, entries, lowest_row
 
@@ -326,19 +374,16 @@ class SqliteLogStore:
             )
         return state
 
-    def _verify_entries(self, connection: sqlite3.Connection, state: _State) -> tuple[list[Entry], int]:
+    def _verify_entries(self, connection: sqlite3.Connection, state: _State) -> tuple[_Entries, int]:
         """Verify the log. Return its entries, and the lowest index on disk, which may be a compacted row's."""
-        entries: list[Entry] = []
+        entries = _Entries()
         expected = state.first_index
         query = "SELECT log_index, term, checksum, command FROM entries WHERE log_index >= ? ORDER BY log_index"
         for index, term, checksum, command in connection.execute(query, (state.first_index,)):
             if index != expected:
                 raise corruption_error(self._path, f"entry {expected} is missing")
-            if not isinstance(command, bytes) or not isinstance(term, int) or term < 0:
-                raise corruption_error(self._path, f"entry {index} is malformed")
-            if _checksum(index, term, command) != checksum:
-                raise corruption_error(self._path, f"the checksum of entry {index} is wrong")
-            entries.append(Entry(index, term, command))
+            entries.unload_oldest()
+            entries.append(self._verify_row(index, term, checksum, command))
             expected += 1
         if expected != state.last_index + 1:
             raise corruption_error(
@@ -346,6 +391,13 @@ class SqliteLogStore:
             )
         (lowest,) = connection.execute("SELECT MIN(log_index) FROM entries").fetchone()
         return entries, state.first_index if lowest is None else int(lowest)
+
+    def _verify_row(self, index: int, term: object, checksum: object, command: object) -> Entry:
+        if not isinstance(command, bytes) or not isinstance(term, int) or term < 0:
+            raise corruption_error(self._path, f"entry {index} is malformed")
+        if _checksum(index, term, command) != checksum:
+            raise corruption_error(self._path, f"the checksum of entry {index} is wrong")
+        return Entry(index, term, command)
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, timeout=0)
@@ -373,24 +425,45 @@ class SqliteLogStore:
 
     def _never_used(self) -> bool:
         state = self._state
-        has_data = self._entries or state.term or state.vote or state.snapshot
+        has_data = self._entries.items or state.term or state.vote or state.snapshot
         return not has_data and state.amnesiac_term is None
 
     # -- read ----------------------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self._entries.items)
+
+    def index_at(self, position: int) -> int:
+        return self._entries.items[position].index
+
+    def term_at(self, position: int) -> int:
+        return self._entries.items[position].term
 
     def entry(self, position: int) -> Entry:
-        return self._entries[position]
+        entry = self._entries.items[position]
+        return self._read_entry(entry.index) if isinstance(entry, _Unloaded) else entry
 
     def entries(self, start: int, stop: int) -> list[Entry]:
-        return self._entries[start:stop]
+        return [self.entry(position) for position in range(len(self))[start:stop]]
+
+    def _read_entry(self, index: int) -> Entry:
+        """Read an entry from disk. Raise StoreError if it has been damaged since it was written."""
+        query = "SELECT term, checksum, command FROM entries WHERE log_index = ?"
+        with self._commit_lock:
+            self._check_usable()
+            assert self._connection is not None
+            try:
+                rows = self._connection.execute(query, (index,)).fetchall()
+            except sqlite3.Error as error:
+                raise self._sqlite_error(error) from error
+        if not rows:
+            raise corruption_error(self._path, f"entry {index} is missing")
+        return self._verify_row(index, *rows[0])
 
     @property
     def size_bytes(self) -> int:
-        """The size of the log in memory: the commands plus a fixed overhead per entry."""
-        return self._size_bytes
+        """The size of the log: the commands plus a fixed overhead per entry."""
+        return self._entries.size_bytes
 
     @property
     def term(self) -> int:
@@ -467,11 +540,13 @@ class SqliteLogStore:
     # -- write (queued) ------------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
-        if self._entries and entry.index != self._entries[-1].index + 1:
-            raise AssertionError(f"entry {entry.index} cannot follow entry {self._entries[-1].index}")
+        if self._entries.items and entry.index != self.index_at(-1) + 1:
+            raise AssertionError(f"entry {entry.index} cannot follow entry {self.index_at(-1)}")
         self._mark_dirty()
+        all_are_on_disk = not self._queue and self._taken == self._written
+        if all_are_on_disk:
+            self._entries.unload_oldest()
         self._entries.append(entry)
-        self._size_bytes += len(entry.command) + _ENTRY_OVERHEAD_BYTES
         # Consecutive appends share one operation, so that one statement inserts them all.
         if not self._queue or self._queue[-1].kind is not _Kind.APPEND:
             self._queue.append(_Operation(_Kind.APPEND))
@@ -481,29 +556,26 @@ class SqliteLogStore:
         """Drop the entry at ``position`` and all that follow."""
         if position == 0:
             self.reset([])
-        elif position < len(self._entries):
+        elif position < len(self):
             self._mark_dirty()
-            self._queue.append(_Operation(_Kind.DELETE_FROM, index=self._entries[position].index))
-            self._size_bytes -= _size_bytes(self._entries[position:])
-            del self._entries[position:]
+            self._queue.append(_Operation(_Kind.DELETE_FROM, index=self.index_at(position)))
+            self._entries.drop(slice(position, None))
 
     def truncate_to(self, position: int) -> None:
         """Drop the entries before ``position``. Later transactions delete their rows gradually."""
-        if position >= len(self._entries):
+        if position >= len(self):
             # Delete all rows at once, and not gradually as compaction usually does. Otherwise, leftover rows could
             # later be mistaken for part of a new log.
             self.reset([])
         elif position > 0:
             self._mark_dirty()
-            self._size_bytes -= _size_bytes(self._entries[:position])
-            del self._entries[:position]
+            self._entries.drop(slice(position))
 
     def reset(self, entries: list[Entry]) -> None:
         self._mark_dirty()
         # Discard the queued operations, because CLEAR would erase their effects anyway.
         self._queue = [_Operation(_Kind.CLEAR)]
-        self._entries = []
-        self._size_bytes = 0
+        self._entries = _Entries()
         for entry in entries:
             self.append(entry)
 
@@ -582,8 +654,8 @@ class SqliteLogStore:
             return self._check_usable
         self._state.transaction += 1
         # An empty log is stored as the empty range from 0 to -1.
-        self._state.first_index = self._entries[0].index if self._entries else 0
-        self._state.last_index = self._entries[-1].index if self._entries else -1
+        self._state.first_index = self.index_at(0) if self._entries.items else 0
+        self._state.last_index = self.index_at(-1) if self._entries.items else -1
         body = msgspec.msgpack.encode(self._state)
         operations = self._queue
         self._queue = []
@@ -633,10 +705,19 @@ class SqliteLogStore:
 
     def _delete_compacted(self, connection: sqlite3.Connection, first_index: int) -> None:
         """Delete a bounded number of the rows before ``first_index``, which are no longer part of the log."""
-        if self._lowest_row < first_index:
-            stop = min(first_index, self._lowest_row + _DELETE_ROWS_MAX)
-            connection.execute("DELETE FROM entries WHERE log_index < ?", (stop,))
-            self._lowest_row = stop
+        if self._lowest_row >= first_index:
+            return
+        stop = min(first_index, self._lowest_row + _DELETE_ROWS_MAX)
+        query = "SELECT log_index, length(command) FROM entries WHERE log_index < ? ORDER BY log_index"
+        total_bytes = 0
+        with closing(connection.execute(query, (stop,))) as rows:
+            for index, size_bytes in rows:
+                total_bytes += size_bytes
+                if total_bytes >= _DELETE_BYTES_MAX:
+                    stop = index + 1
+                    break
+        connection.execute("DELETE FROM entries WHERE log_index < ?", (stop,))
+        self._lowest_row = stop
 
     def _fail(self, error: sqlite3.Error | OSError) -> StoreError:
         """Mark the store as failed, and return the error to raise.
@@ -724,8 +805,8 @@ def _rows(entries: Iterable[Entry]) -> Iterable[tuple[int, int, int, bytes]]:
         yield entry.index, entry.term, _checksum(entry.index, entry.term, entry.command), entry.command
 
 
-def _size_bytes(entries: list[Entry]) -> int:
-    return sum(len(entry.command) + _ENTRY_OVERHEAD_BYTES for entry in entries)
+def _size_bytes(entry: Entry | _Unloaded) -> int:
+    return entry.size_bytes if isinstance(entry, _Unloaded) else len(entry.command) + _ENTRY_OVERHEAD_BYTES
 
 
 def _encode_watermark(transaction: int) -> bytes:

@@ -48,6 +48,9 @@ class Application(Protocol):
     def apply(self, index: int, payload: bytes) -> None:
         """Apply a committed entry. Entries arrive in log order, once per process. An exception stops the node."""
 
+    def requests_applied(self) -> int:
+        """Return the number of requests in all entries that this process has applied."""
+
     def received(self, payload: bytes) -> None:
         """Note the timestamp of an entry that was added to this node's log.
 
@@ -137,13 +140,17 @@ class SnapshotRefused(StoreError):
 class LogStore(Protocol):
     """Durable storage for one node's entries, term, vote, voter status, incarnation and snapshot metadata.
 
-    Reads are served from memory. Writes are queued in order, and become durable together when the function returned by
-    ``take`` runs. A crash can lose only the newest writes, and never a write that was synced. A failed sync raises
-    StoreError and leaves the store unusable, so that a write with an unknown outcome is never acknowledged.
+    Reads are served from memory, except that ``entry`` and ``entries`` may read old commands from disk.
+
+    Writes are queued in order, and become durable together when the function returned by ``take`` runs. A crash can
+    lose only the newest writes, and never a write that was synced. A failed sync raises StoreError and leaves the store
+    unusable, so that a write with an unknown outcome is never acknowledged.
     """
 
     # -- read
     def __len__(self) -> int: ...
+    def index_at(self, position: int) -> int: ...
+    def term_at(self, position: int) -> int: ...
     def entry(self, position: int) -> Entry: ...  # position -1 is the last entry
     def entries(self, start: int, stop: int) -> list[Entry]: ...
     @property

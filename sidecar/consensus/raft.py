@@ -39,7 +39,7 @@ import logging
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -98,6 +98,8 @@ APPLY_ENTRIES_PER_TURN = 512
 # Maximum size of the entries that one turn applies. This is about 2,000 requests, which take 50 ms, or half a heartbeat
 # interval.
 APPLY_BYTES_PER_TURN = 256 << 10
+# A small entry can take long too, such as a tick that ends many occurrences. So a turn also stops after this time.
+APPLY_S_PER_TURN = 0.05
 ROUNDS_REMEMBERED = 4_096
 NO_ANSWER = 0  # round number of a message that only carries the commit index and needs no response
 # Longest delay before a follower receives a new commit index. It usually arrives sooner, with the next entry.
@@ -256,18 +258,24 @@ class Raft(Library):
     # ---- state accessors -------------------------------------------------------------------------------------------
 
     def first_index(self) -> int:
-        return self.store.entry(0).index
+        return self.store.index_at(0)
 
     def last_index(self) -> int:
-        return self.store.entry(-1).index
+        return self.store.index_at(-1)
 
     def last_term(self) -> int:
-        return self.store.entry(-1).term
+        return self.store.term_at(-1)
 
     def term_at(self, index: int) -> int | None:
         """Return the term of entry ``index``, or None if the log does not hold that entry."""
         position = index - self.first_index()
-        return self.store.entry(position).term if 0 <= position < len(self.store) else None
+        return self.store.term_at(position) if 0 <= position < len(self.store) else None
+
+    def _read_entries(self, start: int, stop: int) -> Iterator[Entry]:
+        """Yield the entries from index ``start`` to before ``stop``. Together, they may not fit in memory."""
+        first = self.first_index()
+        for index in range(start, stop):
+            yield self.store.entry(index - first)
 
     def is_voter(self) -> bool:
         return self._bootstrap.is_voter() and self.settings.node_id in self.roster.voters
@@ -364,7 +372,7 @@ class Raft(Library):
 
         Call this before any entry after the snapshot is applied.
         """
-        later = self.store.entries(self.applied_index() + 1 - self.first_index(), len(self.store))
+        later = self._read_entries(self.applied_index() + 1, self.last_index() + 1)
         self.rosters.load(of_snapshot, later)
         self._use_last_roster()
 
@@ -459,10 +467,10 @@ class Raft(Library):
         if self._applies_later:
             return
 
-        first = self.first_index()
+        until_s = self.clock.monotonic_s() + APPLY_S_PER_TURN
         size_bytes = 0
-        stop = min(committed, applied + APPLY_ENTRIES_PER_TURN) + 1
-        for entry in self.store.entries(applied + 1 - first, max(stop - first, 0)):
+        stop = min(committed, self.last_index(), applied + APPLY_ENTRIES_PER_TURN) + 1
+        for entry in self._read_entries(applied + 1, stop):
             if len(entry.command) >= LARGE_ENTRY_BYTES and self.leads():
                 # Send the commit index first, so that the followers apply this large entry in parallel.
                 self._commit_send_due_s = -math.inf
@@ -471,7 +479,7 @@ class Raft(Library):
             self._apply(entry.command)
             self.applied = entry.index
             size_bytes += len(entry.command)
-            if size_bytes >= APPLY_BYTES_PER_TURN:
+            if size_bytes >= APPLY_BYTES_PER_TURN or self.clock.monotonic_s() >= until_s:
                 break
 
     def _apply(self, command: bytes) -> None:

@@ -223,6 +223,7 @@ class Proposer:
         self._renewals = RenewalWindow()
         # Results and events of the entries applied in this turn. ``settle`` delivers them.
         self._staged: dict[int, Result] = {}
+        self._requests_applied = 0
         self._unapplied: list[int] = []
         self._staged_failures: list[tuple[Pending, Failed]] = []
         self._events: list[Event] = []
@@ -889,6 +890,7 @@ class Proposer:
         level that this version does not support. In both cases the node must stop.
         """
         batch = decode_batch(payload)
+        self._requests_applied += len(batch.items)
         before_ms = self.machine.stamp.cluster_ms
         self._note_applied(batch.stamp.cluster_ms)
         for item in batch.items:
@@ -915,6 +917,9 @@ class Proposer:
             # Compare this node's state with its peers' once per ``compare_ms``. The condition depends only on stamps in
             # the log, so all nodes compare their states at the same entry.
             self._node.compare(index, self.capture())
+
+    def requests_applied(self) -> int:
+        return self._requests_applied
 
     def _note_applied(self, stamp_ms: int) -> None:
         self._applied_stamp_ms = stamp_ms

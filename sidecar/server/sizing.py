@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from sidecar.consensus.compaction import LOG_FRACTION, extra_log_bytes
 from sidecar.consensus.files import disk_space
 from sidecar.core.commands import Limits
 from sidecar.duties.vitals import memory_bytes
@@ -21,8 +22,6 @@ MEMORY_FACTOR = 3
 JOB_BYTES = 4_000
 OCCURRENCE_BYTES = 2_000
 OTHER_ROW_BYTES = 1_000
-# The disk holds two snapshots, and a log that can grow to the size of a snapshot.
-DISK_FACTOR = 3
 
 
 def user_data_bytes(limits: Limits) -> int:
@@ -40,8 +39,16 @@ def memory_needed(limits: Limits) -> int:
     return EMPTY_BYTES + MEMORY_FACTOR * user_data_bytes(limits) + rows(limits)
 
 
+def snapshot_bytes(limits: Limits) -> int:
+    return user_data_bytes(limits) + rows(limits) // 3
+
+
 def disk_needed(limits: Limits) -> int:
-    return DISK_FACTOR * (user_data_bytes(limits) + rows(limits) // 3)
+    """Return the space for the log and two snapshots: the current one, and the one that is being written."""
+    snapshot = snapshot_bytes(limits)
+    usual_log = snapshot // LOG_FRACTION + extra_log_bytes(snapshot)
+    # While a follower catches up, the log can grow to the size of a snapshot.
+    return 2 * snapshot + max(usual_log, snapshot)
 
 
 def shortages_here(limits: Limits, data_dir: Path) -> Iterator[str]:

@@ -121,6 +121,7 @@ class ListApplication:
         self.heard: list[bytes] = []
         self.forwarded_payloads: list[tuple[str, bytes]] = []
         self.roles: list[tuple[Role, int, str | None]] = []
+        self.requests = 0
         self.settled = 0
         self.loaded = 0
         self.restored = 0
@@ -131,10 +132,14 @@ class ListApplication:
         if payload == self.raise_at:
             raise RuntimeError(f"cannot apply {payload!r}")
         assert not self.indexes or index > self.indexes[-1]
+        self.requests += 1
         self.indexes.append(index)
         self.applied.append(payload)
         if payload.startswith(COMPARE):
             self.compare(index, self.capture())
+
+    def requests_applied(self) -> int:
+        return self.requests
 
     def received(self, payload: bytes) -> None:
         self.heard.append(payload)

@@ -1,6 +1,9 @@
-"""How much of the log a compaction keeps."""
+"""When the log is compacted, and how much of it is kept."""
 
+from sidecar.consensus import compaction
 from tests.consensus.harness import Cluster
+
+RESULT = b"x" * 2_000
 
 
 def test_compaction_keeps_half_of_the_entry_limit_for_slow_followers():
@@ -10,3 +13,60 @@ def test_compaction_keeps_half_of_the_entry_limit_for_slow_followers():
         cluster.propose(b"x")
     # The entry before the snapshot's last one is always kept, too.
     assert host.store.snapshot.index - host.raft.first_index() == 20 + 1
+
+
+def cluster_with_snapshot():
+    """Return a cluster and its leader, which has just written a snapshot of 100 kB."""
+    cluster = Cluster(1, compact_bytes=4_000)
+    host = cluster.leader()
+    for _ in range(50):
+        cluster.propose(RESULT)
+    host.node.take_snapshot(lambda *_: None)
+    cluster.settle()
+    return cluster, host
+
+
+def bytes_until_next_snapshot(cluster, host):
+    """Propose short-lived results, which leave the state's size unchanged."""
+    snapshot = host.store.snapshot
+    proposed = 0
+    while host.store.snapshot == snapshot:
+        host.application.applied.pop()
+        cluster.propose(RESULT)
+        proposed += len(RESULT)
+    return proposed
+
+
+def test_snapshots_of_a_growing_state_write_little_more_than_its_size():
+    cluster = Cluster(1, compact_bytes=8_000)
+    host = cluster.leader()
+    snapshots = set()
+    for count in range(1, 200):
+        cluster.propose(RESULT)
+        snapshots.add(host.store.snapshot)
+        assert sum(each.size_bytes for each in snapshots if each) <= 1.55 * count * len(RESULT)
+
+
+def test_snapshots_of_a_steady_state_write_half_a_byte_per_byte():
+    cluster, host = cluster_with_snapshot()
+    assert 200_000 <= bytes_until_next_snapshot(cluster, host) <= 215_000
+
+
+def test_log_of_many_requests_stays_short_until_the_next_snapshot():
+    cluster, host = cluster_with_snapshot()
+    host.application.requests += compaction.QUICK_REQUESTS_MAX
+    assert bytes_until_next_snapshot(cluster, host) <= 12_500
+    assert bytes_until_next_snapshot(cluster, host) >= 200_000
+
+
+def test_extra_log_has_an_upper_limit(monkeypatch):
+    monkeypatch.setattr(compaction, "EXTRA_BYTES_MAX", 30_000)
+    cluster, host = cluster_with_snapshot()
+    assert 30_000 <= bytes_until_next_snapshot(cluster, host) <= 42_500
+
+
+def test_log_limit_follows_a_state_that_has_shrunk():
+    cluster, host = cluster_with_snapshot()
+    del host.application.applied[5:]
+    bytes_until_next_snapshot(cluster, host)
+    assert bytes_until_next_snapshot(cluster, host) <= 24_000

@@ -13,8 +13,10 @@ import subprocess
 import sys
 import threading
 import time
+import tracemalloc
 import zlib
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -274,6 +276,56 @@ def test_compaction_deletes_rows_incrementally(tmp_path: Path, monkeypatch: pyte
     connection.close()
 
 
+def test_one_transaction_deletes_a_bounded_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_store, "_DELETE_BYTES_MAX", 400)
+    with closing(SqliteLogStore(tmp_path, IDENTITY)) as store:
+        fill(store, entries(1, 100, size=40))
+        store.truncate_to(95)
+    with closing(sqlite3.connect(tmp_path / "log.sqlite3")) as connection:
+        assert connection.execute("SELECT MIN(log_index) FROM entries").fetchone() == (11,)
+
+
+def test_long_log_needs_little_memory_even_at_a_restart(tmp_path: Path) -> None:
+    tracemalloc.start()
+    try:
+        with closing(SqliteLogStore(tmp_path, IDENTITY)) as store:
+            for index in range(1, 21):
+                fill(store, entries(index, 1, size=1_000_000))
+        del store
+        with closing(SqliteLogStore(tmp_path, IDENTITY)) as store:
+            assert all([store.entry(at)] == entries(at + 1, 1, size=1_000_000) for at in range(20))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 13_000_000
+
+
+def test_entries_stay_in_memory_until_they_are_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_store, "LOADED_BYTES_MAX", 0)
+    with closing(SqliteLogStore(tmp_path, IDENTITY)) as store:
+        fill(store, entries(1, 3))
+        store.truncate_from(1)
+        second, third, fourth = entries(2, 3, term=2)
+        store.append(second)
+        store.append(third)
+        commit = store.take()
+        store.append(fourth)
+        assert everything(store) == [*entries(1, 1), second, third, fourth]
+        commit()
+
+
+@pytest.mark.parametrize("damage", ["UPDATE entries SET command = x'00'", "DELETE FROM entries"])
+def test_entry_is_verified_when_it_is_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str) -> None:
+    monkeypatch.setattr(log_store, "LOADED_BYTES_MAX", 0)
+    with closing(SqliteLogStore(tmp_path, IDENTITY)) as store:
+        fill(store, entries(1, 1))
+        fill(store, entries(2, 1))
+        assert store._connection is not None
+        store._connection.execute(damage)
+        with pytest.raises(StoreError, match=r"entry 1 is (wrong|missing)"):
+            store.entry(0)
+
+
 class LikeAList(RuleBasedStateMachine):
     """Whatever is done to the store, it holds what a list would hold, before and after a crash at any point."""
 
@@ -343,6 +395,7 @@ class LikeAList(RuleBasedStateMachine):
 def test_store_behaves_like_a_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_TEST_FOLDER", str(tmp_path))
     monkeypatch.setattr(log_store, "_DELETE_ROWS_MAX", 5)
+    monkeypatch.setattr(log_store, "LOADED_BYTES_MAX", 300)
     run_state_machine_as_test(LikeAList, settings=settings(max_examples=20, stateful_step_count=20, deadline=None))
 
 

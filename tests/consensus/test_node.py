@@ -528,7 +528,8 @@ def test_compaction_by_bytes_scales_with_snapshot_size() -> None:
         cluster.propose(b"x" * 2_000)
         written = leader.store.snapshot
         longest = max(longest, leader.store.size_bytes)
-        assert leader.store.size_bytes < max(10_000, written.size_bytes // LOG_FRACTION if written else 0) + 2_500
+        snapshot_bytes = written.size_bytes if written else 0
+        assert leader.store.size_bytes < max(10_000, snapshot_bytes // LOG_FRACTION) + 2 * snapshot_bytes + 2_500
     assert longest > 15_000
     snapshots = leader.store.snapshot
     cluster.run(500)
@@ -539,7 +540,7 @@ def test_snapshots_are_spaced_under_load_and_log_stays_bounded() -> None:
     cluster = Cluster(3, compact_bytes=10_000, compact_rest_ms=5_000)
     leader = cluster.leader()
     written: dict[int, float] = {}
-    for _ in range(60):
+    for _ in range(70):
         cluster.propose(b"x" * 500)
         assert leader.store.size_bytes < 41_000
         if leader.store.snapshot is not None:

@@ -7,11 +7,13 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 import uvloop
 
+from sidecar.consensus import log_store
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.ports import StoreIdentity
 from sidecar.consensus.snapshots import FileSnapshotStore
@@ -20,6 +22,11 @@ from sidecar.tls.contexts import PeerContexts, peer_contexts
 from tests.consensus.harness import COMPARE, Cluster
 from tests.consensus.real_nodes import NAMES, cluster, commit, payloads, start_all
 from tests.support.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def few_entries_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_store, "LOADED_BYTES_MAX", 200)
 
 
 def put_on_disk(cluster: Cluster, name: str, folder: Path) -> None:
@@ -69,6 +76,32 @@ def test_state_survives_restart_compaction_and_snapshot_transfer(tmp_path: Path)
     cluster.leader()
     cluster.run_until(cluster.converged)
     assert cluster["n1"].application.applied == expected
+    for name in cluster.names:
+        end(cluster, name)
+
+
+def test_log_is_read_from_disk_only_for_a_node_that_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_entry = mock.create_autospec(SqliteLogStore._read_entry, side_effect=SqliteLogStore._read_entry)
+    monkeypatch.setattr(SqliteLogStore, "_read_entry", read_entry)
+    cluster = Cluster(3, boot=False)
+    for name in cluster.names:
+        put_on_disk(cluster, name, tmp_path)
+        cluster[name].boot()
+    cluster.connect_all()
+    cluster.propose(b"first")
+    away = cluster.followers()[0]
+    end(cluster, away.name)
+    for number in range(30):
+        cluster.propose(b"%d" % number)
+    cluster.run(500)
+    assert not read_entry.called
+
+    put_on_disk(cluster, away.name, tmp_path)
+    away.boot()
+    cluster.connect_all()
+    cluster.run_until(cluster.converged)
+    assert len(away.application.applied) == 31
+    assert read_entry.called
     for name in cluster.names:
         end(cluster, name)
 

@@ -759,6 +759,13 @@ def test_digests_are_compared_at_same_indexes_after_snapshot_restore() -> None:
     assert seen_again.compared == seen.compared
 
 
+def test_each_request_of_a_batch_counts_as_applied() -> None:
+    proposer, *_ = proposer_alone()
+    items = [encode_item(Item("n2/1", number, Request(command=open_session()))) for number in (1, 2, 3)]
+    proposer.apply(2, encode_batch(Stamp(10, 0), items))
+    assert proposer.requests_applied() == 3
+
+
 def test_snapshot_keeps_state_and_dedup_window(cluster: ProposingCluster) -> None:
     for number, host in enumerate(cluster.proposing.values()):
         cluster.open_session(host, f"open-{number}")

@@ -11,13 +11,13 @@ from sidecar.consensus.snapshots import SIZE_BYTES_MAX
 from sidecar.core.commands import Limits
 from sidecar.core.kernel.levels import latest_defaults
 from sidecar.duties.vitals import cgroup_bounds
-from sidecar.server.sizing import DISK_FACTOR, disk_needed, memory_needed, shortages
+from sidecar.server.sizing import disk_needed, memory_needed, shortages, snapshot_bytes
 
 LIMITS = latest_defaults(Limits)
 
 
 def test_full_default_limits_fit_a_snapshot() -> None:
-    assert disk_needed(LIMITS) // DISK_FACTOR < SIZE_BYTES_MAX
+    assert snapshot_bytes(LIMITS) < SIZE_BYTES_MAX
 
 
 def test_memory_and_disk_shortages_are_reported() -> None:

@@ -103,6 +103,9 @@ class RegisterApplication:
         for done, index in settled:
             done(index)
 
+    def requests_applied(self) -> int:
+        return 0  # An entry holds one request, so the limit on entries already bounds them.
+
     def role_changed(self, role: Role, term: int, leader: str | None) -> None:
         self.on_role(role, term, leader)
         if role is not Role.LEADER:

@@ -142,6 +142,12 @@ class SimLogStore:
     def __len__(self) -> int:
         return len(self.image.entries)
 
+    def index_at(self, position: int) -> int:
+        return self.image.entries[position].index
+
+    def term_at(self, position: int) -> int:
+        return self.image.entries[position].term
+
     def entry(self, position: int) -> Entry:
         return self.image.entries[position]
 

@@ -6,7 +6,7 @@ from hashlib import blake2b
 import msgspec
 import pytest
 
-from sidecar.consensus.compaction import LOG_FRACTION
+from sidecar.consensus.log_store import LOADED_BYTES_MAX
 from sidecar.core import commands as c
 from sidecar.core.kernel.levels import LEVEL, latest_defaults
 from sidecar.core.kernel.results import Rejected
@@ -67,8 +67,9 @@ def test_results_cost_at_most_half_again_in_memory():
         used, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    longest_log = sum(map(len, pieces)) // LOG_FRACTION
-    assert used + longest_log <= 1.5 * count * sum(size for size, _ in LOOP)
+    assert pieces
+    log_share = LOADED_BYTES_MAX * count // 1_000  # the factor is documented for 1,000 loops
+    assert used + log_share <= 1.5 * count * sum(size for size, _ in LOOP)
 
 
 def test_shared_results_leave_the_snapshot_unchanged():
