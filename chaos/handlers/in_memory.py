@@ -98,9 +98,9 @@ class _Connection(MemoryConnection):
         store = self._store
         match operation:
             case "get_step":
-                return store.get_step(self._run, request.key)
+                return store.read_steps(self._run, request)
             case "get_record":
-                return self._get_record(request)
+                return store.read_records(request)
             case "begin_record":
                 return store.begin(request, self._run.tenant, self.session.id, self._run)
             case "save_step":
@@ -121,6 +121,7 @@ class _Occurrence:
         self._loop = loop
         self._quiet_s = QUIET_IN_LOOP_S if loop else QUIET_IN_THREADS_S if has_tasks(case) else QUIET_ALONE_S
         self._store = Store(now_ms=itertools.count(1).__next__)
+        self._store.page_items_max = 3  # so that a short replay has both buffered results and misses
         self._history = History(self._store, SPEC, first_run("generated", SPEC, 0))
         self._key = self._history.run.idempotency_key
         self._notices: set[int] = set()

@@ -61,7 +61,8 @@ class Steps(Resource):
             response = self._find_step(run, key)
             response.read.CopyFrom(info)
             if request.HasField("page_start"):
-                steps = self._machine.steps_of(run)
+                journal = self._machine.journal_of(run)
+                steps = journal if key in journal else self._machine.steps_of(run)
                 following = islice(steps.values(), page_start, page_start + read_ahead.ITEMS_MAX)
                 items = (_page_item(each, key) for each in following)
                 response.page.extend(read_ahead.fill(items, response.ByteSize()))

@@ -62,6 +62,10 @@ class InLoop:
         """Wait until ``future`` is done, or for ``seconds``."""
         await asyncio.wait([asyncio.wrap_future(future)], timeout=seconds)
 
+    async def let_tasks_run(self) -> None:
+        """Give the event loop one iteration."""
+        await asyncio.sleep(0)
+
 
 class InThread:
     async def call(self, function: Callable[[], Any]) -> Called:
@@ -85,6 +89,9 @@ class InThread:
 
     async def wait(self, future: Future[None], seconds: float) -> None:
         concurrent.futures.wait([future], timeout=seconds)
+
+    async def let_tasks_run(self) -> None:
+        pass
 
 
 Driver = InLoop | InThread

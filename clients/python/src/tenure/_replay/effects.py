@@ -165,10 +165,26 @@ class Effect:
             await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
         # A stored result may belong ahead of the outcomes that already wait, so they wait for this read.
         with state.replay.order.loading() if is_stored else nullcontext():
-            begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
+            begun: BeginResult | None = await self._read_completed(driver, admission)
+            if begun is None:
+                begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
         if earlier is not None and is_stored:
             self._turn.note_stored(earlier.ended_ms, earlier.ended_revision)
         return begun
+
+    async def _read_completed(self, driver: Driver, admission: Admission) -> Completed | None:
+        """Return an earlier attempt's result without a commit, or None if the record has to be begun."""
+        state = self._state
+        record = state.facts.effects.get(admission.key)
+        if record is None or not state.effect_scan.covers(admission.key):
+            return None
+        if self._call.has_job_scope and not record.placement.job_scope:
+            return None  # The code has changed, and beginning the record gives it job scope.
+        result = await state.effect_scan.get(driver, admission.key, state.ask_in_time)
+        if result is None:
+            return None
+        self._note_record(record)
+        return Completed(admission.key, record.attempt, result, record.expires_ms)
 
     async def _start(
         self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_after_request: bool

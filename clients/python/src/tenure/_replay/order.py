@@ -26,8 +26,9 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Any
 
-from tenure._base.runtime.host_process.waits import ThreadState, thread_states
+from tenure._base.runtime.host_process.waits import ThreadState, is_loop_at_rest, thread_states
 from tenure._base.runtime.spawned import count_running_calls, has_runnable_task
 from tenure._replay.drivers import IN_THREAD, Driver
 from tenure._replay.path import Path
@@ -38,6 +39,8 @@ POLL_MIN_S = 0.0005
 POLL_MAX_S = 0.05
 # An outcome goes ahead if the first in the queue has not taken its turn for this long, as in a blocked event loop.
 STALL_S = 5.0
+# Added for each queued outcome, so that thousands of them do not wake again and again before their turns.
+STALL_PER_WAITER_S = 0.005
 # The iterations of an event loop that an outcome needs to pass through a few nested `gather` or `wait_for`.
 HANDOVER_ITERATIONS = 16
 # A thread that does not come to rest is busy with plain code. These limit one wait for it, and all such waits of a run.
@@ -70,6 +73,7 @@ class Order:
         self._quiet_s = quiet_s
         self._lock = threading.RLock()
         self._queue: list[_Waiter] = []
+        self._tasks_behind: set[asyncio.Task[Any] | None] = set()  # known to wait, so they need no inspection
         self._expected: OrderedDict[int, None] = OrderedDict()  # positions in the journal
         self._timed: set[int] = set()
         self._open_loads = 0
@@ -176,7 +180,7 @@ class Order:
 
             # Wait behind the first in the queue. Go ahead if it has stopped polling, as in a blocked event loop.
             if not is_first:
-                await driver.wait(waiter.woken, STALL_S)
+                await self._wait_behind(driver, waiter)
                 has_first_stalled = moves_before == self._moves and polls_before == self._polls
                 if has_first_stalled:
                     return
@@ -201,6 +205,14 @@ class Order:
             has_moved = moves_before != self._moves
             quiet_s = 0.0 if has_moved else quiet_s + pause_s
             idle_s = idle_s + pause_s if is_stuck and not has_moved else 0.0
+
+    async def _wait_behind(self, driver: Driver, waiter: _Waiter) -> None:
+        task = None if driver is IN_THREAD else asyncio.current_task()
+        self._tasks_behind.add(task)
+        try:
+            await driver.wait(waiter.woken, STALL_S + len(self._queue) * STALL_PER_WAITER_S)
+        finally:
+            self._tasks_behind.discard(task)
 
     def _has_earlier(self, waiter: _Waiter) -> bool:
         """Return whether an outcome that belongs before the waiter's is expected, or may just be loading."""
@@ -233,7 +245,7 @@ class Order:
 
     def _can_others_run(self, driver: Driver) -> bool:
         """Return whether a load, a call, a task or another thread may still lead to an expected outcome."""
-        if self._open_loads or self._path.has_working_calls or has_runnable_task():
+        if self._open_loads or self._path.has_working_calls or has_runnable_task(self._tasks_behind):
             return True
         states = thread_states(self.threads.copy())
         if driver is IN_THREAD:
@@ -268,3 +280,5 @@ class Order:
 async def _let_tasks_run() -> None:
     for _ in range(HANDOVER_ITERATIONS):
         await asyncio.sleep(0)
+        if is_loop_at_rest():
+            return

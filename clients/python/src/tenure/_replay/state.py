@@ -29,9 +29,11 @@ from tenure._replay.changes.tracker import Tracker
 from tenure._replay.decisions import Action
 from tenure._replay.definitions import Caller
 from tenure._replay.drivers import Driver
+from tenure._replay.identity.hashing import Conversations
 from tenure._replay.journal.journal_pages import JournalPages
 from tenure._replay.journal.trails import start_trail
 from tenure._replay.path import Path
+from tenure._replay.read_ahead import EffectScan, StepScan
 from tenure._replay.replay import Replay
 from tenure._replay.stopping import Stopping
 from tenure._replay.unawaited import Unawaited
@@ -89,13 +91,17 @@ class RunState(RunRight):
         super().__init__(connection, session, message, on_cancel=self.calls.interrupt)
         self.observer = observer
         self.checkpoint = message.checkpoint
-        list_effects = functools.partial(_list_effects, connection, session, message)
+        self.step_scan = StepScan(connection, message)
+        self.effect_scan = EffectScan(connection, message)
+        list_effects = functools.partial(_list_effects, connection, session, message, self.effect_scan)
         self.path = Path(message, list_effects, connection.replay_quiet_s)
         self.facts = self.path.facts
-        pages = JournalPages(message, functools.partial(_ask_until_answered, connection, session, message))
-        self.replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
+        self._replay: Replay | None = None
+        self._creating_replay = threading.RLock()
+        self._threads: set[int] = set()  # see `Order.threads`
         self.changes = Tracker(message.token)
         self.unawaited = Unawaited()
+        self.conversations = Conversations()
         self.root = Call("")  # stands for the handler, which encloses all calls
         # The first caller of each record and step, to detect a different call that would share it.
         self.callers: dict[str, Caller] = {}
@@ -115,12 +121,33 @@ class RunState(RunRight):
         self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
         self.replayed_step = False
 
+    @property
+    def replay(self) -> Replay:
+        """The journal and the order of calls. They are costly to create, and a handler without calls needs neither."""
+        if self._replay is None:
+            with self._creating_replay:
+                self._replay = self._replay or self._create_replay()
+        return self._replay
+
+    @property
+    def has_used_journal(self) -> bool:
+        return self._replay is not None
+
+    def _create_replay(self) -> Replay:
+        connection = self.connection
+        message = self.message
+        ask = functools.partial(_ask_until_answered, connection, self.session, message)
+        pages = JournalPages(message, ask, reading=lambda: connection.reading_page(asyncio.Lock()))
+        replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
+        replay.order.threads = self._threads
+        return replay
+
     def enter(self) -> None:
         """Record that the handler is about to start in the current context."""
         current_call.set(None)
         start_trail()
         if asyncio._get_running_loop() is None:
-            self.replay.order.threads.add(threading.get_ident())
+            self._threads.add(threading.get_ident())
         self.path.handler_thread = threading.current_thread()
         if not self.ended:
             _active[self.connection, self.message.idempotency_key] = self
@@ -134,6 +161,9 @@ class RunState(RunRight):
         self.unawaited.close()
         self.calls.close()
         self.changes.end()
+        self.conversations.clear()
+        self.step_scan.close()
+        self.effect_scan.close()
         # These refer to the user's objects and exceptions, which must not stay alive with the run.
         for each in (self.callers, self.facts.doubts, self.open_effects, self.root.rejections, self.unstored_results):
             each.clear()
@@ -229,6 +259,10 @@ class RunState(RunRight):
             return Admission(admission.key, self.path.place(call))
         return admission
 
+    async def ask_in_time(self, kind: Kind[Any, Any], request: Any) -> Any:
+        """Send a request until it is answered, or the run has no time left."""
+        return await persist(self.message, self.remaining, lambda: self.ask(kind, request))
+
     def time_left(self) -> float:
         """Return the remaining seconds. Raise if the run must stop."""
         self.raise_if_cancelled()
@@ -243,7 +277,7 @@ async def _ask_until_answered(
 
 
 async def _list_effects(
-    connection: Connection, session: Session, run: job_pb2.Run, driver: Driver
+    connection: Connection, session: Session, run: job_pb2.Run, scan: EffectScan, driver: Driver
 ) -> list[dedup_pb2.Record]:
     """List the effects of a run's occurrence. This is no method, because the path would then form a reference cycle."""
     request = dedup_pb2.ListRecordsRequest(tenant=run.tenant, prefix=run.idempotency_key)
@@ -252,4 +286,6 @@ async def _list_effects(
     sequence = run.sequence if run.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER else 0
     # The prefix can also match records that belong to another occurrence, or to none.
     own = (run.job, run.due_wall_ms, sequence)
-    return [each for each in records if (each.job, each.due_wall_ms, each.sequence) == own]
+    effects = [each for each in records if (each.job, each.due_wall_ms, each.sequence) == own]
+    scan.expect(effects)
+    return effects

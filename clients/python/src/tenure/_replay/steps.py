@@ -121,7 +121,10 @@ class Step:
         if not may_be_stored:
             return MISSING
         with state.replay.order.loading():
-            step = await driver.io(state.connection.io_thread, self._load)
+            if state.step_scan.is_on:
+                step = await state.step_scan.get(driver, self._stored_as, state.ask_in_time)
+            else:
+                step = await driver.io(state.connection.io_thread, self._load)
         self.saved_ms = step.saved_ms
         value, lost_changes = await self._decode(driver, step)
         is_usable = value is not MISSING and not lost_changes
@@ -145,7 +148,9 @@ class Step:
             return MISSING, ""
         try:
             result, changes = detach(step.result)
-            value = codec.decode(result, return_hint(self._function.func))
+            # Evaluating annotations is slow, and plain JSON names no class that they could help to find.
+            hint = return_hint(self._function.func) if codec.is_tagged(result) else Any
+            value = codec.decode(result, hint)
         except Exception as error:  # noqa: BLE001  the code may have changed since; the step is safe to repeat
             name = self._call.name
             log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)

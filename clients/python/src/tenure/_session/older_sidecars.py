@@ -40,6 +40,7 @@ class Feature(IntEnum):
     JOURNAL = 5
     NOTICES = 5
     OUTAGES = 5
+    READ_AHEAD = 5
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

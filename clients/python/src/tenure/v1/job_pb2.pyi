@@ -3573,8 +3573,8 @@ class GetStepRequest(_message.Message):
     key: _builtins.str
     consistency: _lease_pb2.Consistency.ValueType
     page_start: _builtins.int
-    """Also return a page of the occurrence's steps, oldest first, after skipping this many. Set this field only if
-    `Run.feature_level` is at least 5.
+    """Also return a page of the occurrence's steps, oldest first, after skipping this many. If `key` is in the journal,
+    `page` and `step_count` cover the journal instead. Set this field only if `Run.feature_level` is at least 5.
     """
     def __init__(
         self,
@@ -3651,7 +3651,7 @@ class GetStepResponse(_message.Message):
     @_builtins.property
     def page(self) -> _containers.RepeatedCompositeFieldContainer[Global___SavedStep]:
         """At most 256 consecutive steps from `page_start`. The page ends once the response has 256 KiB, so it is empty beside
-        a large `result`. A result in it stays valid until the run ends.
+        a large `result`. A step's result stays valid until the run ends.
         """
 
     def __init__(

@@ -26,7 +26,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from tenure._base.runtime.host_process.executors import watch_executors
-from tenure._base.runtime.host_process.inspection import anyio_calls, task_context
+from tenure._base.runtime.host_process.inspection import anyio_calls, task_contexts
 from tenure._base.runtime.host_process.waits import waits_for_tasks
 
 __all__ = ["SpawnTracker", "count_running_calls", "has_runnable_task", "runs_alone"]
@@ -72,7 +72,7 @@ class SpawnTracker:
 
     def calls(self) -> list[str]:
         """Return the names of the tracked calls that are still running in other threads or processes."""
-        anyio_names = [name for name, context in anyio_calls() if self in _owners(context)]
+        anyio_names = [name for name, context in anyio_calls() if self._owns(context)]
         return [*list(self._calls.values()), *anyio_names]
 
     def list_unfinished(self, since: float) -> list[str]:
@@ -99,7 +99,14 @@ class SpawnTracker:
     def tasks(self) -> list[asyncio.Task[Any]]:
         if self._loop is None or self._loop.is_closed():
             return []
-        return [task for task in asyncio.all_tasks(self._loop) if self in _owners(task_context(task))]
+        return [task for task, context in task_contexts(self._loop).items() if self._owns(context)]
+
+    def _owns(self, context: Context) -> bool:
+        """Return whether the code with this context was started inside this tracker, or inside an inner one."""
+        tracker = context.get(_current)
+        while tracker is not None and tracker is not self:
+            tracker = tracker._parent
+        return tracker is self
 
     async def wait_for_calls(self, too_late: Callable[[], bool]) -> None:
         """Wait until all tracked calls have finished. If ``too_late()`` becomes true first, log them and return."""
@@ -136,8 +143,8 @@ def runs_alone() -> bool:
     return not handler_tracker.calls() and handler_tracker.tasks() == own
 
 
-def has_runnable_task() -> bool:
-    """Return whether another task of the calling handler can continue by itself."""
+def has_runnable_task(waiting: set[asyncio.Task[Any] | None]) -> bool:
+    """Return whether another task of the calling handler can continue by itself. Those in ``waiting`` cannot."""
     if (tracker := _current.get()) is None:
         return False
     *_, handler_tracker = tracker._with_parents()
@@ -146,9 +153,10 @@ def has_runnable_task() -> bool:
     if loop is None or loop.is_closed():
         return False
     calling_task = asyncio.current_task() if running_loop else None
-    for task in asyncio.all_tasks(loop) - {calling_task}:
-        belongs_to_handler = handler_tracker in _owners(task_context(task))
-        if belongs_to_handler and not waits_for_tasks(task):
+    for task, context in task_contexts(loop).items():
+        if task in waiting or task is calling_task:
+            continue
+        if handler_tracker._owns(context) and not waits_for_tasks(task):
             return True
     return False
 
@@ -164,14 +172,14 @@ def count_running_calls() -> int:
 def _scan_tasks(loop: asyncio.AbstractEventLoop) -> dict[int, list[str]]:
     """Return the names of the loop's tasks, keyed by the id of each tracker that they belong to."""
     names: dict[int, list[str]] = {}
-    for task in asyncio.all_tasks(loop):
-        for owner in _owners(task_context(task)):
+    for task, context in task_contexts(loop).items():
+        for owner in _owners(context):
             names.setdefault(id(owner), []).append(task.get_name())
     return names
 
 
-def _owners(context: Context | None) -> Iterable[SpawnTracker]:
-    tracker = None if context is None else context.get(_current)
+def _owners(context: Context) -> Iterable[SpawnTracker]:
+    tracker = context.get(_current)
     return () if tracker is None else tracker._with_parents()
 
 

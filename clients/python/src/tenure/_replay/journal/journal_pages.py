@@ -7,6 +7,7 @@ import json
 import zlib
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 from tenure._replay.journal.entries import Entry, Outcome, Owed, Page, StoppedCall
@@ -22,7 +23,14 @@ _DEFAULTS = {each.name: each.default for each in dataclasses.fields(Entry)}
 class JournalPages:
     """The stored pages of one attempt's occurrence. Used on the I/O thread, by one task at a time."""
 
-    def __init__(self, run: job_pb2.Run, ask: Callable[[Kind[Any, Any], Any], Awaitable[Any]]) -> None:
+    def __init__(
+        self,
+        run: job_pb2.Run,
+        ask: Callable[[Kind[Any, Any], Any], Awaitable[Any]],
+        reading: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
+    ) -> None:
+        """``reading`` encloses each read that may return many pages."""
+        self._reading = reading
         self._run = run
         self._ask = ask
         self.count = 0
@@ -34,11 +42,18 @@ class JournalPages:
         pages: list[Page] = []
         while True:
             request = job_pb2.GetStepRequest(run_id=self._run.run_id, key=self._key(len(pages) + 1))
-            step = await self._ask(GET_STEP, request)
+            # Ask for the following pages too. Most occurrences have none, so wait until the first has been found.
+            if pages:
+                request.page_start = len(pages) + 1
+            async with self._reading() if pages else nullcontext():
+                step = await self._ask(GET_STEP, request)
             if not step.HasField("result"):
                 self.count = len(pages)
                 return pages
             pages.append(_decode(step.result))
+            for following in step.page:
+                if following.key == self._key(len(pages) + 1):
+                    pages.append(_decode(following.result))
 
     def add(self, page: Page) -> None:
         """Queue the requests that store a page. `send` commits them."""

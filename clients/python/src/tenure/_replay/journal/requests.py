@@ -7,6 +7,7 @@ on the old answer are then in the same position as those after a lost step (deci
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 
 from tenure._replay.journal.entries import Entry
 
@@ -17,7 +18,7 @@ class UnreachedRequests:
     """The calls are given by their ids."""
 
     def __init__(self) -> None:
-        self._ends: dict[str, int] = {}  # positions in the journal
+        self._ends: OrderedDict[str, int] = OrderedDict()  # positions in the journal, lowest first
         self._starts: dict[str, int] = {}
         self._first_end = math.inf
         self.of_last_attempt: set[str] = set()
@@ -27,17 +28,19 @@ class UnreachedRequests:
         # Only a model request whose response the handler has seen can have led to an effect.
         answered = {entry: at for entry, at in ends.items() if entry.answered}
         if answered:
-            self._ends = {entry.call: at for entry, at in answered.items()}
+            by_call = {entry.call: at for entry, at in answered.items()}
+            self._ends = OrderedDict(sorted(by_call.items(), key=lambda item: item[1]))
             self._starts = {entry.call: at for entry, at in starts.items()}
-            self._first_end = min(self._ends.values())
+            self._find_first_end()
             self.of_last_attempt = {each.call for each in answered if each.token == last_token}
 
     def reach(self, request: str) -> None:
         self.of_last_attempt.discard(request)
-        end = self._ends.pop(request, None)
-        was_earliest = end == self._first_end
-        if was_earliest:
-            self._first_end = min(self._ends.values(), default=math.inf)
+        self._ends.pop(request, None)
+        self._find_first_end()
+
+    def _find_first_end(self) -> None:
+        self._first_end = next(iter(self._ends.values()), math.inf)
 
     def precede(self, effect: str) -> bool:
         """Return whether an unreached request was answered before an effect started.

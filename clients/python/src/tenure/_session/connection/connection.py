@@ -30,8 +30,8 @@ import time
 import uuid
 import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeVar
 
@@ -69,6 +69,8 @@ CLOSE_TIMEOUT = 2.0
 CALL_MAX = 86_460.0
 # The longest wait, in seconds, that the cluster accepts in one request.
 WAIT_MAX = 86_400.0
+# A sidecar ends a stream that has 4 MiB of unsent responses, and a page of results can have a third of that.
+PAGE_READS_MAX = 2
 # A timer that fires this many seconds late shows that the process was paused, throttled or starved of CPU time.
 PAUSE_THRESHOLD = 0.5
 # After the process was paused, the client waits this many seconds for a renewal before it checks whether the session
@@ -133,6 +135,7 @@ class Connection:
         self._feed = Feed()
         # Attempts at idempotency keys that have not been completed or failed yet.
         self.attempts: weakref.WeakSet[OpenAttempt] = weakref.WeakSet()
+        self._page_reads = asyncio.Semaphore(PAGE_READS_MAX)
         self.late_reports: set[asyncio.Task[Any]] = set()  # of outcomes that a lost session could not report
         self.owner = forks.Owner()
         forks.clients.add(self)
@@ -286,6 +289,12 @@ class Connection:
     def limit_work(self, seconds: float) -> None:
         """Limit how much longer the client waits for work in other threads, because the client is closing."""
         self._work_until = min(self._work_until, time.monotonic() + seconds)
+
+    @asynccontextmanager
+    async def reading_page(self, misses: asyncio.Lock) -> AsyncIterator[None]:
+        """Enclose a replay's read of a page. It waits for its own ``misses`` first, so that replays take turns."""
+        async with misses, self._page_reads:
+            yield
 
     def too_late(self) -> bool:
         """Return whether the time that `limit_work` has allowed is over."""

@@ -8,7 +8,7 @@ import math
 import re
 import threading
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
@@ -54,6 +54,8 @@ class InlineIOThread(threading.local):
 
     def post(self, function: Callable[..., object], *arguments: Any) -> None:
         function(*arguments)
+
+    post_soon = post
 
     async def run_async(self, work: Callable[[], Coroutine[Any, Any, T]], undo: object = None) -> T:
         return await work()
@@ -113,6 +115,10 @@ class MemoryConnection:
     def too_late(self) -> bool:
         return self._scenario.crashed
 
+    def reading_page(self, misses: asyncio.Lock) -> nullcontext[None]:
+        """Let every read start at once, because a thread has no event loop here in which it could wait."""
+        return nullcontext()
+
     def spawn(self, work: Coroutine[Any, Any, object]) -> None:
         self.io_thread.run(lambda: work)
 
@@ -148,7 +154,7 @@ class MemoryConnection:
         value = response if accept is None else accept(self.session, response)
         is_busy = kind.field == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
         # Concurrent replays must overlap, as they do in a real cluster, so that the client can put them in order.
-        is_replay = self._run.has_path and kind.field in ("get_step", "begin_record")
+        is_replay = self._run.has_path and kind.field in ("get_step", "get_record", "begin_record")
         needs_delay = is_busy or is_replay or self._scenario.stopped_by or kind.field == "checkpoint_run"
         if not needs_delay:  # Steps and effects already let other tasks run while they save their results.
             return value
@@ -243,6 +249,8 @@ class MemoryConnection:
         return job_pb2.SaveStepResponse()
 
     def _get_record(self, request: dedup_pb2.GetRecordRequest) -> dedup_pb2.GetRecordResponse:
+        """Read a record. As for steps, no page comes with it, so that the scenario sees every replayed call."""
+        self._scenario.poll()
         return dedup_pb2.GetRecordResponse(record=self._store.find(request.key))
 
     def _begin_record(self, request: dedup_pb2.BeginRecordRequest) -> dedup_pb2.BeginRecordResponse:

@@ -42,6 +42,9 @@ class FakeRecords(FakeLeases):
     def _on_record_resolved(self, record: Record) -> None:
         """Handle a record that an operator has resolved. Subclasses override this."""
 
+    def _check_not_replayed(self, record: Record) -> None:
+        """Raise if an active run may have read the record ahead of its call. Subclasses override this."""
+
     def _require_record(self, key: str, attempt: int | None = None) -> Record:
         check_key(key)
         record = self.store.find(key)
@@ -130,7 +133,8 @@ class FakeRecords(FakeLeases):
 
     def _get_record(self, session: Session, number: int, request: dedup_pb2.GetRecordRequest) -> Any:
         self._claim(session.tenant, "key", request.key)
-        return dedup_pb2.GetRecordResponse(record=self._require_record(request.key))
+        self._require_record(request.key)
+        return self.store.read_records(request)
 
     async def _call_list_records(self, request: dedup_pb2.ListRecordsRequest, context: Any) -> Any:
         response = dedup_pb2.ListRecordsResponse()
@@ -149,6 +153,7 @@ class FakeRecords(FakeLeases):
         check_sizes(request, result=STORED_BYTES_MAX)
         record = self._require_record(request.key, request.attempt)
         if request.resolution == dedup_pb2.RESOLUTION_FORGET:
+            self._check_not_replayed(record)
             del self.records[record.key]
             self._wake_waiters(record.key)
         elif record.state == RECORD_STATE_COMPLETED:

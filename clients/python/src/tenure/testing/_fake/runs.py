@@ -81,6 +81,13 @@ class FakeRuns(FakeRecords):
 
     # ---- operations --------------------------------------------------------------------------------------------
 
+    def _check_not_replayed(self, record: dedup_pb2.Record) -> None:
+        if record.state != dedup_pb2.RECORD_STATE_COMPLETED or not record.placement.decorated:
+            return
+        for run in self.runs.values():
+            if run.idempotency_key == self.store.occurrence_of.get(record.key) and run.token != record.run_token:
+                raise conflict("RUN_ACTIVE", f"run {run.run_id} may replay the record: forget it when that has ended")
+
     def _find_run(self, run_id: str) -> job_pb2.Run:
         if run_id not in self.runs:
             raise not_found("RUN_NOT_FOUND", f"run {run_id} has ended")
@@ -122,7 +129,7 @@ class FakeRuns(FakeRecords):
 
     def _get_step(self, session: Session, number: int, request: job_pb2.GetStepRequest) -> Any:
         check_key(request.key)
-        return self.store.get_step(self._find_run(request.run_id), request.key)
+        return self.store.read_steps(self._find_run(request.run_id), request)
 
     def _extend_share(self, session: Session, number: int, request: budget_pb2.ExtendShareRequest) -> Any:
         run = self._find_run(request.run_id)

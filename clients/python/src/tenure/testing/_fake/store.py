@@ -23,6 +23,7 @@ from tenure.v1.dedup_pb2 import (
     Record,
 )
 
+PAGE_FULL_BYTES = 256 * 1024
 _OUTCOMES = {
     RECORD_STATE_IN_PROGRESS: dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS,
     RECORD_STATE_COMPLETED: dedup_pb2.BEGIN_OUTCOME_COMPLETED,
@@ -38,6 +39,8 @@ _RESOLVED = {
 
 class Store:
     """The state that outlives an attempt. An occurrence is identified by its idempotency key."""
+
+    page_items_max = 256
 
     def __init__(self, now_ms: Callable[[], int], on_finished: Callable[[str], None] = lambda key: None) -> None:
         self.records: dict[str, Record] = {}
@@ -193,6 +196,39 @@ class Store:
         if page := self.pages.get(run.idempotency_key, {}).get(key):
             return job_pb2.GetStepResponse(result=page)
         return self.steps.get(run.idempotency_key, {}).get(key, job_pb2.GetStepResponse())
+
+    def read_steps(self, run: job_pb2.Run, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
+        """Return a step with the requested page."""
+        response = job_pb2.GetStepResponse()
+        response.CopyFrom(self.get_step(run, request.key))
+        if not request.HasField("page_start"):
+            return response
+        steps = self.steps.get(run.idempotency_key, {})
+        journal = self.pages.get(run.idempotency_key, {})
+        keys = journal.keys() if request.key in journal else steps.keys()
+        response.step_count = len(keys)
+        size = len(response.result)
+        for key in itertools.islice(keys, request.page_start, request.page_start + self.page_items_max):
+            if size >= PAGE_FULL_BYTES:
+                break
+            step = self.get_step(run, key)
+            result = step.result if step.HasField("result") and key != request.key else None
+            size += response.page.add(key=key, result=result, saved_ms=step.saved_ms, position=step.position).ByteSize()
+        return response
+
+    def read_records(self, request: dedup_pb2.GetRecordRequest) -> dedup_pb2.GetRecordResponse:
+        """Return a record with the requested page."""
+        response = dedup_pb2.GetRecordResponse(record=self.find(request.key))
+        size = len(response.record.result)
+        for key in request.page_keys[: self.page_items_max]:
+            if size >= PAGE_FULL_BYTES:
+                break
+            record = self.find(key)
+            if record is None or key == request.key:
+                record = Record(key=key)
+            response.page.append(record)
+            size += record.ByteSize()
+        return response
 
     def save_step(self, run: job_pb2.Run, request: job_pb2.SaveStepRequest) -> None:
         """Save a step or a page of the journal. The first stored result of a step is kept."""

@@ -13,10 +13,17 @@ from typing import Any
 
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["ThreadState", "thread_states", "waits_for_tasks"]
+__all__ = ["ThreadState", "is_loop_at_rest", "thread_states", "waits_for_tasks"]
 
 _OWN_WAITS = "tenure._replay.drivers"
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
+
+
+def is_loop_at_rest() -> bool:
+    """Return whether the running event loop is known to have nothing ready besides the caller."""
+    # asyncio keeps the callbacks that are due in ``_ready``. Other event loops do not show them.
+    ready = getattr(asyncio.get_running_loop(), "_ready", None)
+    return ready is not None and not ready and enabled("inspection")
 
 
 def waits_for_tasks(task: asyncio.Task[Any]) -> bool:

@@ -3651,8 +3651,8 @@ export type GetStepRequest = Message<"tenure.v1.GetStepRequest"> & {
   consistency: Consistency;
 
   /**
-   * Also return a page of the occurrence's steps, oldest first, after skipping this many. Set this field only if
-   * `Run.feature_level` is at least 5.
+   * Also return a page of the occurrence's steps, oldest first, after skipping this many. If `key` is in the journal,
+   * `page` and `step_count` cover the journal instead. Set this field only if `Run.feature_level` is at least 5.
    *
    * @generated from field: optional int32 page_start = 5;
    */
@@ -3734,7 +3734,7 @@ export type GetStepResponse = Message<"tenure.v1.GetStepResponse"> & {
 
   /**
    * At most 256 consecutive steps from `page_start`. The page ends once the response has 256 KiB, so it is empty beside
-   * a large `result`. A result in it stays valid until the run ends.
+   * a large `result`. A step's result stays valid until the run ends.
    *
    * @generated from field: repeated tenure.v1.SavedStep page = 5;
    */
