@@ -149,7 +149,7 @@ def main(arguments: Sequence[str]) -> int:
     add("--kept-mb", type=at_least(1), default=150, help="results of the runs that stay unfinished [150]")
     add("--short-lived-mb", type=at_least(1), default=100, help="results of the runs that finish [100]")
     add("--result-kb", type=at_least(1), default=20, help="size of one result [20]")
-    add("--runs", type=at_least(1), default=50, help="runs that store results at once; fewer share less of each commit [50]")
+    add("--runs", type=at_least(1), default=50, help="concurrent runs, whose results share commits [50]")
     add("--checkout", type=checkout, metavar="FOLDER", help="run the sidecars of this checkout instead")
     options = parse_options(parser, arguments)
     plan = Plan(options.kept_mb * MB, options.short_lived_mb * MB, options.result_kb * 1_000, options.runs)
