@@ -20,6 +20,7 @@ from sidecar.config.settings import Settings
 from sidecar.consensus.files import disk_space
 from sidecar.consensus.ports import Role
 from sidecar.core import commands as c
+from sidecar.core.jobs.sweeps import SLICE_MS
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Rejected
 from sidecar.dev.ports import free_ports
@@ -98,14 +99,21 @@ class Node:
         return result
 
     async def call(self, method: str, case: str = "", /, **fields: Any) -> Any:
-        """Measure a unary call, from its admission to its encoded response. Raise ApiError if it fails."""
+        """Measure a unary call, from its admission to the end of its sweeps. Raise ApiError if it fails."""
         operation = self.api.operations[method]
         request = GetMessageClass(operation.method.input_type)(**fields)
         with self._measuring(method, case or "dry run" * fields.get("dry_run", False)):
             caller = self.api.admission.admit(operation, request, Peer("unix:", ANYBODY), 10_000)
             response = await serve_unary(operation, request, caller)
             response.SerializeToString()
+            await self._finish_sweeps()  # or later calls would pay for them
         return response
+
+    async def _finish_sweeps(self) -> None:
+        """Propose ticks as a leader does, until all occurrences show the switches and deletions so far."""
+        while self.machine._occurrences.sweeps:
+            self.clock.now_ms += SLICE_MS
+            await self._proposer.propose(c.Tick(), timeout_ms=10_000)
 
     async def poll(self, name: str, task: Callable[[], object]) -> None:
         """Measure one pass of a background task, with the commands that it proposes."""

@@ -221,6 +221,7 @@ class Machine(Reads):
         # The request may have shortened how long a job keeps its history, so more rows may have expired.
         self._occurrences.remove_expired()
         self._remove_finished_jobs()
+        self._occurrences.schedule_sweeps()
         return result, context.take_new_events()
 
     def _answer(self, request: Request) -> Result:
@@ -330,6 +331,8 @@ class Machine(Reads):
         mark = self._restoration.mark
         self._restoration.mark = Restored()
         self._skip_old_counters(mark, wall_ms)
+        # What was ended before the backup must count as ended below.
+        self._occurrences.finish_sweeps()
 
         # Hold the work before the sessions end, or its runs would be retried like those of any lost worker.
         if self._context.has(Feature.RESTORE_ANSWERS):
@@ -527,10 +530,15 @@ class Machine(Reads):
             self._leases.kill(key, row.kill_epoch)
         if is_kill and key in self._jobs.table:
             self._jobs.put(replace(self._jobs.table[key], kill_floor=row.kill_epoch))
+        beyond_slice = []
         for each in self._occurrences.jobs_with_unfinished(*key):
-            self._occurrences.on_switch_set(each)
-            if is_kill:
+            if self._occurrences.reserve_in_slice(each):
+                self._occurrences.on_switch_set(each)
+            else:
+                beyond_slice.append(each)
+            if is_kill and row.runs_at_set:
                 self._ends.kill(each, row)
+        self._occurrences.stop_in_sweeps(beyond_slice)
 
     def _clear_switch(self, command: ClearSwitch) -> Done | Rejected:
         ended = self._switches.clear(command)

@@ -43,6 +43,7 @@ from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers
+from sidecar.core.jobs.sweeps import IN_LINE, LATER_ATTEMPTS, WAITING_GROUPS, Group
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.event_history import EventHistory
@@ -206,14 +207,13 @@ class Reads:
         blocked = 0
         free = 0
         for key in self._occurrences.jobs_with_unfinished(tenant, job):
-            retries_wait = self._switches.blocking_switch(*key, retrying=True) is not None
-            for (state, parked), count in self._occurrences.by_job[key].states.items():
-                is_blocked_retry = state is OccurrenceState.RETRYING and retries_wait
-                # A switch marks the pending rows that wait for it as ``parked``, but leaves retries unmarked.
-                if parked or is_blocked_retry:
-                    blocked += count
-                elif state is not OccurrenceState.RUNNING:
-                    free += count
+            for group, rows in self._occurrences.by_job[key].backlog.remaining():
+                # A switch parks the pending rows that wait for it, but leaves retries unmarked.
+                is_blocked_retry = group in LATER_ATTEMPTS and self._switches.blocking_switch(*key, retrying=True)
+                if is_blocked_retry or group is Group.PARKED:
+                    blocked += len(rows)
+                elif group is not Group.RUNNING:
+                    free += len(rows)
         return blocked, free
 
     def job(self, tenant: str, name: str) -> Job | None:
@@ -232,8 +232,8 @@ class Reads:
         index = self._occurrences.by_job.get((tenant, name))
         if index is None:
             return None
-        rows = (self._occurrences.table[(tenant, name, *each)] for each in index.unfinished)
-        return next((row for row in rows if not row.run), None)
+        oldest = index.backlog.oldest(IN_LINE)
+        return None if oldest is None else self._occurrences.table[(tenant, name, *oldest)]
 
     def worker_counts(self) -> dict[str, tuple[int, int, int]]:
         """Return (connected workers, free slots, runs) for each tenant."""
@@ -253,15 +253,13 @@ class Reads:
 
     def count_asking(self, tenant: str, name: str) -> int:
         """Return how many occurrences wait for the approval of actions. ``job_counts`` leaves them out."""
-        index = self._occurrences.by_job.get((tenant, name))
-        return 0 if index is None else len(index.asking)
+        return self._occurrences.count((tenant, name), (Group.ASKING,))
 
     def job_counts(self, tenant: str, name: str) -> tuple[int, int, int, int]:
         """Return (waiting occurrences, runs, connected workers that match the job, their free slots)."""
         job = self._jobs.table.get((tenant, name))
-        index = self._occurrences.by_job.get((tenant, name))
         running = self._runs.count_of_job(tenant, name)
-        waiting = 0 if index is None else len(index.unfinished) - index.running
+        waiting = self._occurrences.count((tenant, name), IN_LINE)
         if job is None:
             return waiting, running, 0, 0
         workers, free_slots = self._workers.capacity(job)
@@ -317,8 +315,7 @@ class Reads:
         index = self._occurrences.by_job.get((tenant, job))
         if index is None:
             return 0, 0
-        unfinished = index.states.total()
-        return unfinished - index.running, index.running
+        return index.backlog.count(WAITING_GROUPS), index.running
 
     def has_definitions_to_block(self, tenant: str, job: str) -> bool:
         """Return whether agents' code has defined the job, so that deleting it can leave a tombstone."""
@@ -487,10 +484,13 @@ class Reads:
         ``start`` and ``after`` continue an earlier page. ``start`` is the (deadline, key) of the first occurrence,
         and ``after`` is the number of its last request that was already listed.
         """
-        orders = (self._occurrences.approval_order.get((tenant, job)) for tenant in tenants)
-        for position in heapq.merge(*(order.starting_at(start) for order in orders if order)):
+        scopes = [(tenant, job) for tenant in tenants if self._occurrences.count_awaiting_approval((tenant, job))]
+        orders = (self._occurrences.approval_order[scope] for scope in scopes)
+        for position in heapq.merge(*(order.starting_at(start) for order in orders)):
             _, key = position
             row = self._occurrences.table[key]
+            if self._occurrences.is_ending(row):
+                continue
             _, own_request = row.approval_request()
             # An occurrence has either one request for each of its actions, or a single request of its own.
             requests = self._actions.open_requests(row).values() or [own_request]
@@ -506,7 +506,7 @@ class Reads:
 
     def count_approvals(self, tenants: Collection[str], job: str = "") -> int:
         """Count the open approval requests. An occurrence that waits for actions can have several."""
-        waiting = sum(len(self._occurrences.approval_order.get((tenant, job), ())) for tenant in tenants)
+        waiting = sum(self._occurrences.count_awaiting_approval((tenant, job)) for tenant in tenants)
         return waiting + self._actions.count_further_requests(tenants, job)
 
     def list_budget_needs(self, budget: tuple[str, str]) -> list[tuple[str, Cost, int]]:

@@ -19,11 +19,11 @@ from typing import Any
 
 import pytest
 
-from bench.cost import timing
+from bench.cost import kill, timing
 from bench.cost.node import running_node
-from bench.cost.scenes import SCENES, Agent, wind_up
-from bench.cost.states import DIMENSIONS, GROWN, SCOPES, prepare
-from sidecar.core.commands import AnyCommand
+from bench.cost.scenes import SCENES, Agent, listings, monitoring, wind_up
+from bench.cost.states import BLOCKED, DIMENSIONS, GROWN, SCOPES, WHO, prepare
+from sidecar.core.commands import AnyCommand, DeleteJob
 from sidecar.core.kernel.deadlines import Deadlines
 
 SOURCE = str(Path(__file__).parents[2] / "sidecar")
@@ -125,6 +125,8 @@ def is_proportional(*case: str) -> bool:
 def test_cost_grows_only_with_the_answer(dimension: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for bound, value in BOUNDS.items():
         monkeypatch.setattr(bound, value)
+    # Both states must take the same path. tests/core/test_sweeps.py counts the rows of sweeps.
+    monkeypatch.setattr("sidecar.core.jobs.sweeps.ROWS_PER_SLICE", 10**9)
     small, large = (
         asyncio.run(count_lines(Path(tempfile.mkdtemp(dir=tmp_path)), dimension, size)) for size in (SIZE, 10 * SIZE)
     )
@@ -171,3 +173,30 @@ def test_benchmark_fails_when_an_aim_is_missed(
     monkeypatch.setattr(timing, "BLOCK_MAX_S", 0)
     assert not asyncio.run(timing.compare(["triggers"], 10, 1))
     assert re.search(r"\ntriggers +\d+\.\d\d +\d+\.\d\d +\w+", capsys.readouterr().out)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("block_max_s", "is_met"), [(0, False), (1e9, True)])
+def test_kill_benchmark_checks_its_aim(block_max_s: float, is_met: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.core.jobs.sweeps.ROWS_PER_SLICE", 3)
+    monkeypatch.setattr(kill, "BLOCK_MAX_S", block_max_s)
+    assert asyncio.run(kill.report(list(kill.JOB_OF_STATE), SIZE)) is is_met
+
+
+@pytest.mark.parametrize("dimension", ["approvals", "budget-waits"])
+async def test_reads_accept_waiting_rows_of_a_deleted_job(
+    dimension: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sidecar.core.jobs.sweeps.ROWS_PER_SLICE", 0)  # The rows stay as they are.
+    async with running_node(tmp_path) as node:
+        monkeypatch.setattr(node, "_finish_sweeps", lambda: asyncio.sleep(0))
+        prepare(node)
+        DIMENSIONS[dimension](node, 3)
+        row = node.machine.first_waiting(*BLOCKED)
+        assert row is not None
+        node.apply(DeleteJob(tenant=row.tenant, name=row.job, **WHO))
+        agent = Agent(node, GROWN, PAGE_SIZE)
+        await listings(agent)
+        await monitoring(agent)
+        await agent.call("GetOccurrence", job=row.job, due_ms=row.due_ms, sequence=row.sequence)
+        assert not (await agent.call("ListApprovals")).approvals

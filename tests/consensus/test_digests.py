@@ -24,7 +24,7 @@ from sidecar.consensus.messages import (
     first_protocol,
 )
 from sidecar.consensus.node import NodeStatus
-from sidecar.consensus.raft import APPLY_ENTRIES_PER_TURN
+from sidecar.consensus.raft import APPLY_ENTRIES_PER_TURN, APPLY_S_PER_TURN
 from tests.consensus.harness import COMPARE, CapturedList, Cluster, Host
 
 OLD: dict[str, Any] = {"protocols": (1, 1)}
@@ -200,6 +200,27 @@ def test_diverged_follower_is_repaired_and_keeps_its_log() -> None:
     assert follower.application.applied == right(cluster)
     assert follower.application.restored == 1
     assert not [body for body in cluster.bodies(Appended) if not body.accepted]  # its log was never in doubt
+
+
+def test_slow_entries_are_applied_in_separate_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = filled()
+    application = cluster.leader().application
+    apply = application.apply
+    applied_by_turn = [0]
+
+    def apply_slowly(index: int, payload: bytes) -> None:
+        apply(index, payload)
+        applied_by_turn[-1] += 1
+        cluster.clock.now_s += APPLY_S_PER_TURN
+
+    monkeypatch.setattr(application, "apply", apply_slowly)
+    monkeypatch.setattr(application, "settle", lambda: applied_by_turn.append(0))
+    cluster.drop = lambda *frame: True  # so that the entries commit together
+    application.to_propose.extend((b"a", b"b", b"c"))
+    cluster.run_until(lambda: not application.to_propose)
+    cluster.drop = lose_nothing
+    cluster.run_until(lambda: sum(applied_by_turn) == 3)
+    assert max(applied_by_turn) == 1
 
 
 def test_replay_after_repair_notifies_no_waiters() -> None:

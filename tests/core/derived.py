@@ -83,9 +83,8 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             index.history,
             {state: positions for state, positions in index.undone.items() if positions},
             {state: positions for state, positions in index.counted.items() if positions},
-            (index.unfinished, sorted(index.special), +index.states, index.held_since),
-            sorted(index.asking),
-            (index.running, index.retrying),
+            (sorted(index.special), index.backlog.groups, index.held_since),
+            (index.running, index.backlog.sweeps),
             sorted(index.ready.items()),
         )
         for key, index in sorted(occurrences.by_job.items())
@@ -104,6 +103,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
         "open": sorted(occurrences.open),
         "held": (list(occurrences.held_order), {key: index.held for key, index in occurrences.by_job.items()}),
         "approval order": {scope: list(order) for scope, order in occurrences.approval_order.items()},
+        "sweeps": (occurrences._ending_requests, occurrences.swept_budgets),
         "audit numbers": machine._audit._numbers,
         "pending": (occurrences.pending, occurrences.history_rows),
         "expiries": sorted(occurrences.expiries._armed),

@@ -30,8 +30,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from bisect import bisect_left
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Protocol
 
 import msgspec
@@ -45,7 +45,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author, Role, describe_author
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import unindex
+from sidecar.core.kernel.ordering import Key, unindex
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected, SwitchIsSet, reject
 from sidecar.core.kernel.snapshot import Saved, Table, Value
@@ -319,6 +319,15 @@ class Switches(Part):
     def effective(self, tenant: str, job: str) -> Switch | None:
         """Return the strongest active switch over a job. The widest scope wins a tie."""
         return self.blocking_switch(tenant, job, retrying=False)
+
+    def group_by_effective(self, jobs: Iterable[Key]) -> list[tuple[Switch | None, list[Key]]]:
+        """Group jobs that have the same ``effective`` switch, with one lookup for all that share their tenant's."""
+        by_scope: defaultdict[Key, list[Key]] = defaultdict(list)
+        for key in jobs:
+            tenant, job = key
+            has_own_switch = job in self._active.get(tenant, ())
+            by_scope[key if has_own_switch else (tenant, "")].append(key)
+        return [(self.effective(*scope), keys) for scope, keys in by_scope.items()]
 
     def blocking_switch(self, tenant: str, job: str, *, retrying: bool) -> Switch | None:
         """Return the strongest switch that blocks a job from starting a run, or None.

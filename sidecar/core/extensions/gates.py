@@ -206,6 +206,9 @@ class Gates(Part, StartChecks):
         of thousands.
         """
         budgets = self._budgets
+        if self._occurrences.swept_budgets:
+            budgets.changed |= self._occurrences.swept_budgets
+            self._occurrences.swept_budgets = {}
         if not (budgets.changed or budgets.renewed):
             return
         changed = budgets.changed
@@ -231,7 +234,7 @@ class Gates(Part, StartChecks):
                 and not waiter.wait.need.fits(budget.seen_by(row.tenant).remaining())
             )
             keeps_request = waiter.wait.question is not None and would_ask_again
-            if not keeps_request:
+            if not keeps_request and not self._occurrences.is_ending(row):
                 self._occurrences.resume(row)
 
     def _reopen_fitting(self, key: Key) -> None:
@@ -240,6 +243,9 @@ class Gates(Part, StartChecks):
         left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
 
         def resumes(waiter: Waiter) -> bool:
+            # Thousands more may follow, so the queue waits until the sweep has removed this one.
+            if self._occurrences.is_ending(self._occurrences.table[waiter.key]):
+                return False
             tenant = waiter.key[0]
             if tenant not in left:
                 seen = budget.seen_by(tenant)

@@ -48,6 +48,7 @@ class Holds(Part):
 
     def resolve(self, command: ResolveOccurrence) -> Done | Rejected:
         """Apply an operator's decision about an unknown outcome: succeeded, failed, or another attempt."""
+        self._occurrences.sweep_early((command.tenant, command.job, command.due_ms, command.sequence))
         row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
         if row is None:
             return occurrence_not_found(command.job)
@@ -111,6 +112,7 @@ class Holds(Part):
 
     def on_doubts_settled(self, occurrence: ProgressKey, actor: str, reason: str) -> None:
         """Continue an occurrence once none of its effects is in doubt any more, unless an operator must decide."""
+        self._occurrences.sweep_early(occurrence)
         for row in self._occurrences.sharing_progress(occurrence):
             if not row.held or reasons.parse(row.reason).why is not Why.IN_DOUBT:
                 continue

@@ -276,6 +276,15 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
     @property
+    def exists_once(self) -> bool:
+        """True if no later occurrence would do this work. See ``Occurrences.is_accepted``."""
+        if self.origin in (Origin.TRIGGER, Origin.BACKFILL) or self.one_shot:
+            return True
+        was_retried_by_command = self.retries > 0
+        has_requested_approvals = self.asked > 0  # for single calls of a run
+        return was_retried_by_command or has_requested_approvals
+
+    @property
     def needs_newer_client(self) -> bool:
         return self.needs_plain_keys or self.needs_paths
 
@@ -291,7 +300,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def awaits_actions(self) -> bool:
         """True while actions of its last run are undecided. ``question`` is then the first of their requests."""
-        return self.question is not None and self.question.cause is ApprovalCause.ACTION
+        wait = self.wait
+        return wait is not None and wait.question is not None and wait.question.cause is ApprovalCause.ACTION
 
     def approval_request(self) -> tuple[Wait, ApprovalRequest]:
         """Return the wait and its approval request. The occurrence must be waiting for an approval."""

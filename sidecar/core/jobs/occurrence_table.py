@@ -29,7 +29,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -52,6 +53,7 @@ from sidecar.core.jobs.occurrence_rows import (
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.seams import OldHistory
 from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.jobs.sweeps import SWEEPS, Backlog, Group, Sweep
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
@@ -81,11 +83,11 @@ class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "asking", "counted", "held", "held_since", "history", "key", "order", "ready", "retrying", "running",
-        "scheduled", "special", "states", "undone", "unfinished",
+        "backlog", "counted", "held", "held_since", "history", "key", "order", "ready", "running",
+        "scheduled", "special", "undone",
     )  # fmt: skip
 
-    def __init__(self, key: Key) -> None:
+    def __init__(self, key: Key, sweeps: list[Sweep]) -> None:
         self.key = key
         self.order: list[tuple[int, int]] = []  # (due_ms, sequence) of every row, sorted
         self.scheduled: list[int] = []  # due_ms of the rows with sequence 0, sorted
@@ -94,14 +96,9 @@ class JobIndex:
         self.held_since: list[tuple[int, int, int]] = []  # like ``history``, for the held rows
         self.undone: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the triggers that keep their payload
         self.counted: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the rows that ``history_count`` limits
-        self.unfinished: list[tuple[int, int]] = []  # sorted
-        # The rows that wait for the approval of actions. They block nothing, so the other indexes leave them out.
-        self.asking: dict[tuple[int, int], None] = {}
-        # These two cover both ``unfinished`` and ``asking``. ``states`` counts the rows by (state, parked).
-        self.special: dict[tuple[int, int], None] = {}
-        self.states: Counter[tuple[OccurrenceState, bool]] = Counter()
+        self.special: dict[tuple[int, int], None] = {}  # without the rows that a sweep is to end
+        self.backlog = Backlog(sweeps)
         self.running = 0
-        self.retrying = 0
         self.ready: dict[Lane, list[Position]] = {}
 
 
@@ -122,6 +119,10 @@ class OccurrenceTable(Part, ABC):
         self.table: dict[OccurrenceKey, Occurrence] = {}
         self._records.occurrences = self.table
         self.trimmed = Trimmed()
+        # The jobs that have sweeps, in the order of their turns. Each list is shared with the job's ``backlog``.
+        self.sweeps: dict[Key, list[Sweep]] = {}
+        for sweep in context.stored.rows(SWEEPS):
+            self.sweeps.setdefault((sweep.tenant, sweep.job), []).append(sweep)
         # The remaining attributes are derived from the table.
         self._tenants = context.part(Tenants)
         self._rows = self._tenants.usage["occurrences"]
@@ -139,6 +140,7 @@ class OccurrenceTable(Part, ABC):
         self.budget_waiters: dict[Key, dict[tuple[str, Cost, bool], list[Waiter]]] = {}
         # The rows with an open approval request, as (start_by_ms, key). Each is listed under its job and (tenant, "").
         self.approval_order: dict[Key, Sorted[tuple[int, OccurrenceKey]]] = {}
+        self._ending_requests = Counter[Key]()  # how many rows of each ``approval_order`` a sweep is to end
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
         self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
         # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start.
@@ -149,9 +151,12 @@ class OccurrenceTable(Part, ABC):
         self._large: dict[str, Sorted[tuple[int, str, str, int, int]]] = {}
         for row in context.stored.rows(OCCURRENCES):
             self.put(row)
+            if row.question is not None and self.is_ending(row):
+                self._count_ending_requests((row.tenant, row.job), 1)
 
     def collect_state(self) -> Saved:
-        return {OCCURRENCES: list(self.table.values())}
+        sweeps = [replace(each, rows=each.rows.copy()) for each in chain.from_iterable(self.sweeps.values())]
+        return {OCCURRENCES: list(self.table.values()), SWEEPS: sweeps}
 
     # ---- deadlines and expiry ----------------------------------------------------------------------------------------
 
@@ -203,9 +208,9 @@ class OccurrenceTable(Part, ABC):
     # ---- reads ---------------------------------------------------------------------------------------------------
 
     def unfinished(self, key: Key) -> list[Occurrence]:
-        """Return the job's unfinished occurrences, sorted by due time."""
+        """Return the job's unfinished occurrences, sorted by due time, without those that a sweep is to end."""
         index = self.by_job.get(key)
-        positions = [] if index is None else sorted([*index.unfinished, *index.asking])
+        positions = [] if index is None else sorted(chain(*(rows for _, rows in index.backlog.remaining())))
         return [self.table[(*key, *position)] for position in positions]
 
     def special(self, key: Key) -> list[Occurrence]:
@@ -283,6 +288,77 @@ class OccurrenceTable(Part, ABC):
         keys = self.job_order.after(tenant, "", "") if tenant else self.job_order
         return [key for key in keys if key in self.open]
 
+    def count(self, key: Key, groups: Container[Group]) -> int:
+        index = self.by_job.get(key)
+        return 0 if index is None else index.backlog.count(groups)
+
+    def count_awaiting_approval(self, scope: Key) -> int:
+        """Count the rows of a job, or of a tenant (job ""), that have an open approval request."""
+        return len(self.approval_order.get(scope, ())) - self._ending_requests[scope]
+
+    # ---- the rows in sweeps (sweeps.py) --------------------------------------------------------------------------
+
+    def _sweep_of(self, row: Occurrence) -> Sweep | None:
+        key = (row.tenant, row.job)
+        return self.by_job[key].backlog.sweep_of(row) if key in self.sweeps else None
+
+    def is_ending(self, row: Occurrence) -> bool:
+        """Return whether a switch or a deletion has ended the occurrence, although its row does not show that yet."""
+        sweep = self._sweep_of(row)
+        return sweep is not None and sweep.ending is not None
+
+    def _sweeps_for(self, index: JobIndex, groups: Container[Group]) -> list[Sweep]:
+        """Move all rows of these groups into sweeps. Return those, for the caller to record its decision in."""
+        backlog = index.backlog
+        found = []
+        for sweep in backlog.sweeps:
+            if sweep.ending is None and sweep.group in groups:
+                found.append(sweep)
+        tenant, job = index.key
+        for group in sorted(backlog.groups):
+            if group in groups:
+                sweep = Sweep(tenant, job, group, backlog.groups.pop(group))
+                found.append(sweep)
+                backlog.sweeps.append(sweep)
+                self.sweeps[index.key] = backlog.sweeps
+        return found
+
+    def _leave_sweep(self, sweep: Sweep, stored: Occurrence) -> None:
+        key = (stored.tenant, stored.job)
+        self.by_job[key].backlog.leave(sweep, stored)
+        if not self.sweeps[key]:
+            del self.sweeps[key]
+        if sweep.ending is not None and stored.question is not None:
+            self._count_ending_requests(key, -1)
+
+    def _withdraw_waiting(self, index: JobIndex) -> None:
+        """Hide all of a job's waiting rows from starts and approvals, because sweeps are to end them."""
+        if index.ready:
+            index.ready.clear()
+            self.ready_order.remove(index.key)
+        if index.special:
+            index.special = dict.fromkeys(index.backlog.groups.get(Group.RUNNING, ()))
+        if index.key in self.approval_order:
+            self._count_ending_requests(index.key, self.count_awaiting_approval(index.key))
+
+    def _withdraw_pending(self, index: JobIndex) -> None:
+        """Like ``_withdraw_waiting``, before sweeps end the few recurring rows and park the other pending ones."""
+        if index.ready:
+            index.ready = {(retrying, canary): rows for (retrying, canary), rows in index.ready.items() if retrying}
+            if not index.ready:
+                self.ready_order.remove(index.key)
+        for position in index.backlog.groups.get(Group.RECURRING, ()):
+            del index.special[position]
+            if self.table[(*index.key, *position)].question is not None:
+                self._count_ending_requests(index.key, 1)
+
+    def _count_ending_requests(self, key: Key, change: int) -> None:
+        tenant, _ = key
+        for scope in (key, (tenant, "")):
+            self._ending_requests[scope] += change
+            if not self._ending_requests[scope]:
+                del self._ending_requests[scope]
+
     # ---- the table -----------------------------------------------------------------------------------------------
 
     def put(self, row: Occurrence) -> None:
@@ -291,7 +367,7 @@ class OccurrenceTable(Part, ABC):
         job_key = (row.tenant, row.job)
         index = self.by_job.get(job_key)
         if index is None:
-            index = self.by_job[job_key] = JobIndex(job_key)
+            index = self.by_job[job_key] = JobIndex(job_key, self.sweeps.get(job_key, []))
             self.job_order.add(index.key)
 
         before = self.table.get(key)
@@ -364,20 +440,14 @@ class OccurrenceTable(Part, ABC):
         """Index and count an unfinished row, arm its deadlines, and queue it if it is ready to start."""
         position = (row.due_ms, row.sequence)
         self.open[index.key] = None
-        if row.awaits_actions:
-            index.asking[position] = None
-        else:
-            insort(index.unfinished, position)
-        if _is_special(row):
+        if _is_special(row) and not self.is_ending(row):
             index.special[position] = None
 
-        index.states[row.state, row.parked] += 1
+        index.backlog.add(row)
         if row.state is OccurrenceState.PENDING:
             self.pending += 1
         elif row.state is OccurrenceState.RUNNING:
             index.running += 1
-        elif not row.awaits_actions:
-            index.retrying += 1
 
         if row.has_deadline:
             self._start_by.arm(key, row.start_by_ms)
@@ -421,21 +491,15 @@ class OccurrenceTable(Part, ABC):
     def _remove_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         """Undo ``_add_unfinished``."""
         position = (row.due_ms, row.sequence)
-        if row.awaits_actions:
-            del index.asking[position]
-        else:
-            del index.unfinished[bisect_left(index.unfinished, position)]
         index.special.pop(position, None)
-        index.states[row.state, row.parked] -= 1
-        if not (index.unfinished or index.asking):
+        index.backlog.remove(row)
+        if not (index.backlog.groups or index.backlog.sweeps):
             del self.open[index.key]
 
         if row.state is OccurrenceState.PENDING:
             self.pending -= 1
         elif row.state is OccurrenceState.RUNNING:
             index.running -= 1
-        elif not row.awaits_actions:
-            index.retrying -= 1
 
         if row.has_deadline:
             self._start_by.disarm(key)
@@ -500,6 +564,8 @@ class OccurrenceTable(Part, ABC):
         self._on_removed(row)
 
     def _add_ready(self, index: JobIndex, row: Occurrence) -> None:
+        if index.backlog.sweep_of(row) is not None:
+            return
         if not index.ready:
             self.ready_order.add(index.key)
         insort(index.ready.setdefault(lane_of(row), []), position_of(row))
@@ -528,11 +594,16 @@ class OccurrenceTable(Part, ABC):
             self._old_history.trim(key)
             return
         job = self._jobs.table.get(key)
+        if job is not None:
+            self._trim_history_to(key, job.spec.history_count, ended_by_ms=self._context.now_ms)
+
+    def _trim_history_to(self, key: Key, count: int, ended_by_ms: int) -> None:
+        """Keep ``count`` rows of each outcome, among those that had ended by that time."""
         index = self.by_job.get(key)
-        if job is None or index is None:
+        if index is None:
             return
         for positions in index.counted.values():
-            while len(positions) > job.spec.history_count:
+            while bisect_left(positions, (ended_by_ms + 1,)) > count:
                 _, due_ms, sequence = positions[0]
                 row = self.table[(*key, due_ms, sequence)]
                 self._remove(row)

@@ -1,6 +1,7 @@
 """Occurrences: how each due time of a job is created, waits, and reaches its outcome.
 
 The rows are defined in occurrence_rows.py and stored in occurrence_table.py. holds.py resolves unknown outcomes.
+sweeps.py has the rules for changing thousands of rows.
 
 Rules
   * A scheduled occurrence is identified by its due time. A trigger or a backfill is also identified by the revision
@@ -63,6 +64,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Container, Iterable
+from itertools import islice
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -70,7 +72,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
-from sidecar.core.jobs import deferrals, protection, reasons, trigger_payloads
+from sidecar.core.jobs import deferrals, protection, reasons, sweeps, trigger_payloads
 from sidecar.core.jobs.commands import BackfillJob, SetClusterName, SettleDue, TriggerJob
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
@@ -99,7 +101,9 @@ from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.seams import OldEvidence, OldKeys
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
+from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, IN_LINE, SLICE, WAITING_GROUPS, Ending, Group, Slice, Sweep
 from sidecar.core.jobs.waits import Wait
+from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING
 from sidecar.core.kernel.events import Kind
@@ -172,6 +176,11 @@ class Occurrences(OccurrenceTable):
         # The jobs that have reached ``pause_after_failures``, each with its last error. At the end of each apply,
         # ``Machine`` pauses these jobs and clears the dict.
         self.failing: dict[Key, str] = {}
+        # The budgets that have lost a waiter to a sweep in this apply. ``Gates`` checks their other waiters.
+        self.swept_budgets: dict[Key, None] = {}
+        self._slice = context.stored.value(SLICE)
+        self._next_slice = context.agenda.kind(Rank.SWEEP, self._next_slice_ms, self._sweep_slice)
+        self.schedule_sweeps()
 
     def handlers(self) -> Handlers:
         return {
@@ -182,7 +191,7 @@ class Occurrences(OccurrenceTable):
         }
 
     def collect_state(self) -> Saved:
-        return {**super().collect_state(), IDENTITY: self.identity}
+        return {**super().collect_state(), IDENTITY: self.identity, SLICE: self._slice}
 
     def key_of(self, row: OccurrenceRef) -> str:
         """Return the idempotency key of an occurrence or a run."""
@@ -302,6 +311,7 @@ class Occurrences(OccurrenceTable):
         # Each entry has a due time, the sequence of its new occurrence or 0, and the obstacle or "".
         due: list[tuple[int, int, str]] = []
         for due_ms in command.due_ms:
+            self.sweep_early((job.tenant, job.name, due_ms, 0))
             skipped_for = self.why_no_backfill(job, due_ms, command)
             sequence = 0
             # Without the feature, the core leaves out only succeeded and unfinished due times (legacy/level_3.py).
@@ -458,6 +468,7 @@ class Occurrences(OccurrenceTable):
         """Skip or hold a new scheduled occurrence if its due time may have run. Return whether it has ended."""
         if not self._context.has(Feature.SAFE_REPEATS):
             return False
+        self.sweep_early(row_key(row))
         obstacle = self._obstacle(job, row.due_ms)
         if obstacle is None:
             return False
@@ -525,13 +536,7 @@ class Occurrences(OccurrenceTable):
 
         No later occurrence replaces such work.
         """
-        if not self._context.has(Feature.ACCEPTED_WORK):
-            return False
-        if row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.one_shot:
-            return True
-        was_retried_by_command = row.retries > 0
-        has_requested_approvals = row.asked > 0  # for single calls of a run
-        return was_retried_by_command or has_requested_approvals
+        return self._context.has(Feature.ACCEPTED_WORK) and row.exists_once
 
     def is_one_shot(self, job: Job, due_ms: int) -> bool:
         """Return whether ``due_ms`` is the single due time of a one-shot job."""
@@ -570,7 +575,7 @@ class Occurrences(OccurrenceTable):
         if index is None:
             return ""
         # During a pause the waiting occurrences cannot start, so only runs overlap with a trigger that overrides it.
-        others = index.running if row.despite_pause else len(index.unfinished)
+        others = index.running if row.despite_pause else index.running + index.backlog.count(IN_LINE)
         if not others:
             return ""
         catches_up = row.origin in (Origin.CATCH_UP, Origin.BACKFILL)
@@ -600,7 +605,7 @@ class Occurrences(OccurrenceTable):
         if job.spec.overlap is not Overlap.SKIP or origin is not Origin.SCHEDULE:
             return False
         index = self.by_job[(job.tenant, job.name)]
-        return len(index.unfinished) == index.running == 1
+        return index.running == 1 and not index.backlog.count(IN_LINE)
 
     def _report_deadline_ms(self, job: Job, row: Occurrence) -> int:
         """Return the cluster time until which the occurrence waits for the overlapping run to report its end."""
@@ -612,7 +617,7 @@ class Occurrences(OccurrenceTable):
 
         # The overlapping run is the job's only unfinished occurrence. If it is interrupted or times out by then, it is
         # about to end, so also wait for its grace period. For any other run, ``grace_ends_ms`` is 0.
-        (position,) = self.by_job[(job.tenant, job.name)].unfinished
+        (position,) = self.by_job[(job.tenant, job.name)].backlog.groups[Group.RUNNING]
         running = self.table[(job.tenant, job.name, *position)]
         grace_ends_ms = self._callbacks.run_ends_by(running.run, by_ms)
         return max(by_ms, grace_ends_ms + wait_ms)
@@ -738,12 +743,14 @@ class Occurrences(OccurrenceTable):
         run: str = "",
         session: str = "",
         held: bool = False,
+        decided: Ending | None = None,
     ) -> int:
         """Give an unfinished occurrence its outcome, and return the revision of the event.
 
-        If one of its effects is in doubt, the occurrence is held as UNKNOWN instead.
+        If one of its effects is in doubt, the occurrence is held as UNKNOWN instead. A sweep passes ``decided``.
         """
         assert row.state in UNFINISHED, f"{row.job} of {row.due_ms} has ended {row.state.name}"
+        row = self._with_pause_applied(row)
         if row.attempt and state is OccurrenceState.UNKNOWN:
             # The outcome is unknown anyway, so keep its reason. An effect without an outcome needs a review.
             held = held or self._may_have_doubts(row)
@@ -766,8 +773,10 @@ class Occurrences(OccurrenceTable):
         cause = state.name.lower()
         reason = str(reason)
         step = self.new_timeline_entry("ended", row.attempt, run=run, session=session, cause=cause, reason=reason)
+        if decided is not None:
+            step = replace(step, wall_ms=decided.stamp.wall_ms, cluster_ms=decided.stamp.cluster_ms)
         row = replace(row, result=result, error=error, held=held, steps=append_to_timeline(row.steps, step))
-        ended = self.put_ended(row, state, reason)
+        ended = self.put_ended(row, state, reason, decided)
         self._count_failures(ended)
         for listener in self._listeners:
             listener.on_occurrence_ended(ended)
@@ -807,7 +816,9 @@ class Occurrences(OccurrenceTable):
                 self.failing[key] = row.error or row.reason
         self._jobs.table[key] = replace(job, failed_in_row=in_a_row)
 
-    def put_ended(self, row: Occurrence, state: OccurrenceState, reason: str) -> Occurrence:
+    def put_ended(
+        self, row: Occurrence, state: OccurrenceState, reason: str, decided: Ending | None = None
+    ) -> Occurrence:
         """Store the row with its outcome, and update the job's counters.
 
         The checkpoint and the payload are kept for a retry. A success keeps them only if ``row`` is ``resumable``.
@@ -816,6 +827,10 @@ class Occurrences(OccurrenceTable):
         key = (row.tenant, row.job)
         job = self._jobs.table.get(key)
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
+        stamp = context.stamp
+        if decided is not None:
+            age_ms = decided.history_age_ms
+            stamp = decided.stamp
 
         # An ended row keeps its payload and checkpoint in two cases:
         # * Its outcome is unknown. It is marked as ``spared``, which protects its payload from ``history_count``.
@@ -836,9 +851,9 @@ class Occurrences(OccurrenceTable):
             succeeded_token=0 if all_done else row.succeeded_token,
             spared=unknown and context.has(Feature.SAFE_REPEATS),
             parked=False,
-            ended_ms=context.now_ms,
-            ended_wall_ms=context.stamp.wall_ms,
-            expires_ms=context.now_ms + age_ms,
+            ended_ms=stamp.cluster_ms,
+            ended_wall_ms=stamp.wall_ms,
+            expires_ms=stamp.cluster_ms + age_ms,
             wait=None,
             waited=False,
             may_exceed=(),
@@ -847,6 +862,12 @@ class Occurrences(OccurrenceTable):
         )
 
         self.put(ended)
+        if decided is not None:
+            # The job's totals have had this row since the decision. Only an effect in doubt changes its outcome.
+            if decided.is_counted and state is not decided.state:
+                self._jobs.count(key, decided.state.name.lower(), -1)
+                self._jobs.count(key, state.name.lower(), 1)
+            return ended
         self._jobs.count(key, state.name.lower(), 1)
         # Neither a success nor an intended stop, such as a pause, may get the job reported as late.
         parsed = reasons.parse(reason)
@@ -912,6 +933,7 @@ class Occurrences(OccurrenceTable):
 
     def resume(self, row: Occurrence) -> Occurrence:
         """Make an occurrence that was set aside eligible again. After an approval request, restart its deadline."""
+        row = self._with_pause_applied(row)
         awaited_approval = row.question is not None
         if awaited_approval:
             # ``start_by_ms`` was the deadline for the decision, so the start needs a new one.
@@ -936,7 +958,9 @@ class Occurrences(OccurrenceTable):
         """Handle an occurrence whose ``start_by_ms`` has passed. The outcome depends on what it was waiting for."""
         row = self.table[key]
         awaits_approval = row.question is not None
-        if awaits_approval:
+        if sweep := self._sweep_of(row):
+            self._sweep_row(sweep, row)  # If the deadline still applies afterwards, it fires again.
+        elif awaits_approval:
             start_checks(self._context).on_review_timeout(row)
         elif row.needs_newer_client:
             # The older clients could repeat its effects, so an operator must decide.
@@ -985,7 +1009,12 @@ class Occurrences(OccurrenceTable):
 
     def end_all(self, job: Job) -> None:
         """Interrupt the runs and cancel the waiting occurrences of a job that is being deleted."""
-        for row in self.unfinished((job.tenant, job.name)):
+        key = (job.tenant, job.name)
+        if key in self.open and not self.reserve_in_slice(key):
+            self._withdraw_waiting(self.by_job[key])
+            for sweep in self._sweeps_for(self.by_job[key], WAITING_GROUPS):
+                self._end_later(key, sweep, OccurrenceState.CANCELLED, Why.JOB_DELETED.value)
+        for row in self.unfinished(key):
             if row.state is OccurrenceState.RUNNING:
                 self._callbacks.interrupt_run(row.run, Why.JOB_DELETED)
             else:
@@ -1000,6 +1029,9 @@ class Occurrences(OccurrenceTable):
     def job_gone(self, key: Key) -> None:
         """Reschedule the expiry of a deleted job's history. Each row now expires at its own ``expires_ms``."""
         self._repeats.job_gone(key)
+        for sweep in self.sweeps.get(key, ()):
+            if sweep.ending is not None:
+                sweep.ending = replace(sweep.ending, is_counted=False)
         index = self.by_job.get(key)
         if index is not None:
             self._arm_expiry(index)
@@ -1025,20 +1057,152 @@ class Occurrences(OccurrenceTable):
             elif row.state is OccurrenceState.RETRYING and kill:
                 self.end(row, OccurrenceState.CANCELLED, _stopped_by(switch))
                 cancelled += 1
-
-        self._switches.count_suppressed(switch.switch, skipped)
-        if kill and self._context.has(Feature.ACCEPTED_WORK):
-            self._switches.count_cancelled(switch.switch, skipped + cancelled)
+        self._count_stopped(switch, skipped, cancelled)
         self.changed[key] = None
+
+    def stop_in_sweeps(self, keys: Iterable[Key]) -> None:
+        """Make the decisions of ``on_switch_set`` for whole groups of rows, of up to thousands of jobs."""
+        for switch, jobs in self._switches.group_by_effective(keys):
+            assert switch is not None, f"no switch over {jobs[0]}"
+            self._stop_jobs_in_sweeps(switch, jobs)
+
+    def _stop_jobs_in_sweeps(self, switch: Switch, keys: Iterable[Key]) -> None:
+        kill = switch.mode is SwitchMode.KILL
+        withdraw = self._withdraw_waiting if kill else self._withdraw_pending
+        groups = WAITING_GROUPS if kill else (Group.RECURRING, Group.QUEUED)
+        reason = _stopped_by(switch)
+        skipped = 0
+        cancelled = 0
+        for key in keys:
+            index = self.by_job.get(key)
+            if index is None:  # The kill has ended the job's only run, and the job keeps no history.
+                continue
+            withdraw(index)
+            for sweep in self._sweeps_for(index, groups):
+                if not kill and sweep.group is Group.QUEUED:
+                    sweep.group = Group.PARKED
+                elif sweep.group in FIRST_ATTEMPTS:
+                    self._end_later(key, sweep, OccurrenceState.SKIPPED, reason)
+                    skipped += len(sweep.rows)
+                else:
+                    self._end_later(key, sweep, OccurrenceState.CANCELLED, reason)
+                    cancelled += len(sweep.rows)
+        self._count_stopped(switch, skipped, cancelled)
+
+    def _count_stopped(self, switch: Switch, skipped: int, cancelled: int) -> None:
+        self._switches.count_suppressed(switch.switch, skipped)
+        if switch.mode is SwitchMode.KILL and self._context.has(Feature.ACCEPTED_WORK):
+            self._switches.count_cancelled(switch.switch, skipped + cancelled)
 
     def on_switch_ended(self, key: Key) -> None:
         """Release the occurrences that waited for a pause or drain to end, unless another switch covers the job."""
-        for row in self.unfinished(key):
-            if row.parked and not self.is_switched_off(row):
-                # The starting deadline restarts, but an open approval request keeps its own deadline.
-                by_ms = row.start_by_ms if row.question else self._context.now_ms + STARTING_DEADLINE_MAX_MS
-                self.put(replace(row, parked=False, start_by_ms=by_ms))
+        now_ms = self._context.now_ms
+        if self.reserve_in_slice(key):
+            for row in self.unfinished(key):
+                if row.parked and not self.is_switched_off(row):
+                    self.put(_released(row, now_ms))
+        elif self._switches.effective(*key) is None:
+            for sweep in self._sweeps_for(self.by_job[key], (Group.PARKED,)):
+                sweep.group = Group.QUEUED
+                sweep.released_ms = now_ms
         self.changed[key] = None
+
+    # ---- sweeps (sweeps.py) ------------------------------------------------------------------------------------------
+
+    def reserve_in_slice(self, key: Key) -> bool:
+        """Count the job's waiting rows against this slice. Return False if they need sweeps instead."""
+        is_used_up = self._slice.rows >= sweeps.ROWS_PER_SLICE and self._context.now_ms < self._slice.ends_ms
+        if is_used_up or key in self.sweeps:
+            return False
+        if not self._context.has(Feature.SWEEPS):
+            return True
+        # While there are sweeps, only their deadline begins a slice, so that commands cannot postpone them.
+        if not self.sweeps and self._context.now_ms >= self._slice.ends_ms:
+            self._begin_slice()
+        rows = self._slice.rows + self.by_job[key].backlog.count(WAITING_GROUPS)
+        self._slice = replace(self._slice, rows=rows)
+        return rows <= sweeps.ROWS_PER_SLICE
+
+    def _begin_slice(self) -> None:
+        self._slice = Slice(ends_ms=self._context.now_ms + sweeps.SLICE_MS)
+
+    def _end_later(self, key: Key, sweep: Sweep, state: OccurrenceState, reason: str) -> None:
+        """Decide that a sweep's rows are skipped or cancelled, and add them to the job's totals."""
+        job = self._jobs.table[key]
+        sweep.ending = Ending(state, reason, self._context.stamp, job.spec.history_count, history_age_ms(job.spec))
+        if state is OccurrenceState.SKIPPED:
+            self._jobs.table[key] = replace(job, skipped=job.skipped + len(sweep.rows))
+        else:
+            self._jobs.table[key] = replace(job, cancelled=job.cancelled + len(sweep.rows))
+        last_due_ms, _ = sweep.rows[-1]
+        self._jobs.mark_met(key, last_due_ms)
+
+    def schedule_sweeps(self) -> None:
+        """Set the deadline of the next slice. The machine calls this at the end of each apply."""
+        if self.sweeps:
+            self._next_slice.arm((), self._slice.ends_ms)
+        else:
+            self._next_slice.disarm(())
+
+    def _next_slice_ms(self, _: tuple[()]) -> int | None:
+        return self._slice.ends_ms if self.sweeps else None
+
+    def _sweep_slice(self, _: tuple[()]) -> None:
+        """Update the next rows. Jobs take turns, so that a long backlog does not delay the others."""
+        self._begin_slice()
+        left = sweeps.ROWS_PER_SLICE
+        for key in list(islice(self.sweeps, left)):
+            while left and key in self.sweeps:
+                self._sweep_next_row(key)
+                left -= 1
+            if key in self.sweeps:
+                self.sweeps[key] = self.sweeps.pop(key)
+            if not left:
+                return
+
+    def finish_sweeps(self) -> None:
+        for key in list(self.sweeps):
+            while key in self.sweeps:
+                self._sweep_next_row(key)
+
+    def sweep_early(self, key: OccurrenceKey) -> None:
+        """Update an occurrence and those that share its work, because a command depends on their outcomes."""
+        tenant, job, _, _ = key
+        if (tenant, job) not in self.sweeps:
+            return
+        named = self.table.get(key)
+        for row in self.sharing_progress(key if named is None else progress_key(named)):
+            if sweep := self._sweep_of(row):
+                # Read the row again, because ending the previous one may have marked it.
+                self._sweep_row(sweep, self.table[row_key(row)])
+
+    def _sweep_next_row(self, key: Key) -> None:
+        # The latest sweep goes first, so that a resume does not wait for the rest of an earlier kill.
+        sweep = self.sweeps[key][-1]
+        self._sweep_row(sweep, self.table[(*key, *sweep.rows[0])])
+
+    def _sweep_row(self, sweep: Sweep, row: Occurrence) -> None:
+        """Apply a sweep's decision to one of its rows."""
+        self._leave_sweep(sweep, row)
+        row = _parked_or_released(row, sweep)
+        ending = sweep.ending
+        if ending is None:
+            self.put(row)
+            return
+        if row.wait is not None and row.wait.budget is not None:
+            self.swept_budgets[row.wait.budget] = None
+        self.end(row, ending.state, ending.reason, decided=ending)
+        # The job may have been deleted since the decision, or have got a longer history.
+        self._trim_history_to((row.tenant, row.job), ending.history_count, ended_by_ms=ending.stamp.cluster_ms)
+
+    def _with_pause_applied(self, row: Occurrence) -> Occurrence:
+        """Take a row out of the sweep of a pause or a resume, and return its update. The caller stores that."""
+        sweep = self._sweep_of(row)
+        if sweep is None:
+            return row
+        assert sweep.ending is None, f"{row.job} of {row.due_ms} has already ended"
+        self._leave_sweep(sweep, self.table[row_key(row)])
+        return _parked_or_released(row, sweep)
 
     # ---- concurrency -------------------------------------------------------------------------------------------------
 
@@ -1059,7 +1223,11 @@ class Occurrences(OccurrenceTable):
         if switch is not None:
             return switch.mode is SwitchMode.PAUSE and not retrying
         # A retry already has its slot. A first attempt needs one that no waiting retry keeps.
-        return retrying or index.running + index.retrying < limit
+        if retrying:
+            return True
+        if index.backlog.sweeps and index.backlog.is_releasing():
+            return False
+        return index.running + len(index.backlog.groups.get(Group.RETRYING, ())) < limit
 
     # ---- timeline and events -----------------------------------------------------------------------------------------
 
@@ -1073,6 +1241,21 @@ class Occurrences(OccurrenceTable):
 
     def emit(self, kind: Kind, row: Occurrence, **facts: Any) -> int:
         return self._context.emit(kind, row.tenant, row.job, due_ms=row.due_ms, sequence=row.sequence, **facts)
+
+
+def _released(row: Occurrence, at_ms: int) -> Occurrence:
+    """Return a row after a resume. Its starting deadline restarts, but an open approval request keeps its own."""
+    by_ms = row.start_by_ms if row.question else at_ms + STARTING_DEADLINE_MAX_MS
+    return replace(row, parked=False, start_by_ms=by_ms)
+
+
+def _parked_or_released(row: Occurrence, sweep: Sweep) -> Occurrence:
+    """Return a row after the pauses and resumes that its sweep has recorded."""
+    if sweep.released_ms:
+        row = replace(_released(row, sweep.released_ms), despite_pause=False)
+    if sweep.group is Group.PARKED:
+        row = replace(row, parked=True, despite_pause=False)
+    return row
 
 
 def _stopped_by(switch: Switch) -> str:

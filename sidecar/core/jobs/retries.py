@@ -65,6 +65,7 @@ class Retries(Part):
 
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
         """Queue an ended occurrence again with all its attempts, after dropping any steps that the command names."""
+        self._occurrences.sweep_early((command.tenant, command.job, command.due_ms, command.sequence))
         by = self._context.by
         # Only an audited request has an author. Any other request is not restricted.
         role = Role.OPERATOR if by is None else by.role

@@ -33,6 +33,7 @@ class Rank(IntEnum):
     LIMIT_QUEUE = 10
     LIMIT_REQUEST_TIMEOUT = 11
     LONG_WAIT = 12
+    SWEEP = 13
 
 
 class _Kind(NamedTuple):

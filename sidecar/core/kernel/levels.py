@@ -116,6 +116,7 @@ class Feature(IntEnum):
     LATE_OUTCOMES = 5
     LEASE_SWITCHES = 5
     OWN_DEADLINES = 5
+    SWEEPS = 5
 
 
 T = TypeVar("T", bound=msgspec.Struct)

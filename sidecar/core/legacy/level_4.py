@@ -27,6 +27,7 @@ Features that level 4 lacks
     in the backup counts as lost with its agent.
   * RETRIED_SUCCESSES: every success drops its payload, checkpoint, step results and decisions, and cannot be retried.
   * REVIEW_ALERTS: a hold is notified as a failure, and any success of its job is a recovery.
+  * SWEEPS: a switch or a deletion changes all waiting occurrences in one apply, however many there are.
   * TRUSTED_PATTERNS: an approval target is trusted for one job at a time.
   * UNORDERED_PAYLOADS: a repeated trigger needs the same bytes. That stays so for these keys after the upgrade.
 """

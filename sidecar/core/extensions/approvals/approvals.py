@@ -68,10 +68,10 @@ class Approvals(Part):
     def find(self, approval: str) -> Occurrence | None:
         """Return the occurrence that waits for this approval, with that request as its ``question``, or None."""
         action = self._actions.by_approval.get(approval)
-        if action is not None:
-            return self._actions.view(action)
-        key = self._occurrences.by_approval.get(approval)
-        return None if key is None else self._occurrences.table[key]
+        key = self._occurrences.by_approval.get(approval) if action is None else action.occurrence
+        if key is None or self._occurrences.is_ending(self._occurrences.table[key]):
+            return None
+        return self._occurrences.table[key] if action is None else self._actions.view(action)
 
     def _find_open(self, command: DecideApproval | AddApprovalLink) -> Occurrence | Rejected:
         name = command.approval

@@ -74,7 +74,8 @@ class Claims:
             is_rejected = bool(action.actor)
             if is_rejected and action.job_scope:
                 continue  # This rejection has a record, which an operator can remove. That record is checked below.
-            if other.state in UNFINISHED or other.held:
+            is_unfinished = other.state in UNFINISHED and not self._occurrences.is_ending(other)
+            if is_unfinished or other.held:
                 return reject_as_claimed("rejection" if is_rejected else "approval", action.occurrence, key="")
 
         # No open occurrence claims the effect, but an earlier rejection may still stand.

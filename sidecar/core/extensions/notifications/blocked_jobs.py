@@ -37,6 +37,7 @@ from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause
 from sidecar.core.jobs.runs.assignment import needed_limits
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.specification import notify_of
+from sidecar.core.jobs.sweeps import IN_LINE, Group
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import RELEASES, Feature
@@ -146,15 +147,16 @@ class BlockedJobs(JobListener):
             return False
 
         index = self._occurrences.by_job[key]
+        unfinished = index.running + index.backlog.count(IN_LINE)
         if row.attempt:
             # A run has started, so the wait of the remaining occurrences counts from now.
-            check_ms = self._context.now_ms + LONG_WAIT_MS if index.unfinished else 0
+            check_ms = self._context.now_ms + LONG_WAIT_MS if unfinished else 0
             watch = replace(watch, check_ms=check_ms, dropped=False)
         elif reasons.parse(row.reason).why in OVERLAPPED:
             # Being dropped for a running occurrence is normal. Being dropped while none runs suggests a blocked job.
             if not index.running:
                 watch = replace(watch, dropped=True)
-        elif not index.unfinished:  # Nothing waits any more.
+        elif not unfinished:  # Nothing waits any more.
             watch = replace(watch, check_ms=0, dropped=False)
 
         # The job runs again, so a later block is reported anew.
@@ -180,13 +182,13 @@ class BlockedJobs(JobListener):
         """Check a job that may have waited for ``LONG_WAIT_MS``, report what blocks it, and schedule the next check."""
         watch = self.table[key]
         index = self._occurrences.by_job.get(key)
-        if index is None or not index.unfinished:
+        oldest_unfinished = None if index is None else index.backlog.oldest((Group.RUNNING, *IN_LINE))
+        if index is None or oldest_unfinished is None:
             self._put(replace(watch, check_ms=0, dropped=False))
             return
         self._put(replace(watch, check_ms=self._context.now_ms + LONG_WAIT_MS, dropped=False))
 
         # A job that runs, was already reported, or waits on purpose needs no notification.
-        oldest_unfinished = index.unfinished[0]
         row = self._occurrences.table[(*key, *oldest_unfinished)]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return

@@ -1,0 +1,150 @@
+"""Sweeps: how a switch or a deletion changes more waiting occurrences than one apply has time for.
+
+Rules
+  * Commands change at most ``ROWS_PER_SLICE`` rows in each slice of cluster time. For any job beyond that, the command
+    only records its decision in *sweeps*. A deadline then updates that many of their rows in each slice.
+  * The decision holds at once. No row in a sweep starts, and counts treat it as already changed. A row that is to end
+    overlaps with nothing, cannot be approved, and gets the time of the decision.
+  * A row is in at most one sweep. A later command changes that whole sweep, unless the sweep ends its rows.
+  * A row is updated early when its deadline passes, or when a command depends on its outcome.
+  * After a resume, a job starts no first attempt until all its rows are released, so that they keep their order.
+
+This file has the bookkeeping. occurrences.py changes the rows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Container, Iterable
+from enum import IntEnum
+
+import msgspec
+
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.kernel.commands import Stamp
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.snapshot import Table, Value
+
+# All nodes must agree on these two, so a change needs a feature level. Ending this many rows takes about 15 ms.
+ROWS_PER_SLICE = 250
+SLICE_MS = 25
+
+RowId = tuple[int, int]  # due_ms and sequence
+
+
+class Group(IntEnum):
+    """The kinds of unfinished rows. A switch or a deletion treats all rows of a kind alike."""
+
+    RUNNING = 0
+    RECURRING = 1  # pending, and not accepted work
+    QUEUED = 2  # pending accepted work
+    PARKED = 3
+    RETRYING = 4
+    ASKING = 5  # between two attempts, for the approval of actions
+
+
+FIRST_ATTEMPTS = (Group.RECURRING, Group.QUEUED, Group.PARKED)
+LATER_ATTEMPTS = (Group.RETRYING, Group.ASKING)
+WAITING_GROUPS = (*FIRST_ATTEMPTS, *LATER_ATTEMPTS)
+# The rows that wait for one of the job's slots, or keep one.
+IN_LINE = (*FIRST_ATTEMPTS, Group.RETRYING)
+
+
+class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The outcome that a sweep gives its rows. It has the job's history limits, because the job may be deleted."""
+
+    state: OccurrenceState
+    reason: str
+    stamp: Stamp
+    history_count: int
+    history_age_ms: int
+    # True while the job's totals include the rows. A new job of the same name has its own totals.
+    is_counted: bool = True
+
+
+class Sweep(msgspec.Struct, array_like=True, gc=False):
+    """Rows that are yet to end, or else to join ``group``. A sweep changes in place, so a snapshot needs a copy."""
+
+    tenant: str
+    job: str
+    group: Group
+    rows: list[RowId]  # sorted, and never empty
+    ending: Ending | None = None
+    released_ms: int = 0  # the cluster time of the last resume that covered the rows, or 0
+
+
+class Slice(msgspec.Struct, frozen=True, array_like=True):
+    ends_ms: int = 0
+    rows: int = 0  # how many rows commands have asked to change in it
+
+
+SWEEPS = Table(42, list[Sweep], since=Feature.SWEEPS)
+SLICE = Value(18, Slice, Slice(), since=Feature.SWEEPS)
+
+
+class Backlog:
+    """The unfinished rows of one job. Each is in a group or a sweep, and a whole group becomes a sweep in one step."""
+
+    __slots__ = ("groups", "sweeps")
+
+    def __init__(self, sweeps: list[Sweep]) -> None:
+        self.groups: dict[Group, list[RowId]] = {}  # sorted, and never empty
+        self.sweeps = sweeps
+
+    def add(self, row: Occurrence) -> None:
+        if self.sweep_of(row) is None:
+            insort(self.groups.setdefault(_group_of(row), []), (row.due_ms, row.sequence))
+
+    def remove(self, row: Occurrence) -> None:
+        """Take the row out of its group. A row in a sweep stays there."""
+        if self.sweep_of(row) is not None:
+            return
+        group = _group_of(row)
+        rows = self.groups[group]
+        del rows[bisect_left(rows, (row.due_ms, row.sequence))]
+        if not rows:
+            del self.groups[group]
+
+    def sweep_of(self, row: Occurrence) -> Sweep | None:
+        for sweep in self.sweeps:
+            row_id = (row.due_ms, row.sequence)
+            at = bisect_left(sweep.rows, row_id)
+            if at < len(sweep.rows) and sweep.rows[at] == row_id:
+                return sweep
+        return None
+
+    def leave(self, sweep: Sweep, row: Occurrence) -> None:
+        """Move a stored row from its sweep back to its group."""
+        del sweep.rows[bisect_left(sweep.rows, (row.due_ms, row.sequence))]
+        if not sweep.rows:
+            self.sweeps.remove(sweep)
+        self.add(row)
+
+    def remaining(self) -> Iterable[tuple[Group, list[RowId]]]:
+        """Return the rows that no sweep is to end, as sorted lists, each with the group that it will be in."""
+        if not self.sweeps:
+            return self.groups.items()
+        found = list(self.groups.items())
+        for sweep in self.sweeps:
+            if sweep.ending is None:
+                found.append((sweep.group, sweep.rows))
+        return found
+
+    def count(self, groups: Container[Group]) -> int:
+        return sum(len(rows) for group, rows in self.remaining() if group in groups)
+
+    def oldest(self, groups: Container[Group]) -> RowId | None:
+        return min((rows[0] for group, rows in self.remaining() if group in groups), default=None)
+
+    def is_releasing(self) -> bool:
+        return any(sweep.ending is None and sweep.group is Group.QUEUED for sweep in self.sweeps)
+
+
+def _group_of(row: Occurrence) -> Group:
+    if row.state is OccurrenceState.RUNNING:
+        return Group.RUNNING
+    if row.state is OccurrenceState.RETRYING:
+        return Group.ASKING if row.awaits_actions else Group.RETRYING
+    if row.parked:
+        return Group.PARKED
+    return Group.QUEUED if row.exists_once else Group.RECURRING
