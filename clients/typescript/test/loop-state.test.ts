@@ -210,3 +210,46 @@ test("a result with changes keeps the format of release 0.4.0", () => {
     assert.equal(JSON.parse(String(stored).replace("tenure-value:1:", "")).length, 2);
   }
 });
+
+describe("a sub-agent that shares its context", () => {
+  test("continues after a parallel tool's change", async () => {
+    let payments = 0;
+    const handler = (run: Run) => {
+      const events = new EventEmitter();
+      const paid = once(events, "paid");
+      const added = once(events, "added");
+      const pay = () => {
+        events.emit("paid");
+        return ++payments;
+      };
+      const addAfterPayment = using(async (cart: Cart) => {
+        await paid;
+        cart.add("tea");
+        events.emit("added");
+      });
+      const delegate = using(async (cart: Cart) => {
+        await runScript(cart, [pay]);
+        if (run.attempt > 1) return;
+        await added;
+        throw new NotNow();
+      });
+      return runScript(new Cart(), [addAfterPayment, step("delegate", delegate)]);
+    };
+    const { state, attempts } = await runHandler(handler, { attempts: 2 });
+    assert.deepEqual([state, attempts, payments], ["succeeded", 2, 1]);
+  });
+
+  test("is identified by what its caller assigns", async () => {
+    const served: unknown[] = [];
+    const handler = (run: Run) => {
+      const delegate = using(async (cart: Cart) => {
+        cart.note = run.attempt === 1 ? "ann" : "bob";
+        await runScript(cart, [step("read", () => served.push(cart.note))]);
+        if (run.attempt === 1) throw new NotNow();
+      });
+      return runScript(new Cart(), [step("delegate", delegate)]);
+    };
+    await runHandler(handler, { attempts: 2 });
+    assert.deepEqual(served, ["ann", "bob"]);
+  });
+});

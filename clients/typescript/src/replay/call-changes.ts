@@ -16,7 +16,7 @@ import { warnOnce } from "../base/log.js";
 import { Differences, pathTo } from "./changes/differences.js";
 import type { Changes, Patch } from "./changes/patches.js";
 import type { ChangingCall, LoopState } from "./changes/restorer.js";
-import { observe } from "./changes/slices.js";
+import { inSlice, observe } from "./changes/slices.js";
 import { routeTo, Snapshot } from "./changes/snapshots.js";
 import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
@@ -75,6 +75,28 @@ export class Recording implements ChangingCall {
   endSlice(): void {
     this.state.restorer.slice++;
     this.#forEachRunning((call) => call.#addPatch(this));
+  }
+
+  /** Returns the fields of a context that this call and those around it have changed, or undefined if that is unknown. */
+  listChangedFields(root: object): Set<string> | undefined {
+    inSlice(undefined, () => {}); // This ends the present slice, so that its changes are in the patches.
+    const isFullyRecorded = this.lineage.every((call) => call.#hasAllChanges);
+    if (!isFullyRecorded || Array.isArray(root)) return undefined;
+    return new Set(this.lineage.flatMap((call) => call.#listPatchedFields(root)));
+  }
+
+  get #hasAllChanges(): boolean {
+    return this.#isRunning && !this.whyLost && !this.#hasChangedShared && !this.#snapshot?.isPartial;
+  }
+
+  #listPatchedFields(root: object): string[] {
+    const targets = this.#patches.flatMap((patch) => patch.targets);
+    return targets.flatMap(({ path, edits }) => {
+      const [rootIndex, field] = path;
+      if (this.loop.roots[Number(rootIndex)] !== root) return [];
+      const editsRootItself = field === undefined;
+      return editsRootItself ? edits.map((edit) => String(edit.key)) : [String(field)];
+    });
   }
 
   /** Returns the result to store. Without changes, that is `result` itself. */

@@ -13,17 +13,12 @@ import { callId, runKey } from "../base/codec/keys.js";
 import { readChanges } from "../base/codec/results.js";
 import { quoted } from "../base/descriptions.js";
 import { ApprovalRejected, RecordInProgress, RecordUnknown, TenureError } from "../base/errors.js";
-import {
-  BeginOutcome,
-  type BeginRecordResponse,
-  OwnerLossPolicy,
-  RecordState,
-} from "../base/generated/tenure/v1/dedup_pb.js";
+import { BeginOutcome, OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import { effectsNotEnabled, supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
-import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/records.js";
+import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
 import { throwAsRunEnded } from "./context.js";
@@ -175,7 +170,9 @@ class Effect<T> {
     replay.journal.noteEffect(callId(key));
     // The journal is saved first, so that a replay after a crash takes the branch that has led to this effect.
     if (!hold && !isStored) await replay.save();
-    const begun = await (isStored ? replay.order.pauseDuring(this.#begin()) : this.#begin({ standsFor }));
+    const begun = await (isStored
+      ? replay.order.pauseDuring(this.#readCompleted(earlier))
+      : this.#begin({ standsFor }));
     if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
 
@@ -205,7 +202,7 @@ class Effect<T> {
    * Returns another occurrence's outcome of an effect with job scope, if there is one. Checking that early avoids an
    * approval request or a hold for work that is already done.
    */
-  async #findInJob(): Promise<BeginRecordResponse | undefined> {
+  async #findInJob(): Promise<Begun | undefined> {
     const { context, path } = this.state;
     const mayNeedAPerson = this.rules.approval || context.message.hasEffects;
     const shouldPeek = this.#effect.hasJobScope && mayNeedAPerson && (await path.isNotDone(this.key));
@@ -241,8 +238,20 @@ class Effect<T> {
     return this.state.approvals.wait(this.#effect);
   }
 
+  /** Returns the outcome of an effect that an earlier attempt has completed, without a commit if possible. */
+  async #readCompleted(record: Record): Promise<Begun> {
+    const { context, path } = this.state;
+    // If a deploy has given the effect job scope, beginning the record stores that.
+    const gainsJobScope = this.#effect.hasJobScope && !record.placement?.jobScope;
+    if (gainsJobScope || !path.effectScan.covers(this.key)) return this.#begin();
+    context.throwIfEnded();
+    const { result } = await path.effectScan.get(this.key);
+    if (!result) return this.#begin();
+    return { outcome: BeginOutcome.COMPLETED, record: { ...record, result } };
+  }
+
   /** Begins the record. If another attempt still runs the effect, waits for its outcome. */
-  async #begin({ standsFor = "", peek = false } = {}): Promise<BeginRecordResponse> {
+  async #begin({ standsFor = "", peek = false } = {}): Promise<Begun> {
     const { key } = this;
     const { context, facts } = this.state;
     const { session, message } = context;
@@ -376,7 +385,7 @@ class Effect<T> {
   }
 
   /** Returns the record's stored result, or throws its failure or its doubt. */
-  async #replay(begun: BeginRecordResponse): Promise<T> {
+  async #replay(begun: Begun): Promise<T> {
     const { state, call, key } = this;
     const { callLog } = state.context;
     state.facts.noteReplay(key);
@@ -404,7 +413,7 @@ class Effect<T> {
   }
 
   /** Reports a replay that shares its record with another call, of another occurrence or of this attempt. */
-  #compareWithFirstCall(begun: BeginRecordResponse): void {
+  #compareWithFirstCall(begun: Begun): void {
     const { state, call, key, rules } = this;
     const recorded = rules.hasJobScope && begun.record?.placement?.arguments;
     if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);

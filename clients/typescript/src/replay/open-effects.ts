@@ -10,6 +10,7 @@ interface OpenEffect {
 
 export class OpenEffects {
   readonly #open = new Set<OpenEffect>();
+  #protectedCount = 0;
 
   constructor(private readonly onEnd: () => void) {}
 
@@ -18,7 +19,7 @@ export class OpenEffects {
   }
 
   get hasProtected(): boolean {
-    return [...this.#open].some((each) => each.isProtected);
+    return this.#protectedCount > 0;
   }
 
   /**
@@ -36,10 +37,12 @@ export class OpenEffects {
 
   async during<T>(effect: OpenEffect, work: () => Promise<T>): Promise<T> {
     this.#open.add(effect);
+    if (effect.isProtected) this.#protectedCount++;
     try {
       return await work();
     } finally {
       this.#open.delete(effect);
+      if (effect.isProtected) this.#protectedCount--;
       this.onEnd();
     }
   }

@@ -112,12 +112,24 @@ export class Order {
   /** Resolves when the turn of this position has come. */
   waitForTurn(position: Position, wants?: Entry): Promise<void> {
     return new Promise((release) => {
-      const before = this.#queue.findLastIndex((each) => compare(each.position, position) <= 0);
-      this.#queue.splice(before + 1, 0, { position, release, wants });
+      this.#queue.splice(this.#countAhead(position), 0, { position, release, wants });
       this.path.hasQueuedOutcomes = true;
       this.#wake();
       if (!this.#isServing) void this.#serve();
     });
+  }
+
+  /** Returns how many waiters have an earlier or equal position, by a binary search. */
+  #countAhead(position: Position): number {
+    let low = 0;
+    let high = this.#queue.length;
+    while (low < high) {
+      const middle = Math.floor((low + high) / 2);
+      const waiter = this.#queue[middle] as Waiter;
+      if (compare(waiter.position, position) <= 0) low = middle + 1;
+      else high = middle;
+    }
+    return low;
   }
 
   /** Releases the waiters, one in each turn of the event loop, until the queue is empty. */

@@ -16,6 +16,7 @@ import type { RunContext } from "./context.js";
 import { persistInRun } from "./context.js";
 import { decideEffect, decideLostTurn } from "./decisions.js";
 import { type EffectCall, Facts, mayHaveHappened, type Named } from "./facts.js";
+import { EffectScan } from "./read-ahead.js";
 
 /** JavaScript does not show whether other tasks can still make progress, so a new effect waits this long for them. */
 const QUIET_MS = 15_000;
@@ -61,6 +62,7 @@ interface Wait {
 
 export class Path {
   readonly facts: Facts;
+  readonly effectScan: EffectScan;
   /** True once a step could not be stored. Later attempts must then reach the effects that follow. */
   stepNotStored = false;
   /** The ids of the effects whose keys have excused other arguments. */
@@ -74,6 +76,7 @@ export class Path {
 
   constructor(private readonly context: RunContext) {
     this.facts = new Facts(context.message, callId, isDefined);
+    this.effectScan = new EffectScan(context);
   }
 
   /** Encloses all the work of one call, including its replay. */
@@ -194,7 +197,10 @@ export class Path {
   }
 
   #loadEffects(): Promise<void> {
-    this.#listing ??= listEffects(this.context).then((records) => this.facts.loadEffects(records));
+    this.#listing ??= listEffects(this.context).then((records) => {
+      this.facts.loadEffects(records);
+      this.effectScan.expect(records);
+    });
     return this.#listing;
   }
 }

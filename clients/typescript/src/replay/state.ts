@@ -21,8 +21,10 @@ import type { RunContext } from "./context.js";
 import { decideAfterStop } from "./decisions.js";
 import type { Facts } from "./facts.js";
 import { HandOver } from "./hand-overs.js";
+import type { TakenNumbers } from "./journal/taken-numbers.js";
 import { Notices } from "./notices.js";
 import { Path } from "./path.js";
+import { StepScan } from "./read-ahead.js";
 import { Replay } from "./replay.js";
 import type { Calls } from "./unawaited.js";
 
@@ -38,7 +40,7 @@ export interface Scope {
   /** The ids of the enclosing calls, outermost first. */
   readonly inside: readonly string[];
   /** For each kind of identical steps, the numbers of those that are running or have returned. */
-  readonly taken: Map<string, Set<number>>;
+  readonly taken: Map<string, TakenNumbers>;
 }
 
 /** The error of a call, and the ids of the calls that enclose it. */
@@ -65,6 +67,7 @@ export class RunState {
   readonly approvals: Approvals;
   readonly handOver: HandOver = new HandOver(this);
   readonly replay: Replay;
+  readonly stepScan: StepScan;
   readonly notices: Notices;
   readonly restorer: Restorer;
   /** The ids of the tool calls whose errors the model was told. It may try their work again. */
@@ -94,6 +97,7 @@ export class RunState {
     this.facts = this.path.facts;
     this.approvals = new Approvals(context, this.path);
     this.replay = new Replay(context, this.path);
+    this.stepScan = new StepScan(context);
     this.notices = new Notices(context);
     this.restorer = new Restorer(Number(context.message.token));
   }

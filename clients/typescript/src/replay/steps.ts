@@ -9,7 +9,7 @@ import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
-import { CallKind, CallNotice, CallState, type GetStepResponse } from "../base/generated/tenure/v1/job_pb.js";
+import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
@@ -19,7 +19,9 @@ import type { RunContext } from "./context.js";
 import { persistInRun } from "./context.js";
 import { decideStep } from "./decisions.js";
 import { show } from "./facts.js";
+import { TakenNumbers } from "./journal/taken-numbers.js";
 import { loadFromRecord, saveAsRecord } from "./older-steps.js";
+import type { Stored } from "./read-ahead.js";
 import type { RunState } from "./state.js";
 import { Turn } from "./turns.js";
 
@@ -35,7 +37,7 @@ export async function performNumberedStep<T>(
     runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number));
   // The key of the first call stands for all identical calls.
   const firstKey = keyOf(0);
-  const numbers = taken.get(firstKey) ?? new Set();
+  const numbers = taken.get(firstKey) ?? new TakenNumbers();
   taken.set(firstKey, numbers);
   const turn = new Turn(state, call, firstKey);
   await turn.enter({ taken: numbers, isBare });
@@ -87,7 +89,7 @@ class Step<T> {
   async replayOrPerform(check: Check | undefined): Promise<T> {
     const { state, call, key, turn } = this;
     check?.(state.storedSteps.get(key));
-    const { result, savedMs = 0n, position = 0n } = await loadStep(state, key);
+    const { result, savedMs = 0n, position = 0n } = await this.#load();
     const decoded = result && this.#decode(result);
     const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
@@ -99,6 +101,13 @@ class Step<T> {
     if (decision.isLoss) state.facts.noteStepLost(savedMs);
     await call.onMissing?.(savedMs);
     return await this.#perform({ isNew: !decision.isLoss });
+  }
+
+  #load(): Promise<Stored> {
+    const { state, call, key } = this;
+    // The step around a tool is stored only after an error. Asking for it would cost each replayed tool a round trip.
+    const isAbsent = call.isWrapper && state.stepScan.isAbsent(key) && !state.storedSteps.has(key);
+    return isAbsent ? Promise.resolve({}) : loadStep(state, key);
   }
 
   #decode(result: Uint8Array): { value: T } | undefined {
@@ -198,17 +207,17 @@ class Step<T> {
   }
 }
 
-/** Reads a step from the cluster. Skips the request if neither an earlier attempt nor this one can have stored it. */
-export async function loadStep(
-  { context, storedSteps, replay }: RunState,
-  key: string,
-): Promise<Partial<GetStepResponse>> {
+/** Reads a step, unless no attempt can have stored it. Pass `peek` if the step's own call will read it again. */
+export async function loadStep(state: RunState, key: string, { peek = false } = {}): Promise<Stored> {
+  const { context, storedSteps, stepScan, replay } = state;
   const { message } = context;
+  if (stepScan.isOn) return replay.order.pauseDuring(stepScan.get(key, { peek }));
   const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || storedSteps.has(key);
-  return mayBeStored ? replay.order.pauseDuring(persistInRun(context, () => load(context, key))) : {};
+  if (!mayBeStored) return {};
+  return replay.order.pauseDuring(persistInRun(context, () => load(context, key)));
 }
 
-function load(context: RunContext, key: string): Promise<Partial<GetStepResponse>> {
+function load(context: RunContext, key: string): Promise<Stored> {
   const { session, message } = context;
   return supports(message, "steps")
     ? session.call("getStep", { runId: message.runId, key })

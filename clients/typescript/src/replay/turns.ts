@@ -16,6 +16,7 @@ import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
 import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./journal/entries.js";
 import type { Journal } from "./journal/journal.js";
+import type { TakenNumbers } from "./journal/taken-numbers.js";
 import { Trail } from "./journal/trails.js";
 import { type Position, positionOf, Rank } from "./order.js";
 import { holdError } from "./path.js";
@@ -69,7 +70,7 @@ export class Turn implements OpenCall {
   }
 
   /** Finds the call's entry, or adds one. A numbered step passes `numbering`. */
-  async enter(numbering?: { taken: Set<number>; isBare: boolean }): Promise<void> {
+  async enter(numbering?: { taken: TakenNumbers; isBare: boolean }): Promise<void> {
     const journal = this.#journal;
     await this.#replay.load().catch((error) => {
       this.state.reject(this.#key, error);
@@ -180,12 +181,12 @@ export class Turn implements OpenCall {
   }
 
   /** Numbers the call among the identical calls of its step. */
-  #takeNumber(taken: Set<number>): void {
+  #takeNumber(taken: TakenNumbers): void {
     const { entry } = this;
     const isFree = (number: number) => !taken.has(number) && !this.#journal.isReserved(this.#group, number);
     const keepsRecordedNumber = this.#hasRecordedNumber && !taken.has(entry.number);
     if (!keepsRecordedNumber) {
-      entry.number = 0;
+      entry.number = taken.lowestFree;
       while (!isFree(entry.number)) entry.number++;
     }
     taken.add(entry.number);

@@ -65,6 +65,8 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
   const requests = attempt.interrupted ? [] : chooseRequests(state);
   const closing = outcome ? closeJournal(state, failure, attempt.providers) : undefined;
   attempt.end(); // A task that the handler has left behind must not start a call during that save.
+  state.stepScan.close();
+  state.path.effectScan.close();
   const isUncounted = await closing;
   if (failure) attempt.callLog.blame(failure.error, attempt.isSuspended);
 

@@ -17,6 +17,7 @@ const LEVELS = {
   handOvers: 5,
   lateOutcomes: 5,
   outages: 5,
+  readAhead: 5,
 };
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));

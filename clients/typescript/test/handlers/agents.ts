@@ -1,8 +1,8 @@
 /** Runs the agents of a tree as a framework and its adapter would, on the real `Loop`. See chaos/handlers/agents.py. */
 
 import assert from "node:assert/strict";
-import { plainValues } from "../../src/extensions/loops/identity.js";
 import { Loop } from "../../src/extensions/loops/loop.js";
+import { identifyData } from "../../src/extensions/loops/shared-data.js";
 import { isTold } from "../../src/extensions/loops/tools.js";
 import { currentRun } from "../../src/replay/current.js";
 import { type Process, readAnswer } from "./services.js";
@@ -71,9 +71,12 @@ export class AgentRun {
   }
 
   #startLoop(value: string): Loop {
+    const run = currentRun.getStore() ?? assert.fail();
     const hasKey = this.node.named_by === "key";
-    const subject = hasKey ? [this.#site, value] : [value, this.#nameIn("message"), plainValues(this.#state)];
-    return new Loop(currentRun.getStore() ?? assert.fail(), `agent${this.node.label}`, subject, hasKey);
+    const subject = hasKey
+      ? [this.#site, value]
+      : [value, this.#nameIn("message"), identifyData(run.state.scope, this.#state)];
+    return new Loop(run, `agent${this.node.label}`, subject, hasKey);
   }
 
   #read(): string {

@@ -9,6 +9,8 @@ const URL_PASSWORD = /(:\/\/[^\s/:@]*:)[^\s/]+@/g;
 const PARAMETER = /(?<=^|[?&;\s])([\w.-]{1,40})=[^\s&;#"']+/g;
 const JSON_FIELD = /"([\w.-]{1,40})"(\s*:\s*)"[^"\\]*(?:\\.[^"\\]*)*"/g;
 const SCHEME = /\b(Bearer|(?<=[Aa]uthorization: )\w+) [\w.~+/=-]{8,}/g;
+/** Each match of the four patterns above needs one of these texts. */
+const SECRET_MARKERS = ["://", "=", '"', "Bearer ", "uthorization: "];
 const COMMENT_OR_STRING = /\/\*.*?\*\/|\/\/[^\n]*|(["'`])(?:\\.|(?!\1)[^\\])*\1/gs;
 const BARE_ARROW_PARAMETER = /^(?:async\s+)?([\w$]+)\s*=>/;
 
@@ -19,6 +21,8 @@ export const isCredentialName = (name: string): boolean => CREDENTIAL.test(name)
 
 /** Masks the credentials in URLs, connection strings, headers and JSON. */
 export function maskText(text: string): string {
+  // Each call masks its arguments, and this check is much faster than the patterns.
+  if (!SECRET_MARKERS.some((marker) => text.includes(marker))) return text;
   const maskParameter = (all: string, name: string, at: number, whole: string): string => {
     const isInUrl = /[?&]/.test(whole.charAt(at - 1));
     const isUrlKey = isInUrl && /^(key|sig)$|signature$/i.test(name);

@@ -6,15 +6,18 @@
 import { isPlainObject } from "../../base/codec/json.js";
 import { isRun } from "./marks.js";
 
-const DEPTH_MAX = 4;
+export const DEPTH_MAX = 4;
 /** The properties that count in a nested instance, which may as well be a customer as a connection. */
 const NAMES = /^(_?id|uuid|name|email)$|(Id|_id)$/;
 
 /** As milliseconds since 1970, these are the years 2017 to 2096. */
 const mayBeTimestamp = (number: number): boolean => number > 1.5e12 && number < 4e12;
 
+/** Returns the values that count for an object, given those that it has at present. */
+type Adjust = (data: object, depth: number, present: object | undefined) => unknown;
+
 /** Returns the names, numbers and IDs in `data`. Omits clocks, and the changing state of clients and fakes. */
-export function plainValues(data: unknown, depth = DEPTH_MAX): unknown {
+export function plainValues(data: unknown, depth = DEPTH_MAX, adjust?: Adjust): unknown {
   if (typeof data === "number") return Number.isInteger(data) && !mayBeTimestamp(data) ? data : undefined;
   if (typeof data === "string" || typeof data === "bigint" || typeof data === "boolean") return data;
   if (!depth || typeof data !== "object" || data === null || ArrayBuffer.isView(data)) return undefined;
@@ -30,7 +33,8 @@ export function plainValues(data: unknown, depth = DEPTH_MAX): unknown {
   };
   const found = Object.entries(data)
     .filter(([name, each]) => counts(name, each))
-    .map(([name, each]) => [name, plainValues(each, depth - 1)])
+    .map(([name, each]) => [name, plainValues(each, depth - 1, adjust)])
     .filter(([, each]) => each !== undefined);
-  return found.length ? Object.fromEntries(found) : undefined;
+  const present = found.length ? Object.fromEntries(found) : undefined;
+  return adjust ? adjust(data, depth, present) : present;
 }

@@ -13,6 +13,7 @@ import { describeCall, quoted } from "../../base/descriptions.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
 import { settleChanges } from "../../replay/call-changes.js";
 import type { Call } from "../../replay/calls.js";
+import type { FirstValues } from "../../replay/changes/restorer.js";
 import { type CurrentRun, currentRun } from "../../replay/current.js";
 import { performEffect } from "../../replay/effects.js";
 import type { Entry } from "../../replay/journal/entries.js";
@@ -21,6 +22,7 @@ import { performStep } from "../../replay/steps.js";
 import { isRun, toolContexts } from "./marks.js";
 import { Numbering, type Place } from "./numbering.js";
 import { NO_PROMPT, type Prompt } from "./prompts.js";
+import { noteFirstValues } from "./shared-data.js";
 import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
 
 /** The loops directly inside each call, by their identities. */
@@ -32,6 +34,7 @@ type RecordedTurn<T> = [branch: string, response: T];
 
 export class Loop {
   readonly #scope: Scope;
+  readonly #firstValues: FirstValues;
   readonly #numbering: Numbering;
   #takingPlace: Promise<Place> | undefined;
   #place: Place | undefined;
@@ -52,6 +55,7 @@ export class Loop {
     private readonly hasKey: boolean,
   ) {
     this.#scope = run.state.scope;
+    this.#firstValues = this.#scope.loop?.firstValues ?? new WeakMap();
     run.state.handOver.isExpected = true;
 
     // The loops of one identity inside one call share a `Numbering`, which gives each its place.
@@ -162,7 +166,8 @@ export class Loop {
       // The objects whose changes are recorded: this tool's context, and those of the tools around its loop.
       const roots = [...(this.#scope.loop?.roots ?? [])];
       if (typeof call.state === "object" && call.state && !isRun(call.state)) roots.push(call.state);
-      const scope = { ...state.scope, loop: roots.length ? { key, roots } : undefined };
+      for (const root of roots) noteFirstValues(this.#firstValues, root);
+      const scope = { ...state.scope, loop: roots.length ? { key, roots, firstValues: this.#firstValues } : undefined };
 
       const which = digest([key, this.#turnNumber, call.index, call.name, call.input]);
       this.#openTools++;

@@ -11,8 +11,8 @@ import { checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { digest } from "../../base/codec/keys.js";
 import { quoted } from "../../base/descriptions.js";
 import { get } from "../../base/properties.js";
-import { plainValues } from "../../extensions/loops/identity.js";
 import { Loop } from "../../extensions/loops/loop.js";
+import { identifyData } from "../../extensions/loops/shared-data.js";
 import { share } from "../../replay/changes/sharing.js";
 import { type CurrentRun, currentRun } from "../../replay/current.js";
 import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
@@ -155,7 +155,8 @@ function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Set
     if (own == null) throw invalid("key", `the key of agent ${quoted(agent)} has no value in this call`);
     return new Loop(run, agent, ["key", own], hasKey);
   }
-  const data = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")].map((each) => plainValues(each));
+  const contexts = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")];
+  const data = contexts.map((each) => identifyData(run.state.scope, each));
   return new Loop(run, agent, [digestMessages(settings), data], hasKey);
 }
 

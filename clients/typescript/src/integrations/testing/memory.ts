@@ -103,7 +103,9 @@ export class MemoryCluster {
     const record = (key: string) => store.of(run.idempotencyKey).effects.get(key) as RecordMessage;
     switch (body.case) {
       case "getStep":
-        return store.getStep(run, body.value.key);
+        return store.getStep(run, body.value);
+      case "getRecord":
+        return store.getRecord(run, body.value);
       case "saveStep": {
         const isStep = !body.value.journalPage;
         if (isStep && this.#reaches("crashInStep")) return CRASH;

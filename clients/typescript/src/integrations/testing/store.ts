@@ -6,13 +6,15 @@ import {
   BeginOutcome,
   type BeginRecordRequest,
   type FailRecordRequest,
+  type GetRecordRequest,
   OwnerLossPolicy,
   PlacementSchema,
   type Record as RecordMessage,
   RecordSchema,
   RecordState,
 } from "../../base/generated/tenure/v1/dedup_pb.js";
-import type { Run as RunMessage, SaveStepRequest } from "../../base/generated/tenure/v1/job_pb.js";
+import type { GetStepRequest, Run as RunMessage, SaveStepRequest } from "../../base/generated/tenure/v1/job_pb.js";
+import { PAGE_ITEMS_MAX } from "../../replay/read-ahead.js";
 
 type Step = { result?: Uint8Array; savedMs: bigint; position: bigint };
 type Begun = { outcome?: BeginOutcome; record: RecordMessage };
@@ -21,10 +23,12 @@ type Begun = { outcome?: BeginOutcome; record: RecordMessage };
 interface Progress {
   readonly effects: Map<string, RecordMessage>;
   readonly steps: Map<string, Step>;
-  readonly pages: Map<string, Uint8Array>;
+  readonly pages: Map<string, { result: Uint8Array }>;
   /** The time of the first page, on which all later effects depend. */
   journalSince?: bigint;
 }
+
+const FULL_RESPONSE_BYTES = 256 * 1024;
 
 const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {
   [RecordState.IN_PROGRESS]: BeginOutcome.IN_PROGRESS,
@@ -142,18 +146,31 @@ export class Store {
     }
   }
 
-  getStep(run: RunMessage, key: string): Partial<Step> {
+  /** Returns a step or a page of the journal. With `pageStart`, it adds others of its kind from that index. */
+  getStep(run: RunMessage, { key, pageStart }: GetStepRequest): object {
     const { steps, pages } = this.of(run.idempotencyKey);
-    return steps.get(key) ?? { result: pages.get(key) };
+    const list = pages.has(key) ? pages : steps;
+    const answer = list.get(key) ?? {};
+    if (pageStart === undefined) return answer;
+    const pageKeys = [...list.keys()].slice(pageStart, pageStart + PAGE_ITEMS_MAX);
+    return { ...answer, page: fillPage(list, pageKeys, key), stepCount: list.size };
+  }
+
+  getRecord(run: RunMessage, { key, pageKeys }: GetRecordRequest): object {
+    const { effects } = this.of(run.idempotencyKey);
+    const record = effects.get(key);
+    if (!record) throw new NotFound("there is no record of this key", { reason: "RECORD_NOT_FOUND" });
+    return { record, page: fillPage(effects, pageKeys, key) };
   }
 
   /** Saves a step or a page of the journal. The first stored result of a step is kept. */
   saveStep(run: RunMessage, { key, result, notStored, journalPage }: SaveStepRequest): void {
     const { steps, pages } = this.of(run.idempotencyKey);
     if (journalPage) {
-      const startsNewJournal = journalPage === 1 && Buffer.compare(pages.get(key) ?? new Uint8Array(), result) !== 0;
+      const startsNewJournal =
+        journalPage === 1 && Buffer.compare(pages.get(key)?.result ?? new Uint8Array(), result) !== 0;
       if (startsNewJournal) pages.clear();
-      pages.set(key, result);
+      pages.set(key, { result });
       this.of(run.idempotencyKey).journalSince ??= ++this.#revision;
       return;
     }
@@ -188,6 +205,19 @@ export class Store {
     if (hasChanged || !run.checkpointRevision) run.checkpointRevision = ++this.#revision;
     run.checkpoint = state;
   }
+}
+
+/** Returns the items of the first `pageKeys`, until the response is full. The requested item has only its key there. */
+function fillPage(items: Map<string, { result?: Uint8Array }>, pageKeys: string[], requestedKey: string): object[] {
+  const page: object[] = [];
+  let bytes = items.get(requestedKey)?.result?.length ?? 0;
+  for (const key of pageKeys) {
+    if (bytes >= FULL_RESPONSE_BYTES) break;
+    const item = key === requestedKey ? undefined : items.get(key);
+    page.push({ ...item, key });
+    bytes += item?.result?.length ?? 0;
+  }
+  return page;
 }
 
 /** Returns the record of another occurrence that answers for an effect, if any. Throws if that record is in doubt. */

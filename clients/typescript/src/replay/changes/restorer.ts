@@ -23,7 +23,11 @@ import { inSlice } from "./slices.js";
 export interface LoopState {
   readonly key: string;
   readonly roots: readonly object[];
+  readonly firstValues: FirstValues;
 }
+
+/** The plain values that each context had before its first tool, by depth (extensions/loops/shared-data.ts). */
+export type FirstValues = WeakMap<object, Map<number, unknown>>;
 
 /** A call whose changes are recorded or restored. call-changes.ts implements it. */
 export interface ChangingCall extends Owner {

@@ -2,8 +2,10 @@
 
 import { deflateSync, inflateSync } from "node:zlib";
 import { VALUE_BYTES_MAX } from "../../base/codec/values.js";
+import type { GetStepResponse } from "../../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../context.js";
 import { persistInRun } from "../context.js";
+import { readPage } from "../read-ahead.js";
 import { type Entry, newEntry, type Page } from "./entries.js";
 
 const DEFAULTS = newEntry("", "");
@@ -18,15 +20,24 @@ export class JournalPages {
   constructor(private readonly context: RunContext) {}
 
   async load(): Promise<Page[]> {
-    const { session, message } = this.context;
     const pages: Page[] = [];
     for (;;) {
-      const request = { runId: message.runId, key: this.#key(pages.length + 1) };
-      const { result } = await persistInRun(this.context, () => session.call("getStep", request));
+      const { result, page: following } = await this.#read(pages.length + 1);
       if (!result) return pages; // Pages are numbered from 1, without gaps.
       pages.push(decode(result));
+      for (const each of following) {
+        if (each.result && each.key === this.#key(pages.length + 1)) pages.push(decode(each.result));
+      }
       this.count = pages.length;
     }
+  }
+
+  /** Reads a page, and the following ones. The first is read alone, because most occurrences have none. */
+  #read(number: number): Promise<GetStepResponse> {
+    const { session, message } = this.context;
+    const request = { runId: message.runId, key: this.#key(number) };
+    if (number === 1) return persistInRun(this.context, () => session.call("getStep", request));
+    return readPage(this.context, () => session.call("getStep", { ...request, pageStart: number }));
   }
 
   /** Queues a page for `send`. */

@@ -34,7 +34,7 @@ export class Journal {
   needsSaving = false;
   /** Counts the starts and ends of this attempt's calls. */
   events = 0;
-  /** The unclaimed entries: by group, by group and predecessor, by group and number, and by each enclosing call. */
+  /** The unclaimed entries, under each name that `indexesOf` gives them. */
   readonly #unclaimed = new Map<string, Set<Entry>>();
   /** The groups of steps whose arguments do not say which item they are for. */
   readonly #sharedByItems = new Set<string>();
@@ -142,15 +142,17 @@ export class Journal {
 
   /** Returns the first unclaimed entry that was called at this place. */
   find(group: string, trail: Trail): Entry | undefined {
-    const entries = this.#listUnclaimed(byPlace(group, trail.predecessorLabel));
+    const ofTask = this.#listUnclaimed(byPlaceInTask(group, trail.predecessorLabel, trail.prerequisiteLabel));
     // Prefer the same line of code: a skipped try of a retry loop has the same predecessor as the call after the loop.
-    for (const entry of entries) if (entry.task === trail.prerequisiteLabel && entry.site === trail.site) return entry;
-    for (const entry of entries)
-      if (entry.task === trail.prerequisiteLabel && this.#mayClaim(entry, trail)) return entry;
+    for (const entry of ofTask) if (entry.site === trail.site) return entry;
+    for (const entry of ofTask) if (this.#mayClaim(entry, trail)) return entry;
     // Last, accept the entry of another task, because the work list may have shrunk. That goes by the order of the
     // calls, which is reliable only if no plain `await` has delayed them.
     if (trail.isLate) return undefined;
-    return [...entries].find((each) => !each.late_ms && this.#mayClaim(each, trail));
+    for (const entry of this.#listUnclaimed(byPlace(group, trail.predecessorLabel))) {
+      if (!entry.late_ms && this.#mayClaim(entry, trail)) return entry;
+    }
+    return undefined;
   }
 
   /** Returns an entry that followed an earlier call of this task, as when a deploy has inserted a call in between. */
@@ -413,6 +415,7 @@ export class Journal {
 }
 
 const byPlace = (group: string, after: string) => `${group}@${after}`;
+const byPlaceInTask = (group: string, after: string, task: string) => `${group}@${after}/${task}`;
 const byNumber = (group: string, number: number) => `${group}#${number}`;
 const byParent = (id: string) => `>${id}`;
 
@@ -426,8 +429,8 @@ function listReachedEffects(pages: Page[], token: number, happened: Map<string, 
 
 /** Returns the names under which an unclaimed entry can be found. */
 function indexesOf(entry: Entry): string[] {
-  const { group, after, number, inside } = entry;
-  const indexes = [group, byPlace(group, after)];
+  const { group, after, task, number, inside } = entry;
+  const indexes = [group, byPlace(group, after), byPlaceInTask(group, after, task)];
   if (inside) indexes.push(...inside.split("/").map(byParent));
   if (holdsNumber(entry)) indexes.push(byNumber(group, number));
   return indexes;

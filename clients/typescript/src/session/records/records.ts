@@ -26,6 +26,8 @@ import { failureIn, isTurnedBack, lenientOutcome, provesNotDone, ResponseError }
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
 export const ANSWER_MS = 10_000;
 
+export type Begun = Pick<BeginRecordResponse, "outcome" | "record">;
+
 type Send = (name: "completeRecord" | "failRecord", fields: object) => Promise<unknown>;
 
 interface Verdict {
@@ -59,7 +61,7 @@ export function checkPolicy(policy: Policy, remedy: string): void {
 }
 
 /** Returns the stored result of an earlier attempt, or throws the error that explains why there is none. */
-export function replay(key: string, { outcome, record }: BeginRecordResponse): unknown {
+export function replay(key: string, { outcome, record }: Begun): unknown {
   const facts = { key, attempt: String(record?.attempt) };
   const where = `attempt ${facts.attempt} at ${quoted(key)}`;
   if (record && outcome === BeginOutcome.COMPLETED) {
@@ -234,20 +236,23 @@ export class Attempt {
       const chosen = thrown ? applyOwnRule(policy, error) : undefined;
       if (chosen) return { outcome: chosen };
       if (policy.decorated) return { outcome: proven ? "notDone" : "inDoubt" };
-
-      // Only `run.once` and `idempotent` come here. They can free the key without proof.
-      const isStatedByFunction = !thrown || error instanceof NotDone;
-      if (proven && isStatedByFunction) return { outcome: "notDone" };
-      const outcome = lenientOutcome(error, requests) ?? policy.otherErrors ?? "notDone";
-      if (outcome === "notDone" && !proven) {
-        const risk = `${this} may be tried again, although its error does not prove that it has not happened`;
-        warnOnce(this.log, "no proof", `${risk}. A function wrapped in effect() is held in that case`);
-      }
-      return { outcome };
+      return { outcome: this.classifyLeniently(error, policy, proven) };
     } catch (failure) {
       this.log.error(`the error of ${this} could not be classified: ${quoted(errorText(failure))}`);
       return { outcome: policy.repeat ? "notDone" : "inDoubt", certain: false };
     }
+  }
+
+  /** Applies the rules of `run.once` and `idempotent`, which can free the key without proof. */
+  private classifyLeniently(error: unknown, policy: Policy, isProvenNotDone: boolean): ErrorOutcome {
+    const isStatedByFunction = error instanceof ResponseError || error instanceof NotDone;
+    if (isProvenNotDone && isStatedByFunction) return "notDone";
+    const outcome = lenientOutcome(error, this.requests) ?? policy.otherErrors ?? "notDone";
+    if (outcome === "notDone" && !isProvenNotDone) {
+      const risk = `${this} may be tried again, although its error does not prove that it has not happened`;
+      warnOnce(this.log, "no proof", `${risk}. A function wrapped in effect() is held in that case`);
+    }
+    return outcome;
   }
 
   toString(): string {

@@ -14,6 +14,7 @@ import { quoted } from "../../../base/descriptions.js";
 import { RecordUnknown } from "../../../base/errors.js";
 import { CallKind, CallNotice } from "../../../base/generated/tenure/v1/job_pb.js";
 import type { Call } from "../../../replay/calls.js";
+import { TakenNumbers } from "../../../replay/journal/taken-numbers.js";
 import type { Entry } from "../../../replay/reporting/call-log.js";
 import type { RunState } from "../../../replay/state.js";
 import { loadStep, performInTurn, performStep } from "../../../replay/steps.js";
@@ -49,8 +50,8 @@ export class RequestStep {
   shown!: Entry;
   readonly #detail: string;
   #turn!: Turn;
-  #numbers = new Set<number>();
-  #tickets = 0;
+  #takenNumbers = new TakenNumbers();
+  #ticketNumber = 0;
   #isReached = false;
 
   constructor(
@@ -74,7 +75,7 @@ export class RequestStep {
       wasSent = true;
       return send();
     };
-    const call = { ...this.#call(work), isWrapped: true, shown: { kind: CallKind.MODEL } };
+    const call = { ...this.#describeCall(work), isWrapped: true, shown: { kind: CallKind.MODEL } };
     await this.#enter(call);
 
     // The reported call must stay open until a stream ends.
@@ -100,10 +101,10 @@ export class RequestStep {
   async #enter(call: Call<unknown>): Promise<void> {
     const { state } = this.run;
     const group = await this.#chooseGroup();
-    this.#numbers = state.scope.taken.get(group) ?? this.#numbers;
-    state.scope.taken.set(group, this.#numbers);
+    this.#takenNumbers = state.scope.taken.get(group) ?? this.#takenNumbers;
+    state.scope.taken.set(group, this.#takenNumbers);
     this.#turn = new Turn(state, call, group);
-    await this.#turn.enter({ taken: this.#numbers, isBare: false });
+    await this.#turn.enter({ taken: this.#takenNumbers, isBare: false });
     this.#turn.entry.request = true;
     this.key = `${group}-${this.#turn.entry.number}`;
   }
@@ -151,18 +152,18 @@ export class RequestStep {
 
     // The first request gets the undated key. A replay may have another order, so the stored steps overrule that.
     const mayBeStored = dates && message.mayHaveSteps;
-    if (mayBeStored && (await loadStep(this.run.state, `${dated}-0`)).savedMs) return dated;
+    if (mayBeStored && (await loadStep(this.run.state, `${dated}-0`, { peek: true })).savedMs) return dated;
     if (firstDates.get(digest) === dates) return undated;
     if (!mayBeStored) return dated;
     // This request is not the first now, but it may have been in the attempt that stored the undated key.
-    const { result } = await loadStep(this.run.state, `${undated}-0`);
+    const { result } = await loadStep(this.run.state, `${undated}-0`, { peek: true });
     if (!result) return dated;
     const stored = fields(parse(Buffer.from(result).toString()));
     return stored.dates === dates ? undated : dated;
   }
 
   async save(stored: Stored): Promise<void> {
-    const call = this.#call(() => stored);
+    const call = this.#describeCall(() => stored);
     await performStep(this.run.state, call, this.key);
   }
 
@@ -171,7 +172,7 @@ export class RequestStep {
     const { state } = this.run;
     const key = `${this.key}-end`;
     const save = async () => stored && this.save(stored);
-    const call = this.#call(save);
+    const call = this.#describeCall(save);
     const turn = new Turn(state, call, key);
     await turn.enter();
     await state.watch(call, CallKind.STEP, key, turn, save);
@@ -193,7 +194,7 @@ export class RequestStep {
 
   /** Releases the request's number, so that the next identical request gets the same key. */
   #freeNumber(): void {
-    if (this.#turn.hasNumber) this.#numbers.delete(this.#turn.entry.number);
+    if (this.#turn.hasNumber) this.#takenNumbers.delete(this.#turn.entry.number);
     this.#turn.hasNumber = false;
   }
 
@@ -201,25 +202,25 @@ export class RequestStep {
   async loadTicket(): Promise<string> {
     let last = "";
     for (;;) {
-      const ticket = await this.#ticket("");
+      const ticket = await this.#loadOrSaveTicket("");
       if (!ticket) return last;
       last = ticket;
-      this.#tickets += 1;
+      this.#ticketNumber += 1;
     }
   }
 
   async saveTicket(responseId: string): Promise<void> {
-    await this.#ticket(responseId);
+    await this.#loadOrSaveTicket(responseId);
   }
 
   /** Returns the ID that is stored under the present number, or else stores `responseId`. With "", it only reads. */
-  #ticket(responseId: string): Promise<string> {
-    const call = this.#call(() => responseId, "start");
-    return performStep(this.run.state, call, `${this.key}-background-${this.#tickets}`);
+  #loadOrSaveTicket(responseId: string): Promise<string> {
+    const call = this.#describeCall(() => responseId, "start");
+    return performStep(this.run.state, call, `${this.key}-background-${this.#ticketNumber}`);
   }
 
   /** Returns a call that stores any result but an empty one. */
-  #call<T>(work: () => T | Promise<T>, detail = this.#detail): Call<T> {
+  #describeCall<T>(work: () => T | Promise<T>, detail = this.#detail): Call<T> {
     return {
       name: NAME,
       description: { name: NAME, detail },
