@@ -19,7 +19,7 @@ from tenure._replay.definitions import Caller, Definition, Identity, Key
 from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._replay.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._replay.idempotency import InDoubt, effect_options, owner_loss_of
-from tenure._replay.identity.arguments import captured_by, digest_step
+from tenure._replay.identity.arguments import captured_by
 from tenure._replay.identity.message_ids import MessageIds
 from tenure._replay.journal.sites import Site, find_site
 from tenure._replay.journal.trails import find_trail
@@ -78,7 +78,6 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         ids = MessageIds((args, kwargs))  # maps the generated message IDs in a result to those of this attempt
         identity = _identify(run, definition, args, kwargs)
         parent = current_call.get()
-        source = "key" if definition.has_key else "arguments"
         parent_id = "" if parent is None else call_id(parent.key)
         group = f"{definition.name}/{identity.digest}/{parent_id}"  # identical calls are numbered within this group
 
@@ -91,7 +90,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         numbers = (parent or run.root).numbers
 
         def key_of(number: int) -> str:
-            digest = digest_step(definition.name, source, identity.serialized, parent_id, number)
+            digest = identity.hashes.digest_step(parent_id, number)
             return run.key(f"step-{digest[:32]}")
 
         # The journal groups identical calls under the first one's key, and gives each its number.
@@ -205,7 +204,7 @@ def effect(
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
 
         def check_arguments_unchanged() -> None:
-            if _digest_now(definition, args, kwargs) != identity.digest:
+            if _digest_now(run, definition, args, kwargs) != identity.digest:
                 raise _changed_arguments(run, call, "another task has changed them since the call")
 
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
@@ -223,7 +222,7 @@ def effect(
             # If the function has changed its arguments, a repeat with the same objects would look like a new effect.
             # Remember the changed arguments, so that such a repeat is rejected above.
             if call.has_begun:
-                digest_after = _digest_now(definition, args, kwargs)
+                digest_after = _digest_now(run, definition, args, kwargs)
                 if digest_after != identity.digest:
                     run.mutated.add((call.name, digest_after))
 
@@ -322,15 +321,15 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
     """Return a call's identity. Reject arguments that cannot be compared, or that contain a call without ``await``."""
     try:
         run.unawaited.reject([args, kwargs])
-        return definition.identify(args, kwargs)
+        return definition.identify(args, kwargs, run.conversations)
     except errors.InvalidArgument as error:
         raise run.reject(error) from None
 
 
-def _digest_now(definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+def _digest_now(run: RunState, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
     """Return the digest of the arguments as they are now, or "" if they can no longer be identified."""
     with suppress(Exception):
-        return definition.identify(args, kwargs).digest
+        return definition.identify(args, kwargs, run.conversations).digest
     return ""
 
 

@@ -43,11 +43,19 @@ def fingerprint(payload: object, exclude: Iterable[str] = ()) -> bytes:
 
 
 def canonical_text(payload: object, exclude: Iterable[str] = ()) -> str:
-    return dump_canonical(_canonical(payload, frozenset(exclude), path=""))
+    return dump_canonical(canonical_data(payload, exclude))
+
+
+def canonical_data(payload: object, exclude: Iterable[str] = ()) -> object:
+    return _canonical(payload, frozenset(exclude), path="")
 
 
 def hash_text(text: str) -> bytes:
-    return hashlib.blake2b(text.encode(), digest_size=32, person=b"tenure-payload-1").digest()
+    return start_hash(text).digest()
+
+
+def start_hash(text: str) -> hashlib.blake2b:
+    return hashlib.blake2b(text.encode(), digest_size=32, person=b"tenure-payload-1")
 
 
 def incomparable(function: Callable[..., Any]) -> list[str]:

@@ -16,7 +16,6 @@ from tenure._replay.calls import Call, call_id, current_call
 from tenure._replay.definitions import Definition, Identity
 from tenure._replay.drivers import Driver
 from tenure._replay.effects import FINGERPRINT_DIGITS
-from tenure._replay.identity.arguments import digest_step
 from tenure._replay.identity.graph_arguments import stabilize
 from tenure._replay.identity.older_approvals import released_action_key
 from tenure._replay.state import RunState
@@ -31,15 +30,14 @@ async def choose_step(run: RunState, driver: Driver, present: Definition, argume
     """Return the released definition if release 0.4.0 has stored this call of a step, and otherwise ``present``."""
     if not run.message.may_have_steps:
         return present
-    identity = _identify_as_released(present, arguments)
-    if identity is None or identity.digest == present.identify(*arguments).digest:
+    identity = _identify_as_released(run, present, arguments)
+    if identity is None or identity.digest == present.identify(*arguments, run.conversations).digest:
         return present
 
     # Look for a result under the key that the released definition gives the first such call.
     parent = current_call.get()
     parent_id = "" if parent is None else call_id(parent.key)
-    source = "key" if present.has_key else "arguments"
-    which = digest_step(present.name, source, identity.serialized, parent_id, number=0)
+    which = identity.hashes.digest_step(parent_id, number=0)
     step = Step(run, Call(run.key(f"step-{which[:32]}"), present.name), functools.partial(present.function))
     try:
         await step.load(driver)
@@ -53,7 +51,7 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
     """Return the released definition if the call has a record or an approver's decision under it, else ``present``."""
     if not run.message.has_effects and not run.decisions:
         return present
-    identity = _identify_as_released(present, arguments)
+    identity = _identify_as_released(run, present, arguments)
     if identity is None:
         return present
 
@@ -64,7 +62,7 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
     key = run.key(f"{present.name}/{which}")
     if _is_decided(run, key, released, arguments):
         return released
-    has_same_key = identity.digest == present.identify(*arguments).digest
+    has_same_key = identity.digest == present.identify(*arguments, run.conversations).digest
     if has_same_key:
         return present
     try:
@@ -75,13 +73,13 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
     return present if has_no_record else released
 
 
-def _identify_as_released(present: Definition, arguments: Arguments) -> Identity | None:
+def _identify_as_released(run: RunState, present: Definition, arguments: Arguments) -> Identity | None:
     """Return a call's identity in release 0.4.0, or None if the call has no generated IDs or was rejected."""
     has_generated_ids = stabilize(arguments) is not arguments
     if not has_generated_ids:
         return None
     try:
-        return present.with_generated_ids().identify(*arguments)
+        return present.with_generated_ids().identify(*arguments, run.conversations)
     except errors.InvalidArgument:
         return None
 

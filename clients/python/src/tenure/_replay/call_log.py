@@ -289,7 +289,8 @@ class CallLog:
             self._is_armed = True
         if not was_armed:
             with suppress(errors.ClientClosed):
-                self._connection.io_thread.post(self._arm)
+                # Waking the I/O thread now would split the steps of concurrent runs over several commits.
+                self._connection.io_thread.post_soon(self._arm)
 
     def _enqueue(self, entry: Entry) -> None:
         """Move a call to the end of the queue. A call gets its number when it is first queued. Hold the lock."""

@@ -29,12 +29,11 @@ from tenure._replay.identity.arguments import (
     comparable_fields,
     digest,
     fields_of,
-    serialize,
     summarize,
 )
 from tenure._replay.identity.graph_arguments import describe_objects, list_threads, stabilize
+from tenure._replay.identity.hashing import Conversations, Hashes, start_hashes
 from tenure._replay.identity.instances import plain_data, public_attributes
-from tenure.fingerprint import hash_text
 
 __all__ = ["Caller", "Definition", "Key", "is_current"]
 
@@ -81,10 +80,13 @@ class Caller:
 @dataclass(frozen=True, slots=True)
 class Identity:
     which: object  # the key's value, or else the comparable arguments
-    serialized: str
-    digest: str
+    hashes: Hashes  # of ``which``
     detail: str
     caller: Caller
+
+    @property
+    def digest(self) -> str:
+        return self.hashes.digest()
 
 
 class Definition:
@@ -199,7 +201,7 @@ class Definition:
         rest = digest([hashes[DIGESTS_MAX:], self_data])
         return ".".join(each[:DIGEST_DIGITS] for each in (*hashes[:DIGESTS_MAX], rest))
 
-    def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
+    def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any], earlier: Conversations) -> Identity:
         """Identify a call. Raises TypeError if the function does not take the arguments."""
         bound, named, instance = self._bind(args, kwargs)
         values = _list_values(bound.signature, named)
@@ -215,17 +217,16 @@ class Definition:
         else:
             which = self._evaluate_key(bound, args, kwargs)
             detail = summarize(None, key=which) if isinstance(which, str) else summarize(which)
-            arguments = _digest_each(values)
+            arguments = _digest_each(values) if self._kind == "effect" else []
         try:
-            text = serialize(which)
-            hashed = hash_text(text).hex()
+            hashes = earlier.hash(start_hashes(self.name, "key" if self.has_key else "arguments"), which)
         except (TypeError, ValueError, RecursionError) as error:
             raise errors.UnsupportedType(self._explain_unidentified(error), facts={"field": "key"}) from None
 
         # Calls of a step with the same key may share its result, so only their functions are compared.
         if self.has_key and self._kind == "step":
-            return Identity(which, text, hashed, detail, Caller(self._inner))
-        return Identity(which, text, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+            return Identity(which, hashes, detail, Caller(self._inner))
+        return Identity(which, hashes, detail, Caller(self._inner, self._captured(), instance, arguments))
 
     def _evaluate_key(self, bound: inspect.BoundArguments, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
         """Return the value of ``key=`` for one call. Raises InvalidArgument if that value is None."""

@@ -18,17 +18,18 @@ _NAME = re.compile(
 _REFERENCE = re.compile(r"(page|next|continuation|sync|card|payment|idempotency|fencing|current)_token$")
 _SIGNING_PARAMETER = re.compile(r"key|sig|appid|(.*-)?signature", re.IGNORECASE)
 _PARAMETER = re.compile(r"""(?<=[?&])([\w.-]{1,64})=[^\s&#"'<>\\)]+""")
-# In each pattern, the credential follows the first group.
+# In each pattern, the credential follows the first group. Every match needs one of the clues before its pattern, and
+# those are much faster to search for.
 _FORMS = [
-    re.compile(each)
-    for each in (
-        r"""(://[^\s/:"']{0,256}:)[^\s/"']+(?=@)""",
-        r"(://)[\w-]{20,}(?=:?@)",
-        r"""(\b(?i:password|pwd)=)[^\s&;"'\\)]+""",
-        r"(\b(?:Bearer|Basic) )(?![A-Za-z][a-z]*\b(?![-=]))[\w.~+/=-]{6,}",
-        r"(/services/T\w+/B\w+/|/api/webhooks/\d+/|/bot\d+:)[\w-]+",
-        r"(\b(?:[sr]k_live_|[sr]k_test_|whsec_|xox[abps]-|gh[ops]_|github_pat_))[\w-]+",
-        r"(\b(?:sk-|AIza))[\w-]{20,}",
+    (clues.split(), re.compile(pattern))
+    for clues, pattern in (
+        ("@", r"""(://[^\s/:"']{0,256}:)[^\s/"']+(?=@)"""),
+        ("@", r"(://)[\w-]{20,}(?=:?@)"),
+        ("=", r"""(\b(?i:password|pwd)=)[^\s&;"'\\)]+"""),
+        ("Bearer Basic", r"(\b(?:Bearer|Basic) )(?![A-Za-z][a-z]*\b(?![-=]))[\w.~+/=-]{6,}"),
+        ("/", r"(/services/T\w+/B\w+/|/api/webhooks/\d+/|/bot\d+:)[\w-]+"),
+        ("_ xox", r"(\b(?:[sr]k_live_|[sr]k_test_|whsec_|xox[abps]-|gh[ops]_|github_pat_))[\w-]+"),
+        ("sk- AIza", r"(\b(?:sk-|AIza))[\w-]{20,}"),
     )
 ]
 
@@ -42,9 +43,12 @@ def is_credential(name: str) -> bool:
 
 def mask_text(text: str) -> str:
     """Mask the passwords and keys in URLs and connection strings, and the keys that have a well-known form."""
-    for form in _FORMS:
-        text = form.sub(rf"\g<1>{MASK}", text)
-    return _PARAMETER.sub(_mask_parameter, text)
+    for clues, form in _FORMS:
+        for clue in clues:
+            if clue in text:
+                text = form.sub(rf"\g<1>{MASK}", text)
+                break
+    return _PARAMETER.sub(_mask_parameter, text) if "=" in text else text
 
 
 def _mask_parameter(found: re.Match[str]) -> str:

@@ -239,13 +239,21 @@ class IOThread:
         mailbox = self.mailbox()
         future: asyncio.Future[T] = mailbox.loop.create_future()
         remote = _RemoteTask(work, functools.partial(mailbox.post, _copy_outcome, future), undo)
-        if mailbox.active_scopes > 1 and not self.loop.is_closed():
-            # Other handlers may submit calls in this iteration. Starting them together lets them share a commit.
-            self._inbox.add(remote.start)
+        self.post_soon(remote.start)
+        return future, remote
+
+    def post_soon(self, function: Callable[[], object]) -> None:
+        """Like `post`, but if the caller's event loop runs several handlers, wait for the end of its iteration.
+
+        Other handlers may submit calls in this iteration. Starting them together lets them share a commit.
+        """
+        loop = asyncio._get_running_loop()
+        mailbox = None if loop is None else self._mailboxes.get(loop)
+        if mailbox is not None and mailbox.active_scopes > 1 and not self.loop.is_closed():
+            self._inbox.add(function)
             mailbox.loop.call_soon(self._flush)
         else:
-            self.post(remote.start)
-        return future, remote
+            self.post(function)
 
     def _flush(self) -> None:
         if self.owner.is_current:

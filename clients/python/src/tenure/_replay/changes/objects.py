@@ -59,6 +59,8 @@ def read_parts(value: Any) -> Any:
     For an object whose changes can only be detected, return a checksum. For any other, return None.
     """
     cls: type = type(value)
+    if (cls is dict or cls is list) and len(value) <= ITEMS_MAX:  # a shortcut for the usual case
+        return value.copy()
     try:
         return _reader_for(cls)(value)
     except Exception:  # noqa: BLE001  watching an object must never fail a run
@@ -206,6 +208,13 @@ class Walk(NamedTuple):
     is_complete: bool
 
 
+def _has_inner_objects(parts: Any) -> bool:
+    """Return whether a result of `read_parts` has anything to walk into. Most messages of a conversation do not."""
+    if type(parts) is dict:
+        return not SCALARS.issuperset(map(type, parts.values()))
+    return type(parts) is list
+
+
 def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> Walk:
     """Find up to ``limit`` objects that can change.
 
@@ -232,6 +241,6 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
                 return Walk(found, is_complete=False)
             path = () if parent_path is None else (*parent_path, key)
             found[id(value)] = (value, path, parts)
-            if type(parts) in (list, dict):
+            if _has_inner_objects(parts):
                 heapq.heappush(pending, (fan_out * len(parts), next(order), path, parts))
     return Walk(found, is_complete=True)

@@ -19,16 +19,16 @@ from typing import Any
 from tenure import errors
 from tenure._base.codec.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._base.text import shorten
-from tenure.fingerprint import canonical_text, dump_canonical, fingerprint, hash_text
+from tenure.fingerprint import canonical_data, dump_canonical, fingerprint, hash_text
 
 __all__ = [
     "DETAIL_BYTES_MAX",
     "NAME_BYTES_MAX",
+    "canonicalize",
     "captured_by",
     "comparable_fields",
     "describe_arguments",
     "digest",
-    "digest_step",
     "exactly",
     "fields_of",
     "serialize",
@@ -47,6 +47,8 @@ _DETAIL_LEVELS = ((5, 3_000), (5, 400), (4, 80), (2, 80), (1, 80))
 _SECRET = re.compile(r"passw|secret|token|auth(?!or(?!i[sz]))|credential|cookie|api.?key|private.?key", re.IGNORECASE)
 # A password that begins in the shown part of a text is recognized if it ends within this many characters after it.
 MASK_MARGIN = 2_048
+_dump_readable = json.JSONEncoder(ensure_ascii=False).encode
+_JSON_TYPES = frozenset({str, int, float, bool, NoneType, list, tuple, dict})
 
 
 @functools.lru_cache
@@ -58,8 +60,8 @@ def summarize(arguments: object, key: object = None) -> str:
     """Describe a call for operators. Return ``key`` if given, or else the shortened arguments with secrets masked."""
     if key is not None:
         return shorten(mask_text(str(key)), DETAIL_BYTES_MAX)
-    summary = _summary(arguments, DEPTH_SHOWN_MAX)
-    text = summary if isinstance(summary, str) else json.dumps(summary, ensure_ascii=False)
+    summary = _Summary(room=DETAIL_BYTES_MAX).convert(arguments, DEPTH_SHOWN_MAX)
+    text = summary if isinstance(summary, str) else _dump_readable(summary)
     has_no_arguments = arguments is None or text in ("[]", "{}")
     return "" if has_no_arguments else shorten(text, DETAIL_BYTES_MAX)
 
@@ -74,7 +76,8 @@ def describe_arguments(arguments: object) -> str:
             arguments = _arguments_of(arguments)
         # Try less and less detail until the text fits.
         for depth, length in _DETAIL_LEVELS:
-            text = json.dumps(_summary(arguments, depth, length, more="..."), ensure_ascii=False)
+            summary = _Summary(room=ARGUMENTS_BYTES_MAX, length=length, more="...").convert(arguments, depth)
+            text = _dump_readable(summary)
             if len(text.encode(errors="replace")) <= ARGUMENTS_BYTES_MAX:
                 break
     return shorten(text, ARGUMENTS_BYTES_MAX)
@@ -87,30 +90,50 @@ def _arguments_of(call: functools.partial[Any]) -> object:
     return [*call.args, call.keywords] if call.keywords else call.args
 
 
-def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str = "") -> object:
-    """Return a value as short, masked JSON data. ``more`` marks a collection whose further items are left out."""
-    if value is None or isinstance(value, (bool, float)):
-        return value
-    if isinstance(value, int) and value.bit_length() < 128:
-        return value
-    fields = value if isinstance(value, Mapping) else fields_of(value)
-    if depth == 0:
-        return _summarize_as_text(value, length)
-    if fields is not None:
-        items = list(islice(fields.items(), ITEMS_SHOWN_MAX))
+@dataclasses.dataclass(slots=True)
+class _Summary:
+    """Converts one value to short, masked JSON data. Masking is slow, so it stops where the caller cuts the text."""
+
+    room: int  # at most this many further characters will be shown
+    length: int = TEXT_SHOWN_MAX  # of one text
+    more: str = ""  # marks a collection whose further items are left out
+
+    def convert(self, value: object, depth: int) -> object:
+        if type(value) is str:
+            return self._convert_to_text(value)
+        if value is None or isinstance(value, (bool, float)):
+            return value
+        if isinstance(value, int) and value.bit_length() < 128:
+            return value
+        if depth == 0:
+            return self._convert_to_text(value)
+        fields = value if isinstance(value, Mapping) else fields_of(value)
+        if fields is not None:
+            return self._convert_fields(fields, depth)
+        name = name_of_pair(value)  # as in ("Authorization", "...")
+        if is_credential(name):
+            return [name, MASK]
+        if isinstance(value, (list, tuple)):
+            rest = [self.more] if self.more and len(value) > ITEMS_SHOWN_MAX else []
+            return [self.convert(each, depth - 1) for each in value[:ITEMS_SHOWN_MAX] if self.room > 0] + rest
+        return self._convert_to_text(value)
+
+    def _convert_fields(self, fields: Mapping[Any, object], depth: int) -> dict[str, object]:
         shown: dict[str, object] = {}
-        for key, each in items:
-            shown[str(key)] = MASK if _is_secret(str(key)) else _summary(each, depth - 1, length, more)
-        if more and len(fields) > len(items):
-            shown[more] = more
+        for key, each in list(islice(fields.items(), ITEMS_SHOWN_MAX)):
+            if self.room <= 0:
+                break
+            name = str(key)
+            self.room -= len(f'"{name}": ')
+            shown[name] = MASK if _is_secret(name) else self.convert(each, depth - 1)
+        if self.more and len(fields) > ITEMS_SHOWN_MAX:
+            shown[self.more] = self.more
         return shown
-    name = name_of_pair(value)  # as in ("Authorization", "...")
-    if is_credential(name):
-        return [name, MASK]
-    if isinstance(value, (list, tuple)):
-        rest = [more] if more and len(value) > ITEMS_SHOWN_MAX else []
-        return [_summary(each, depth - 1, length, more) for each in value[:ITEMS_SHOWN_MAX]] + rest
-    return _summarize_as_text(value, length)
+
+    def _convert_to_text(self, value: object) -> str:
+        text = _summarize_as_text(value, self.length)
+        self.room -= len(f'"{text}"')
+        return text
 
 
 def _summarize_as_text(value: object, length: int) -> str:
@@ -141,16 +164,22 @@ def exactly(value: object) -> object:
 
 def fields_of(value: object) -> dict[str, object] | None:
     """Return the fields of a dataclass or pydantic model, and None for any other value."""
-    if isinstance(value, type) or type(value) is str:
+    cls: type = type(value)
+    if cls in _JSON_TYPES or isinstance(value, type):
         return None
     if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    names = getattr(type(value), "model_fields", None)
+        return {name: getattr(value, name) for name in _list_field_names(cls)}
+    names = getattr(cls, "model_fields", None)
     if not isinstance(names, dict):
         return None
     declared = {name: getattr(value, name, None) for name in names}
     extra = getattr(value, "__pydantic_extra__", None) or {}
     return declared | extra
+
+
+@functools.lru_cache(maxsize=1_024)
+def _list_field_names(dataclass: type) -> tuple[str, ...]:
+    return tuple(field.name for field in dataclasses.fields(dataclass))
 
 
 def comparable_fields(instance: object) -> dict[str, object]:
@@ -173,7 +202,12 @@ def digest(value: object) -> str:
 
 def serialize(value: object) -> str:
     """Return the text that `digest` hashes."""
-    return dump_canonical(value) if _is_plain(value) else canonical_text(_comparable(value))
+    return dump_canonical(value if _is_plain(value) else canonicalize(value))
+
+
+def canonicalize(value: object) -> object:
+    """Return the JSON data that stands for a value in its digest."""
+    return canonical_data(_comparable(value))
 
 
 def _is_plain(value: Any) -> bool:
@@ -185,11 +219,6 @@ def _is_plain(value: Any) -> bool:
     if kind is list or kind is tuple:
         return all(map(_is_plain, value))
     return kind in (str, int, bool, NoneType)
-
-
-def digest_step(name: str, source: str, serialized: str, parent: str, number: int) -> str:
-    """Return ``digest([name, [source, value], parent, number])``, without serializing a long value again."""
-    return hash_text(f"[{serialize(name)},[{serialize(source)},{serialized}],{serialize(parent)},{number}]").hex()
 
 
 def step_identity(name: str, arguments: object, key: object) -> str:

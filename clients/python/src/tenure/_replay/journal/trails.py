@@ -115,13 +115,13 @@ def _digest(arguments: Sequence[object]) -> str:
 
 def _sample(value: object, depth: int) -> object:
     """Return the parts of a value that tell items apart. A list is left out, because tasks collect results in one."""
-    if isinstance(value, str | int | UUID):
+    if isinstance(value, (str, int, UUID)):
         return str(value)[:TEXT_MAX]
+    if depth == 0:
+        return []
     if isinstance(value, functools.partial):
         value = (*value.args, *value.keywords.values())
     fields = value if isinstance(value, dict) else fields_of(value)
-    if depth == 0:
-        return []
     items: Iterable[object] = ()
     if isinstance(value, tuple):
         items = value

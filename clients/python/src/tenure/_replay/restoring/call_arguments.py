@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -42,7 +43,7 @@ class CallArguments:
 
     def warn_if_changed(self) -> None:
         call = self._call
-        changes = (_find_change(*each) for each in self._before.values())
+        changes = itertools.starmap(_find_change, self._before.values())
         place = next(filter(None, changes), "")
         if place:
             what = f"has changed {place} in its arguments or self"

@@ -23,7 +23,7 @@ __all__ = [
     "list_instances",
     "list_referents",
     "task_arguments",
-    "task_context",
+    "task_contexts",
 ]
 
 
@@ -61,10 +61,19 @@ def list_referents(value: object) -> list[Any]:
     return gc.get_referents(value) if enabled("inspection") else []
 
 
-def task_context(task: asyncio.Task[Any]) -> Context | None:
+def task_contexts(loop: asyncio.AbstractEventLoop) -> dict[asyncio.Task[Any], Context]:
+    """Return the unfinished tasks of an event loop whose contexts can be read, with those contexts."""
     if sys.version_info >= (3, 12):
-        return task.get_context()
-    return next((each for each in list_referents(task) if type(each) is Context), None)
+        return {task: task.get_context() for task in asyncio.all_tasks(loop)}
+    if not enabled("inspection"):
+        return {}
+    contexts = {}
+    for task in asyncio.all_tasks(loop):
+        for each in gc.get_referents(task):
+            if type(each) is Context:  # The task's own context comes before those of its callbacks.
+                contexts[task] = each
+                break
+    return contexts
 
 
 def task_arguments(task: asyncio.Task[Any]) -> list[object]:
