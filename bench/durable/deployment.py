@@ -60,6 +60,8 @@ class Deployment(tenure_jobs.Tenure):
     async def start(self, cleanup: contextlib.AsyncExitStack) -> None:
         self._cleanup = cleanup
         self.variables |= await typescript.build(self.folder)
+        # Unlike an option on the command line, this also reaches the client's session thread.
+        self.variables["NODE_OPTIONS"] = f'--require "{typescript.PROGRAMS / "collect.cjs"}"'
         server = await asyncio.start_server(self.receiver.serve, "127.0.0.1", 0)
         cleanup.callback(server.close)
         await super().start(cleanup)

@@ -96,8 +96,8 @@ def read_usage(deployment: Deployment) -> dict[str, dict[str, float]]:
         # Mapped files are left out, because the kernel loads and drops their pages as it sees fit.
         usage[MEMORY][each.name] = (memory.rss - memory.shared) / 1e6
         usage[FILES][each.name] = process.num_fds()
-        for heap_mb in deployment.notes("heap", each.name).values():
-            usage[MEMORY][f"{each.name} heap"] = heap_mb[-1]
+        for heap, sizes_mb in deployment.notes("heap", each.name).items():
+            usage[MEMORY][f"Node's {heap}"] = sizes_mb[-1]
     return usage
 
 

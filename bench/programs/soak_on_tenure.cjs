@@ -1,10 +1,8 @@
-/** soak_on_tenure.py for the TypeScript client. It needs Node's option --expose-gc. */
+/** soak_on_tenure.py for the TypeScript client. */
 
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Agent, effect, step } = require("tenure");
 const work = require("./work.cjs");
-
-const COLLECT_EVERY_MS = 20_000;
 
 const plan = work.option;
 const agent = new Agent(work.worker, { address: work.address, slots: plan.slots });
@@ -26,12 +24,6 @@ agent.job("typescript-*", async (run) => {
   }
 });
 
-// Under a light load, V8 leaves garbage for many minutes, which would look like a leak or hide one.
-function collect() {
-  globalThis.gc();
-  work.note("heap", process.memoryUsage().heapUsed / 1e6);
-}
-
-collect();
-setInterval(collect, COLLECT_EVERY_MS).unref();
-work.connect(agent).then(() => agent.run());
+// On a saturated machine the first call can time out, so try it again.
+const connect = () => work.connect(agent).catch(() => sleep(1000).then(connect));
+connect().then(() => agent.run());

@@ -45,8 +45,16 @@ async def converse(run: tenure.Run) -> None:
         await send(run.idempotency_key, turn)
 
 
+async def connect() -> None:
+    while True:
+        with contextlib.suppress(tenure.TenureError):  # on a saturated machine, the call can time out
+            await agent.connect()
+            return
+        await asyncio.sleep(1)
+
+
 async def main() -> None:
-    await agent.connect()
+    await connect()
     work.report_ready(tenure.__version__)
     await agent.work()
 

@@ -14,8 +14,8 @@ function path(name) {
   return join(process.env.BENCH_FOLDER, name);
 }
 
-function note(kind, value) {
-  appendFileSync(path(`${worker}.notes`), `${JSON.stringify([kind, worker, value])}\n`);
+function note(kind, value, name = worker) {
+  appendFileSync(path(`${worker}.notes`), `${JSON.stringify([kind, name, value])}\n`);
 }
 
 function reply(turn) {
@@ -23,7 +23,9 @@ function reply(turn) {
 }
 
 async function connect(agent) {
-  await agent.listJobs().next(); // an agent connects at its first use
+  // An agent opens its session when it first needs one.
+  const lease = await agent.lease(worker);
+  await lease.release();
   note("ready", require("tenure/package.json").version);
 }
 

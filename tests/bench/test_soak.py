@@ -65,5 +65,5 @@ async def test_loops_of_both_languages_survive_deploys(tmp_path: Path) -> None:
             await deploy_and_finish_loops()
         await deployment.review()
         memory_mb = soak.read_usage(deployment)[soak.MEMORY]
-    assert memory_mb.keys() == {"n1", "n2", "n3", "python-stays", "typescript-stays", "typescript-stays heap"}
+    assert memory_mb.keys() == {"n1", "n2", "n3", *deployment.staying, "Node's main heap", "Node's session heap"}
     assert deployment.records and not deployment.failures and not receiver.count_duplicates()
