@@ -198,5 +198,5 @@ async def test_reads_accept_waiting_rows_of_a_deleted_job(
         agent = Agent(node, GROWN, PAGE_SIZE)
         await listings(agent)
         await monitoring(agent)
-        await agent.call("GetOccurrence", job=row.job, due_ms=row.due_ms, sequence=row.sequence)
+        await agent.call("GetOccurrence", job=row.job, due_wall_ms=row.due_ms, sequence=row.sequence)
         assert not (await agent.call("ListApprovals")).approvals

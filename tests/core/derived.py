@@ -84,7 +84,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             {state: positions for state, positions in index.undone.items() if positions},
             {state: positions for state, positions in index.counted.items() if positions},
             (sorted(index.special), index.backlog.groups, index.held_since),
-            (index.running, index.backlog.sweeps),
+            (index.running, [sweep.saved(key) for sweep in index.backlog.sweeps]),
             sorted(index.ready.items()),
         )
         for key, index in sorted(occurrences.by_job.items())

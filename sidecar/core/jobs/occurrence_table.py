@@ -121,8 +121,8 @@ class OccurrenceTable(Part, ABC):
         self.trimmed = Trimmed()
         # The jobs that have sweeps, in the order of their turns. Each list is shared with the job's ``backlog``.
         self.sweeps: dict[Key, list[Sweep]] = {}
-        for sweep in context.stored.rows(SWEEPS):
-            self.sweeps.setdefault((sweep.tenant, sweep.job), []).append(sweep)
+        for saved in context.stored.rows(SWEEPS):
+            self.sweeps.setdefault(saved.job, []).append(saved.loaded())
         # The remaining attributes are derived from the table.
         self._tenants = context.part(Tenants)
         self._rows = self._tenants.usage["occurrences"]
@@ -155,7 +155,7 @@ class OccurrenceTable(Part, ABC):
                 self._count_ending_requests((row.tenant, row.job), 1)
 
     def collect_state(self) -> Saved:
-        sweeps = [replace(each, rows=each.rows.copy()) for each in chain.from_iterable(self.sweeps.values())]
+        sweeps = [sweep.saved(job) for job, of_job in self.sweeps.items() for sweep in of_job]
         return {OCCURRENCES: list(self.table.values()), SWEEPS: sweeps}
 
     # ---- deadlines and expiry ----------------------------------------------------------------------------------------
@@ -314,10 +314,9 @@ class OccurrenceTable(Part, ABC):
         for sweep in backlog.sweeps:
             if sweep.ending is None and sweep.group in groups:
                 found.append(sweep)
-        tenant, job = index.key
         for group in sorted(backlog.groups):
             if group in groups:
-                sweep = Sweep(tenant, job, group, backlog.groups.pop(group))
+                sweep = Sweep(group, backlog.groups.pop(group))
                 found.append(sweep)
                 backlog.sweeps.append(sweep)
                 self.sweeps[index.key] = backlog.sweeps

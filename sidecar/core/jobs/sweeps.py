@@ -23,6 +23,7 @@ import msgspec
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.kernel.commands import Stamp
 from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Table, Value
 
 # All nodes must agree on these two, so a change needs a feature level. Ending this many rows takes about 15 ms.
@@ -62,15 +63,32 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_counted: bool = True
 
 
-class Sweep(msgspec.Struct, array_like=True, gc=False):
-    """Rows that are yet to end, or else to join ``group``. A sweep changes in place, so a snapshot needs a copy."""
+class Sweep:
+    """Rows of one job that are yet to end, or else to join ``group``."""
 
-    tenant: str
-    job: str
+    __slots__ = ("ending", "group", "released_ms", "rows")
+
+    def __init__(self, group: Group, rows: list[RowId], ending: Ending | None = None, released_ms: int = 0) -> None:
+        self.group = group
+        self.rows = rows  # sorted, and never empty
+        self.ending = ending
+        self.released_ms = released_ms  # the cluster time of the last resume that covered the rows, or 0
+
+    def saved(self, job: Key) -> SavedSweep:
+        return SavedSweep(job, self.group, tuple(self.rows), self.ending, self.released_ms)
+
+
+class SavedSweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The copy of a sweep for a snapshot."""
+
+    job: Key
     group: Group
-    rows: list[RowId]  # sorted, and never empty
-    ending: Ending | None = None
-    released_ms: int = 0  # the cluster time of the last resume that covered the rows, or 0
+    rows: tuple[RowId, ...]
+    ending: Ending | None
+    released_ms: int
+
+    def loaded(self) -> Sweep:
+        return Sweep(self.group, list(self.rows), self.ending, self.released_ms)
 
 
 class Slice(msgspec.Struct, frozen=True, array_like=True):
@@ -78,7 +96,7 @@ class Slice(msgspec.Struct, frozen=True, array_like=True):
     rows: int = 0  # how many rows commands have asked to change in it
 
 
-SWEEPS = Table(42, list[Sweep], since=Feature.SWEEPS)
+SWEEPS = Table(42, list[SavedSweep], since=Feature.SWEEPS)
 SLICE = Value(18, Slice, Slice(), since=Feature.SWEEPS)
 
 
