@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import msgspec
 
 from sidecar.core.commands import Request, Stamp
-from sidecar.core.kernel.levels import has_added_fields, omit_added_defaults
+from sidecar.core.kernel.levels import omit_added_defaults
 
 # The deduplication window tracks this many sequence numbers per node, starting at the node's oldest number that is not
 # applied yet. A node never has this many proposals in flight. If a proposal's number still falls out of the window, the
@@ -75,11 +75,11 @@ _item_decoder = msgspec.msgpack.Decoder(Item)
 
 def encode_item(item: Item) -> bytes:
     request = item.request
-    if request.by is not None or has_added_fields(type(request.command)):
+    if request.by is not None:
         return _encoder.encode(omit_added_defaults(item))
-    # Nearly all items have no optional fields to omit. For these, encoding a plain tuple is faster than calling
-    # ``omit_added_defaults``, and produces the same bytes.
-    return _encoder.encode((item.origin, item.sequence, (request.command, request.key, request.not_after_ms)))
+    # Without an author, only the command has fields to omit. Plain tuples around it are faster, with the same bytes.
+    command = omit_added_defaults(request.command)
+    return _encoder.encode((item.origin, item.sequence, (command, request.key, request.not_after_ms)))
 
 
 def encode_batch(stamp: Stamp, items: Sequence[bytes]) -> bytes:

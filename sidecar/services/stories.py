@@ -37,6 +37,7 @@ TEXTS = (
     ("key", field_bounds.KEY_BYTES_MAX), ("name", field_bounds.INFO_FIELD_BYTES_MAX),
     ("detail", field_bounds.NAME_BYTES_MAX), ("error", 1_024), ("arguments", 4_096), ("traceback", 8_192),
 )  # fmt: skip
+NOTICE_MAX = max(job_pb2.CallNotice.values())
 
 
 class Stories(Resource):
@@ -180,7 +181,7 @@ def _read_call(call: job_pb2.Call, at: str) -> commands.Call:
         duration_ms=check.number(call.duration_ms, f"{at}.duration_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
         cost=cost_of(call.cost, f"{at}.cost") if call.HasField("cost") else None,
         fatal=call.fatal,
-        notice=check.number(call.notice, f"{at}.notice", 0, max(job_pb2.CallNotice.values())),
+        notice=check.number(call.notice, f"{at}.notice", 0, NOTICE_MAX),
         **_read_texts(call, at),
     )
 

@@ -93,9 +93,11 @@ class StepSpace:
         if growth <= 0 or not self._context.has(Feature.STEP_EVICTION):
             return None
         used = self._sizes.get((tenant, Need.RUN, job), 0)
-        what = f"unfinished work has {self._unfinished.total} bytes of steps, of which this job has {used}"
         # The more a job uses, the more space it must leave free, so that it cannot crowd out the runs of other jobs.
         headroom = used // HEADROOM_PART
+        if self._unfinished.fits(tenant, growth + headroom):
+            return None
+        what = f"unfinished work has {self._unfinished.total} bytes of steps, of which this job has {used}"
         return self._unfinished.refusal(tenant, growth + headroom, what)
 
     def next_to_evict(self, tenant: str, growth: int) -> ProgressKey | None:

@@ -202,6 +202,8 @@ class Steps(Part):
     def release(self, occurrence: ProgressKey) -> None:
         """Drop the step results and the journal of an occurrence that will not run again."""
         self.losses.pop(occurrence, None)
+        if not self.uses_space(occurrence):
+            return
         self._remove(list(self.journal_of(occurrence).values()))
         for step in list(self.of(occurrence).values()):
             self._put(replace(step, result=None))

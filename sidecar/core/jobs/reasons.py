@@ -151,8 +151,13 @@ class ParsedReason(NamedTuple):
         return self.detail == NO_ACKNOWLEDGEMENT
 
 
+_NO_REASON = ParsedReason(why=None, head="")
+
+
 def parse(stored: str) -> ParsedReason:
     """Split a stored reason of the form "keyword subject: detail"."""
+    if not stored:  # as after every ordinary success
+        return _NO_REASON
     head, _, detail = stored.partition(":")
     word, _, subject = head.partition(" ")
     if word in SWITCHED:

@@ -83,8 +83,12 @@ class Repeats(Part):
         self, job: Job, due_ms: int, rows: Sequence[Occurrence], waived: Container[Obstacle], *, restored: bool
     ) -> Obstacle | None:
         """Return the first obstacle that is not waived. ``rows`` are all occurrences of the work."""
-        states = [row.state for row in rows]
         forgotten = self.is_forgotten(job, due_ms, rows)
+        is_new_work = not (rows or forgotten or restored)
+        if is_new_work:
+            return None
+
+        states = [row.state for row in rows]
         has_started = any(row.attempt for row in rows)
         # ``restored`` means that the work may have run after the backup from which the cluster was restored.
         may_have_started = has_started or forgotten or restored

@@ -280,7 +280,8 @@ class Assignment:
             return None
 
         job = self._job(index.key)
-        if job is None or _head_of(row, job) != head:
+        # The head's other fields are the row's key, by which it was found.
+        if job is None or head[:3] != (-row.priority, _turn_of(row, job), row.ready_ms):
             return None
         if demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths) != demand:
             return None
@@ -356,12 +357,12 @@ class Assignment:
         The same pair is returned again until the caller starts, ends or delays the occurrence.
         """
         self.offer()
-        for key in self._dirty:
-            self._nominate(key)
-        self._dirty.clear()
-
         # The entry that ``_nominate`` last returned. It is known to be valid, so the loop does not validate it again.
         just_checked = None
+        for key in self._dirty:
+            just_checked = self._nominate(key)
+        self._dirty.clear()
+
         while self._candidates:
             turn, head, tie_breaker, key = self._candidates[0]
             if self._candidate_of.get(key) != head:  # The queue has a newer entry.
@@ -382,9 +383,19 @@ class Assignment:
             # This entry cannot start. A queue that is blocked returns when a slot or its limit becomes free.
             del self._candidate_of[key]
             heapq.heappop(self._candidates)
-            if row is None:  # The entry was stale, so the next one of its queue may be able to start.
+            # If the entry was only stale, the next one of its queue may be able to start.
+            if row is None and not self._waits_only_for_slot(key):
                 just_checked = self._nominate(key)
         return None
+
+    def _waits_only_for_slot(self, key: QueueKey) -> bool:
+        """Return whether the queue's group has no free worker for it, and the queue has no shared limit to watch.
+
+        Any other group that could run its occurrences has them in its own queue.
+        """
+        group_key, demand = key
+        group = self.groups.table.get(group_key)
+        return group is not None and not demand.limits and self._first_free(group, demand) is None
 
     def _is_limited(self, key: QueueKey) -> bool:
         """Return whether a shared limit blocks the queue.
@@ -509,10 +520,15 @@ class Assignment:
 
 def _head_of(row: Occurrence, job: Job) -> Head:
     """Return the sort key of a ready occurrence."""
-    # The turn is the occurrence's ready time or its job's latest start, whichever is later. So each start sends a job
-    # to the back of the queue, and its backlog cannot starve other jobs. ``last_start`` is (time, fencing token).
-    turn = max((row.ready_ms, 0), job.last_start)
-    return Head(-row.priority, turn, row.ready_ms, row.due_ms, row.tenant, row.job, row.sequence)
+    return Head(-row.priority, _turn_of(row, job), row.ready_ms, row.due_ms, row.tenant, row.job, row.sequence)
+
+
+def _turn_of(row: Occurrence, job: Job) -> tuple[int, int]:
+    """Return the occurrence's ready time or its job's latest start (time, fencing token), whichever is later.
+
+    So each start sends a job to the back of the queue, and its backlog cannot starve other jobs.
+    """
+    return max((row.ready_ms, 0), job.last_start)
 
 
 def needed_limits(job: Job) -> tuple[str, ...]:

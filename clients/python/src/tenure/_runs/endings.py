@@ -76,6 +76,8 @@ async def _hold_unfinished(run: ActiveRun) -> None:
 
 async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
     """Save the journal. Return True if this attempt does not count, and the next one should start at once."""
+    if error is None and not run.has_used_journal:
+        return False
     replay = run.replay
     if not replay.is_on:
         return False
