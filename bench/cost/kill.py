@@ -26,6 +26,7 @@ JOB_OF_STATE = {"triggers": GROWN.job, "approvals": BLOCKED.job, "budget-waits":
 
 @contextlib.asynccontextmanager
 async def _grown_node(state: str, size: int) -> AsyncIterator[Node]:
+    gc.collect()  # or a measurement could pay for freeing the previous node
     with tempfile.TemporaryDirectory() as folder:
         async with running_node(Path(folder)) as node:
             prepare(node)
