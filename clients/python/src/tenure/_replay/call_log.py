@@ -67,6 +67,8 @@ NOTICE_KINDS = {
 }
 NOTICES_LOGGED_MAX = 20  # of each kind, in one attempt
 INTERVAL_S = 1.0
+# Reports are due at multiples of this time, so that those of concurrent runs share a message and a log entry.
+GRID_S = 0.25
 # A shorter wait cannot be told from the round trip to the cluster, and is left out.
 WAIT_MIN_S = 0.25
 CALLS_MAX = 1_000
@@ -388,7 +390,9 @@ class CallLog:
 
     def _arm(self) -> None:
         if self.is_on and self.session.ended is None:
-            self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick)
+            loop = asyncio.get_running_loop()
+            due_at = round((loop.time() + INTERVAL_S) / GRID_S) * GRID_S
+            self._timer = loop.call_at(due_at, self._tick)
 
     def _tick(self) -> None:
         """Send the queued changes unless a report is in flight, and schedule the next tick if any work is left."""
