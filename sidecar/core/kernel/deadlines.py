@@ -29,18 +29,18 @@ class Deadlines(Generic[Key]):
         """
         self._due_ms = due_ms
         self._heap: list[tuple[int, Key]] = []
-        # The time of each key's valid heap entry. Any other entry for the key is stale.
-        self._armed: dict[Key, int] = {}
+        # Each key's valid heap entry. Any other entry for the key is stale.
+        self._armed: dict[Key, tuple[int, Key]] = {}
 
     def __len__(self) -> int:
         return len(self._armed)
 
     def arm(self, key: Key, at_ms: int) -> None:
         """Ensure that the key's deadline is checked at or before ``at_ms``."""
-        armed_ms = self._armed.get(key)
-        if armed_ms is None or at_ms < armed_ms:
-            self._armed[key] = at_ms
-            heapq.heappush(self._heap, (at_ms, key))
+        valid = self._armed.get(key)
+        if valid is None or at_ms < valid[0]:
+            entry = self._armed[key] = (at_ms, key)
+            heapq.heappush(self._heap, entry)
             self._compact()
 
     def disarm(self, key: Key) -> None:
@@ -61,7 +61,7 @@ class Deadlines(Generic[Key]):
         armed = self._armed
         while heap:
             at_ms, key = heap[0]
-            if armed.get(key) != at_ms:  # The key was disarmed, or armed for another time.
+            if armed.get(key) != heap[0]:  # The key was disarmed, or armed for another time.
                 heapq.heappop(heap)
                 continue
             due_ms = self._due_ms(key)
@@ -73,8 +73,8 @@ class Deadlines(Generic[Key]):
                 continue
             # The owner has postponed the deadline, so move its entry.
             assert due_ms > at_ms, f"{key!r} is due at {due_ms}, before {at_ms} at which it was armed"
-            armed[key] = due_ms
-            heapq.heapreplace(heap, (due_ms, key))
+            entry = armed[key] = (due_ms, key)
+            heapq.heapreplace(heap, entry)
         return None
 
     def first(self) -> Key | None:
@@ -94,5 +94,6 @@ class Deadlines(Generic[Key]):
     def _compact(self) -> None:
         """Rebuild the heap without its stale entries, once they far outnumber the valid ones."""
         if len(self._heap) > 2 * len(self._armed) + _SLACK:
-            self._heap = [(at_ms, key) for key, at_ms in self._armed.items()]
+            # Reuse the entries, because allocating a hundred thousand would start long garbage collections.
+            self._heap = list(self._armed.values())
             heapq.heapify(self._heap)
