@@ -233,7 +233,7 @@ class Reads:
         if index is None:
             return None
         oldest = index.backlog.oldest(IN_LINE)
-        return None if oldest is None else self._occurrences.table[(tenant, name, *oldest)]
+        return None if oldest is None else self.occurrence(tenant, name, *oldest)
 
     def worker_counts(self) -> dict[str, tuple[int, int, int]]:
         """Return (connected workers, free slots, runs) for each tenant."""
@@ -279,7 +279,8 @@ class Reads:
         return self._jobs.next_due_ms()
 
     def occurrence(self, tenant: str, job: str, due_ms: int, sequence: int) -> Occurrence | None:
-        return self._occurrences.table.get((tenant, job, due_ms, sequence))
+        row = self._occurrences.table.get((tenant, job, due_ms, sequence))
+        return None if row is None else self._occurrences.as_swept(row)
 
     def recent_occurrence(self, key: OccurrenceKey) -> Occurrence | None:
         """Like ``occurrence``, but also find a trigger that has only just left the history (trimmed.py)."""
@@ -326,19 +327,24 @@ class Reads:
 
         If the due time lies in a range of missed due times, include the row of that range.
         """
-        return self._occurrences.at(tenant, job, due_ms)
+        return [self._occurrences.as_swept(row) for row in self._occurrences.at(tenant, job, due_ms)]
 
     def occurrences(
         self, tenant: str, job: str, before: tuple[int, int] | None, limit: int, *, held: bool = False
     ) -> list[Occurrence]:
         """Return a page of occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
-        return list(islice(self._occurrences.walk(tenant, job, before, held=held), limit))
+        return list(islice(self.walk_occurrences(tenant, job, before, held=held), limit))
 
     def walk_occurrences(
         self, tenant: str, job: str, before: tuple[int, int] | None = None, *, held: bool = False
     ) -> Iterator[Occurrence]:
         """Like ``occurrences``, without a limit. The iterator is valid until the next apply."""
-        return self._occurrences.walk(tenant, job, before, held=held)
+        rows = self._occurrences.walk(tenant, job, before, held=held)
+        return map(self._occurrences.as_swept, rows) if self.has_sweep(tenant, job) else rows
+
+    def has_sweep(self, tenant: str, job: str) -> bool:
+        """Return whether a sweep has yet to update rows of the job. Reading those takes much longer."""
+        return (tenant, job) in self._occurrences.sweeps
 
     def undone_triggers(self, job: Job, state: OccurrenceState, since_ms: int) -> tuple[int, list[Occurrence]]:
         """Count the job's triggers that ended in ``state`` since a cluster time, and still have their payload.
@@ -386,7 +392,7 @@ class Reads:
 
     def sharing_progress(self, row: Occurrence) -> list[Occurrence]:
         """Return the occurrences that share this one's steps and effects, including itself."""
-        return self._occurrences.sharing_progress(progress_key(row))
+        return [self._occurrences.as_swept(each) for each in self._occurrences.sharing_progress(progress_key(row))]
 
     def calls_of(self, row: Occurrence) -> list[LoggedCall]:
         """Return the reported calls of all attempts, in order."""
@@ -427,10 +433,10 @@ class Reads:
 
     def actions_of(self, row: Occurrence) -> list[Action]:
         """Return an occurrence's open requests and its decisions."""
-        return self._actions.of(row)
+        return self._actions.decisions(row) if self._occurrences.is_ending(row) else self._actions.of(row)
 
     def count_open_actions(self, row: Occurrence) -> int:
-        return len(self._actions.open_requests(row))
+        return 0 if self._occurrences.is_ending(row) else len(self._actions.open_requests(row))
 
     def unused_approvals(self, row: Occurrence) -> list[Action]:
         """Return one approval for each approved effect that was never tried, here or by another occurrence."""
@@ -631,7 +637,7 @@ class Reads:
         return {
             **{kind: usage.total for kind, usage in self._tenants.usage.items()},
             "connected_sessions": self._sessions.connected,
-            "pending": self._occurrences.pending,
+            "pending": self._occurrences.count_pending(),
             "runs": len(self._runs.table),
             "workers": len(self._workers.table),
             "requests": len(self._requests),

@@ -10,19 +10,23 @@ from msgspec.structs import replace
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs import sweeps
+from sidecar.core.jobs.occurrence_rows import row_key
 from sidecar.core.jobs.restored import Restored
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Overlap, Schedule, ScheduleKind
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.field_bounds import TTL_MAX_MS
+from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.machine import Machine
+from sidecar.services.overview.history import OccurrenceCounts, first_bucket
 from tests.core.derived import check_derived, restored
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO
 
 JOBS = ("a", "b")
 # Ids come from revisions, which depend on when rows end. So each step of a walk starts at a multiple of this number.
 REVISIONS_PER_STEP = 1_000
+REQUESTS = (c.ActionRequest("pay", "pay", "1"), c.ActionRequest("mail", "mail", "2"))
 OPTIONS = (
     {},
     {"overlap": Overlap.ALLOW, "concurrent_max": 3},
@@ -84,6 +88,26 @@ class Cluster:
     def rows(self):
         return [row for _, row in sorted(self.machine._occurrences.table.items())]
 
+    def listed(self):
+        return [row for job in JOBS for row in self.machine.walk_occurrences("t", job)]
+
+    def reads(self):
+        """Return what the reads and dry runs say about each occurrence."""
+        machine = self.machine
+        found = []
+        for row in self.listed():
+            assert row == machine.occurrence(*row_key(row))
+            assert row in machine.occurrences_at("t", row.job, row.due_ms)
+            assert row in machine.sharing_progress(row)
+            retry = c.RetryOccurrence(tenant="t", job=row.job, due_ms=row.due_ms, sequence=row.sequence, **WHO)
+            refusal = machine._retries.check(retry, Role.OPERATOR)
+            found.append(refusal.reason if isinstance(refusal, Rejected) else None)
+            found.append((len(machine.actions_of(row)), machine.count_open_actions(row)))
+            if job := machine.job("t", row.job):
+                backfill = c.BackfillJob(tenant="t", name=row.job, revision=job.revision, due_ms=(row.due_ms,), **WHO)
+                found.append(machine.why_no_backfill(job, row.due_ms, backfill))
+        return self.outcomes(), found
+
     def outcomes(self):
         """Return all rows, without the ids that depend on the order of events within a step."""
         return [
@@ -94,7 +118,7 @@ class Cluster:
                 wait=row.wait and (row.wait.budget, bool(row.question)),
                 steps=[(each.what, each.wall_ms) for each in row.steps],
             )
-            for row in self.rows()
+            for row in self.listed()
         ]
 
     def counts(self):
@@ -103,6 +127,7 @@ class Cluster:
         return (
             [read("t", job) for read in reads for job in JOBS],
             [(row.suppressed, row.cancelled) for row in machine.switches(None, True, "", 100)],
+            machine.counts()["pending"],
             machine.count_approvals(["t"]),
             [(row.job, row.due_ms) for row in machine.approvals(["t"])],
         )
@@ -138,7 +163,7 @@ def end_run(cluster, pick):
     for run in cluster.machine.session_runs(cluster.session)[:1]:
         holder = {"tenant": "t", "session": run.session, "run": run.run, "token": run.token}
         failed = c.FailRun(**holder, error="no", retryable=True)
-        asked = replace(failed, not_now=True, actions=(c.ActionRequest("pay", "pay", "1"),))
+        asked = replace(failed, not_now=True, actions=REQUESTS)
         cluster.do(pick((c.CompleteRun(**holder), failed, asked)))
 
 
@@ -198,6 +223,8 @@ def walk(seed):
             answers.append(result.reason if isinstance(result, Rejected) else type(result))
         assert answers[0] == answers[1], (step, action)
         assert gradual.counts() == immediate.counts(), (step, action)
+        if gradual.sweeps:
+            assert gradual.reads() == immediate.reads(), (step, action)
 
     if chance.choice((True, False, False)):
         for cluster in (immediate, gradual):
@@ -246,6 +273,42 @@ def test_one_log_entry_changes_a_bounded_number_of_rows(change, jobs):
             assert cluster.machine.next_deadline_ms() == cluster.now_ms + sweeps.SLICE_MS
         cluster.wait(sweeps.SLICE_MS)
     assert not unchanged
+
+
+def test_overview_counts_killed_occurrences_as_skipped_throughout():
+    cluster = Cluster(rows_per_slice=1)
+    cluster.define("a", overlap=Overlap.BUFFER_ALL, history_count=2)
+    cluster.trigger("a", 5, payload=None)
+    counts = OccurrenceCounts(mock.Mock(proposer=cluster))
+    bucket = first_bucket(EPOCH_MS + cluster.now_ms)
+    counts.update_job(cluster.machine.job("t", "a"), bucket)
+    cluster.switch(c.SwitchMode.KILL, "a")
+    for _ in range(6):
+        counts.update_job(cluster.machine.job("t", "a"), bucket)
+        lately = counts.summarize("t", bucket)
+        assert (sum(lately.open), sum(lately.skipped)) == (0, len(cluster.rows()))
+        cluster.wait(sweeps.SLICE_MS)
+    assert sum(lately.skipped) == 2
+
+
+def test_requests_of_killed_occurrences_are_withdrawn_at_once():
+    cluster = Cluster(rows_per_slice=1)
+    cluster.define("a")
+    cluster.trigger("a", 3)
+    for _ in range(3):
+        claim(cluster, None)
+        end_run(cluster, lambda ends: next(each for each in ends if getattr(each, "actions", ())))
+    assert cluster.machine.count_approvals(["t"]) == 6
+    cluster.switch(c.SwitchMode.KILL, "a")
+    assert cluster.sweeps
+    assert cluster.machine.count_approvals(["t"]) == 0
+
+    listed = cluster.listed()
+    reads = cluster.reads()
+    while cluster.sweeps:
+        cluster.wait(sweeps.SLICE_MS)
+    assert cluster.listed() == listed
+    assert cluster.reads() == reads
 
 
 def test_level_4_ends_all_rows_at_once():

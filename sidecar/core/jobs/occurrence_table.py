@@ -53,7 +53,7 @@ from sidecar.core.jobs.occurrence_rows import (
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.seams import OldHistory
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.jobs.sweeps import SWEEPS, Backlog, Group, Sweep
+from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SWEEPS, Backlog, Group, Sweep
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
@@ -291,6 +291,11 @@ class OccurrenceTable(Part, ABC):
     def count(self, key: Key, groups: Container[Group]) -> int:
         index = self.by_job.get(key)
         return 0 if index is None else index.backlog.count(groups)
+
+    def count_pending(self) -> int:
+        """Count the PENDING rows of all jobs, without those that a sweep is to end."""
+        ending = (sweep for sweep in chain(*self.sweeps.values()) if sweep.ending is not None)
+        return self.pending - sum(len(sweep.rows) for sweep in ending if sweep.group in FIRST_ATTEMPTS)
 
     def count_awaiting_approval(self, scope: Key) -> int:
         """Count the rows of a job, or of a tenant (job ""), that have an open approval request."""

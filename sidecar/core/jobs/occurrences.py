@@ -360,7 +360,7 @@ class Occurrences(OccurrenceTable):
 
     def _evidence(self, job: Job, due_ms: int) -> list[Occurrence]:
         """Return the rows that show what has happened to a due time."""
-        rows = [row for row in self.at(job.tenant, job.name, due_ms) if row.origin is not Origin.TRIGGER]
+        rows = [self.as_swept(row) for row in self.at(job.tenant, job.name, due_ms) if row.origin is not Origin.TRIGGER]
         if not self._context.has(Feature.SAFE_REPEATS):
             return [self._old_evidence.with_assumed_mark(row) for row in rows]
         return rows
@@ -751,6 +751,25 @@ class Occurrences(OccurrenceTable):
         """
         assert row.state in UNFINISHED, f"{row.job} of {row.due_ms} has ended {row.state.name}"
         row = self._with_pause_applied(row)
+        row = replace(row, result=result, error=error, held=held)
+        row = self._with_outcome(row, state, reason, decided, run=run, session=session)
+        cause = row.state.name.lower()
+        reason = row.reason
+        ended = self.put_ended(row, row.state, reason, decided)
+        self._count_failures(ended)
+        for listener in self._listeners:
+            listener.on_occurrence_ended(ended)
+        revision = self.emit(
+            Kind.OCCURRENCE_ENDED, ended, cause=cause, reason=reason, session=session, run=run, attempt=row.attempt
+        )
+        self.trim_history((row.tenant, row.job))
+        return revision
+
+    def _with_outcome(
+        self, row: Occurrence, state: OccurrenceState, reason: str, decided: Ending | None, **facts: str
+    ) -> Occurrence:
+        """Return the row with this outcome, or else with a hold for review. ``facts`` go into its timeline."""
+        held = row.held
         if row.attempt and state is OccurrenceState.UNKNOWN:
             # The outcome is unknown anyway, so keep its reason. An effect without an outcome needs a review.
             held = held or self._may_have_doubts(row)
@@ -770,21 +789,11 @@ class Occurrences(OccurrenceTable):
             state = OccurrenceState.UNKNOWN
             held = True
 
-        cause = state.name.lower()
         reason = str(reason)
-        step = self.new_timeline_entry("ended", row.attempt, run=run, session=session, cause=cause, reason=reason)
+        step = self.new_timeline_entry("ended", row.attempt, cause=state.name.lower(), reason=reason, **facts)
         if decided is not None:
             step = replace(step, wall_ms=decided.stamp.wall_ms, cluster_ms=decided.stamp.cluster_ms)
-        row = replace(row, result=result, error=error, held=held, steps=append_to_timeline(row.steps, step))
-        ended = self.put_ended(row, state, reason, decided)
-        self._count_failures(ended)
-        for listener in self._listeners:
-            listener.on_occurrence_ended(ended)
-        revision = self.emit(
-            Kind.OCCURRENCE_ENDED, ended, cause=cause, reason=reason, session=session, run=run, attempt=row.attempt
-        )
-        self.trim_history((row.tenant, row.job))
-        return revision
+        return replace(row, state=state, reason=reason, held=held, steps=append_to_timeline(row.steps, step))
 
     def _may_have_doubts(self, row: Occurrence) -> bool:
         """Return whether any effect of the occurrence may have happened without a recorded outcome.
@@ -819,13 +828,31 @@ class Occurrences(OccurrenceTable):
     def put_ended(
         self, row: Occurrence, state: OccurrenceState, reason: str, decided: Ending | None = None
     ) -> Occurrence:
-        """Store the row with its outcome, and update the job's counters.
+        """Store the row with its outcome, and update the job's counters."""
+        key = (row.tenant, row.job)
+        ended = self._as_ended(row, state, reason, decided)
+        self.put(ended)
+        if decided is not None:
+            # The job's totals have had this row since the decision. Only an effect in doubt changes its outcome.
+            if decided.is_counted and state is not decided.state:
+                self._jobs.count(key, decided.state.name.lower(), -1)
+                self._jobs.count(key, state.name.lower(), 1)
+            return ended
+        self._jobs.count(key, state.name.lower(), 1)
+        # Neither a success nor an intended stop, such as a pause, may get the job reported as late.
+        parsed = reasons.parse(reason)
+        is_excused = parsed.why in NOT_EXPECTED and not parsed.unacknowledged
+        if state is OccurrenceState.SUCCEEDED or is_excused:
+            self._jobs.mark_met(key, row.due_ms)
+        return ended
+
+    def _as_ended(self, row: Occurrence, state: OccurrenceState, reason: str, decided: Ending | None) -> Occurrence:
+        """Return the row as the history keeps it.
 
         The checkpoint and the payload are kept for a retry. A success keeps them only if ``row`` is ``resumable``.
         """
         context = self._context
-        key = (row.tenant, row.job)
-        job = self._jobs.table.get(key)
+        job = self._jobs.table.get((row.tenant, row.job))
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
         stamp = context.stamp
         if decided is not None:
@@ -840,7 +867,7 @@ class Occurrences(OccurrenceTable):
         has_work_left = not unknown and not all_done
         resumable = has_work_left and context.has(Feature.ACCEPTED_WORK)
         keeps_inputs = unknown or resumable
-        ended = replace(
+        return replace(
             row,
             state=state,
             reason=str(reason),
@@ -860,21 +887,6 @@ class Occurrences(OccurrenceTable):
             needs_plain_keys=False,
             needs_paths=False,
         )
-
-        self.put(ended)
-        if decided is not None:
-            # The job's totals have had this row since the decision. Only an effect in doubt changes its outcome.
-            if decided.is_counted and state is not decided.state:
-                self._jobs.count(key, decided.state.name.lower(), -1)
-                self._jobs.count(key, state.name.lower(), 1)
-            return ended
-        self._jobs.count(key, state.name.lower(), 1)
-        # Neither a success nor an intended stop, such as a pause, may get the job reported as late.
-        parsed = reasons.parse(reason)
-        is_excused = parsed.why in NOT_EXPECTED and not parsed.unacknowledged
-        if state is OccurrenceState.SUCCEEDED or is_excused:
-            self._jobs.mark_met(key, row.due_ms)
-        return ended
 
     def retry(self, row: Occurrence, wait_ms: int, *, error: str = "", keep_place: bool = False) -> None:
         """Schedule the next attempt in ``wait_ms``. If a kill switch covers the job, cancel the occurrence instead.
@@ -1108,6 +1120,18 @@ class Occurrences(OccurrenceTable):
         self.changed[key] = None
 
     # ---- sweeps (sweeps.py) ------------------------------------------------------------------------------------------
+
+    def as_swept(self, row: Occurrence) -> Occurrence:
+        """Return a stored row as its sweep will leave it, if it is in one. This changes nothing."""
+        sweep = self._sweep_of(row)
+        if sweep is None:
+            return row
+        row = _parked_or_released(row, sweep)
+        ending = sweep.ending
+        if ending is None:
+            return row
+        row = self._with_outcome(replace(row, result=b"", error=""), ending.state, ending.reason, ending)
+        return self._as_ended(row, row.state, row.reason, ending)
 
     def reserve_in_slice(self, key: Key) -> bool:
         """Count the job's waiting rows against this slice. Return False if they need sweeps instead."""

@@ -135,6 +135,7 @@ class Retries(Part):
         row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
         if row is None:
             return occurrence_not_found(command.job)
+        row = self._occurrences.as_swept(row)  # A dry run cannot sweep early.
         if command.attempt not in (None, row.attempt):
             message = f"attempt {command.attempt} is not the occurrence's last attempt, which is {row.attempt}"
             return Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=facts_of(row))
@@ -165,8 +166,10 @@ class Retries(Part):
             return self._repeats.refusal(row, [row], REVIEWED)
         # After a restore, the work may have started in the old cluster, unless the operator states that it has not.
         restored = self._restoration.may_have_run(row) and not command.nothing_since_backup
-        rows = self._occurrences.sharing_progress(progress_key(row))
-        return self._repeats.refusal(row, rows, REVIEWED, restored=restored)
+        return self._repeats.refusal(row, self._sharing_progress(row), REVIEWED, restored=restored)
+
+    def _sharing_progress(self, row: Occurrence) -> list[Occurrence]:
+        return [self._occurrences.as_swept(each) for each in self._occurrences.sharing_progress(progress_key(row))]
 
     def check_drop(self, row: Occurrence, key: str) -> Rejected | None:
         """Return a rejection if a retry cannot drop the step ``key`` and the steps after it."""
@@ -208,8 +211,7 @@ class Retries(Part):
             return not_retryable(row, "records_gone", message)
 
         # At-most-once delivery is waived here, because that check depends on the command.
-        rows = self._occurrences.sharing_progress(progress_key(row))
-        if refusal := self._repeats.refusal(row, rows, CONFIRMED):
+        if refusal := self._repeats.refusal(row, self._sharing_progress(row), CONFIRMED):
             return refusal
         return self._switches.check_kill(row.tenant, row.job)
 

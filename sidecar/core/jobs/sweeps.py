@@ -5,6 +5,8 @@ Rules
     only records its decision in *sweeps*. A deadline then updates that many of their rows in each slice.
   * The decision holds at once. No row in a sweep starts, and counts treat it as already changed. A row that is to end
     overlaps with nothing, cannot be approved, and gets the time of the decision.
+  * Reads and dry runs see a row as its sweep will leave it (``Occurrences.as_swept``). Its event, the limit on the
+    history, and the indexes of holds and of a budget's waiters follow only when the row is updated.
   * A row is in at most one sweep. A later command changes that whole sweep, unless the sweep ends its rows.
   * A row is updated early when its deadline passes, or when a command depends on its outcome.
   * After a resume, a job starts no first attempt until all its rows are released, so that they keep their order.

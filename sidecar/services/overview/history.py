@@ -43,7 +43,7 @@ class OccurrenceCounts:
 
     def __init__(self, runtime: Runtime) -> None:
         self._machine = runtime.proposer.machine
-        self._by_job: dict[tuple[str, str], tuple[Job, Counts]] = {}
+        self._by_job: dict[tuple[str, str], tuple[Job | None, Counts]] = {}
         self._by_tenant: dict[str, Counts] = {}
 
     def update_job(self, job: Job, from_bucket: int) -> None:
@@ -62,7 +62,8 @@ class OccurrenceCounts:
         total = self._by_tenant.setdefault(job.tenant, Counts())
         total.subtract(old_counts)
         total.update(counts)
-        self._by_job[key] = (job, counts)
+        # A sweep trims the history without changing the job, so these counts must be taken again.
+        self._by_job[key] = (None if self._machine.has_sweep(*key) else job, counts)
 
     def forget(self, from_bucket: int) -> None:
         """Drop the counts of deleted jobs and of time buckets before ``from_bucket``."""

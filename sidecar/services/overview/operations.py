@@ -141,13 +141,17 @@ class Overviews(Resource):
         problems: list[JobHealth] = []
         after = ""
         while rows := self._machine.jobs(tenant, "", after, JOBS_STEP):
+            is_batch_full = len(rows) == JOBS_STEP
             for job in rows:
                 found = self._health_check.assess(job, holds.pop(job.name, []))
                 scan.jobs.append(found[0])  # The first entry stands for the job as a whole.
                 problems += (each for each in found if each.troubled)
                 self._occurrence_counts.update_job(job, from_bucket)
-            after = rows[-1].name
-            if len(rows) == JOBS_STEP:
+                after = job.name
+                if self._machine.has_sweep(tenant, job.name):  # Such a job can take as long as a whole batch.
+                    is_batch_full = True
+                    break
+            if is_batch_full:
                 yield
         # The remaining holds are those of deleted jobs.
         scan.groups = group_by_cause(chain(problems, *holds.values()))

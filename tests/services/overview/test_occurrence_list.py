@@ -5,13 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tenure.v1 import job_pb2
+from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, switch_pb2
 
+from sidecar.core.commands import TriggerJob
+from sidecar.core.jobs import sweeps
 from sidecar.core.kernel.levels import LEVEL
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.overview.test_large import every
-from tests.services.work import BY, apply, definition, machine
+from tests.services.work import BY, apply, clear_switch, definition, machine, propose_all, set_switch
 from tests.support.waiting import eventually
 
 JOBS = (("default", "b"), ("other", "a"), ("default", "a"))
@@ -38,6 +40,43 @@ async def test_filters_combine_in_both_orders(cluster: Cluster) -> None:
     assert await find(cluster, trigger_key="order") == sorted(JOBS * 2)
     assert not await find(cluster, trigger_key="order-1", held_only=True)
     assert not await find(cluster, newest_first=True, state=job_pb2.OCCURRENCE_STATE_FAILED)
+
+
+@pytest.mark.gate
+async def test_long_queue_can_be_listed_and_retried_right_after_a_kill(
+    trio: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sweeps, "SLICE_MS", 3_600_000)  # The sweep must not finish before the reads.
+    await eventually(lambda: machine(trio).level == LEVEL)
+    stubs = trio.stubs(trio.follower)
+    count = sweeps.ROWS_PER_SLICE + 50
+    await apply(stubs, definition("a"), definition("b"), actor="ann")
+    await propose_all(trio, [TriggerJob(tenant="default", name="a", payload=b"work", **BY)] * count)
+    kill = await set_switch(stubs, switch_pb2.SWITCH_SCOPE_JOB, switch_pb2.SWITCH_MODE_KILL, tenant="default", job="a")
+    await clear_switch(stubs, kill.switch_id, "default")
+
+    request = job_pb2.ListOccurrencesRequest(
+        tenant="default", state=job_pb2.OCCURRENCE_STATE_SKIPPED, ended_since_wall_ms=kill.set_wall_ms
+    )
+    for node in trio.sidecars:
+        request.ClearField("page_token")
+        skipped = await every(trio.stubs(node).job.ListOccurrences, request, "occurrences")
+        assert len({row.sequence for row in skipped}) == count
+    assert not await find(trio, state=job_pb2.OCCURRENCE_STATE_PENDING)
+
+    service = overview_pb2_grpc.OverviewServiceStub(stubs.channel)
+    overview = await service.GetOverview(overview_pb2.GetOverviewRequest(), timeout=DEADLINE_S)
+    team = next(each for each in overview.teams if each.tenant == "default")
+    assert (team.jobs, sum(team.lately.open), sum(team.lately.skipped)) == (2, 0, count)
+
+    row = skipped[0]
+    retry = job_pb2.RetryOccurrenceRequest(
+        tenant="default", job="a", due_wall_ms=row.due_wall_ms, sequence=row.sequence, **BY
+    )
+    for dry_run, state in ((True, job_pb2.OCCURRENCE_STATE_SKIPPED), (False, job_pb2.OCCURRENCE_STATE_PENDING)):
+        retry.dry_run = dry_run
+        assert (await stubs.job.RetryOccurrence(retry, timeout=DEADLINE_S)).occurrence.state == state
+    assert machine(trio)._occurrences.sweeps
 
 
 async def test_words_of_a_key_match_within_bounded_scans(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

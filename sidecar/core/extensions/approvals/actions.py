@@ -82,8 +82,10 @@ class Actions(JobListener):
     def count_further_requests(self, tenants: Container[str], job: str) -> int:
         """Count the open requests beyond each occurrence's first one. Job "" means all jobs."""
         count = 0
-        for (tenant, name, _, _), requests in self._open.items():
-            if tenant in tenants and job in ("", name):
+        for key, requests in self._open.items():
+            tenant, name, _, _ = key
+            has_further = len(requests) > 1 and tenant in tenants and job in ("", name)
+            if has_further and not self._occurrences.is_ending(self._occurrences.table[key]):
                 count += len(requests) - 1
         return count
 
