@@ -20,6 +20,7 @@ object of the loop's state, which is watched for changes.
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -219,11 +220,11 @@ class Loop:
 
         async def ask_model() -> list[Any]:
             """Return the turn's result: the fencing token that names its branch, and the model's response."""
-            # ``call`` and ``step`` are those of the current pass through the loop below.
+            # ``call`` and ``weak_step`` are those of the current pass through the loop below.
             if call.key in run.unstored_results:
                 # An earlier try in this attempt has paid for the turn, but its result could not be stored.
                 return run.unstored_results[call.key]
-            await self._hold_if_lost(driver, call, step.lost_ms)
+            await self._hold_if_lost(driver, call, weak_step.lost_ms)
             response = await call_either(ask)
             self._show_unmetered_tokens(response, tokens)
             return [run.token, response]
@@ -238,6 +239,8 @@ class Loop:
                 # One pass is enough, unless the turn replays the start of a discarded background response.
                 call = self._next_turn()
                 step = await self._make_step(driver, call, ask_model)
+                # The step refers to `ask_model`. A cycle would keep the whole request until a garbage collection.
+                weak_step = weakref.proxy(step)
                 recorded = await step.run(driver)
                 self._branch, response = recorded
                 is_usable = await self._track_pending(driver, call, is_pending=is_pending(response))
@@ -393,7 +396,8 @@ class Loop:
             yield
         finally:
             with tracker.lock:
-                tracker.collect(watch)
+                if not tracker.is_only_watch(watch):  # Otherwise no call could get the changes.
+                    tracker.collect(watch)
                 tracker.close(watch)
 
     # ---- both --------------------------------------------------------------------------------------------------------

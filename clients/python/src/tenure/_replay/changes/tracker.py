@@ -188,6 +188,11 @@ class Tracker:
     def is_watching(self, value: object) -> bool:
         return id(value) in self._nodes
 
+    def is_only_watch(self, watch: Watch) -> bool:
+        """Return whether no other open call watches any object of this one."""
+        nodes = [self._nodes[object_id] for root in watch.roots for object_id in root.paths]
+        return all(root.watches.keys() == {watch} for node in nodes for root in node.roots)
+
     def is_shared(self, values: Iterable[object]) -> bool:
         """Return whether another run may use one of these objects."""
         ids = set(map(id, values))
@@ -313,6 +318,8 @@ class Tracker:
         ``restored_label`` is the label of a change that a replay of ``watch`` has just made, or "".
         """
         before, groups = self._refresh_nodes(ids)
+        if not groups:
+            return
 
         # Edits refer to the paths from before the change, which the next walk replaces.
         old_paths = {root: root.paths for roots in groups for root in roots}

@@ -9,14 +9,17 @@ A *trail* is a task's present place, linked to its earlier ones.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
+import operator
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import islice
+from types import NoneType
 from uuid import UUID
 from weakref import ref
 
@@ -31,6 +34,8 @@ __all__ = ["Trail", "current_trail", "find_trail", "start_trail"]
 ITEMS_MAX = 12
 TEXT_MAX = 200
 DEPTH_MAX = 3
+SAMPLED_AS_TEXT = (str, int, UUID)
+NEVER_SAMPLED = frozenset({NoneType, float, list, set})
 
 
 @dataclass(eq=False, slots=True, repr=False)
@@ -115,19 +120,35 @@ def _digest(arguments: Sequence[object]) -> str:
 
 def _sample(value: object, depth: int) -> object:
     """Return the parts of a value that tell items apart. A list is left out, because tasks collect results in one."""
-    if isinstance(value, (str, int, UUID)):
+    if isinstance(value, SAMPLED_AS_TEXT):
         return str(value)[:TEXT_MAX]
     if depth == 0:
         return []
+    items = islice(_list_items(value), ITEMS_MAX)
+    return [[] if type(each) in NEVER_SAMPLED else _sample(each, depth - 1) for each in items]
+
+
+def _list_items(value: object) -> Iterable[object]:
     if isinstance(value, functools.partial):
-        value = (*value.args, *value.keywords.values())
-    fields = value if isinstance(value, dict) else fields_of(value)
-    items: Iterable[object] = ()
+        return (*value.args, *value.keywords.values())
     if isinstance(value, tuple):
-        items = value
-    elif fields:
-        items = fields.values()
-    return [_sample(each, depth - 1) for each in islice(items, ITEMS_MAX)]
+        return value
+    if isinstance(value, dict):
+        return value.values() if value else ()
+    cls: type = type(value)
+    return _field_reader_for(cls)(value)
+
+
+@functools.lru_cache(maxsize=1_024)
+def _field_reader_for(cls: type) -> Callable[[object], Iterable[object]]:
+    """Return a function that lists the values of `fields_of` for the instances of a class.
+
+    Frameworks start a task for each call, and pass it dataclasses with hundreds of fields in all.
+    """
+    names = [each.name for each in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else []
+    if len(names) > 1:  # With one name, `attrgetter` returns no tuple.
+        return operator.attrgetter(*names)
+    return lambda value: (fields_of(value) or {}).values()
 
 
 pass_to_thread_pools(current_trail, _branch_for_pool)
