@@ -517,12 +517,15 @@ class JobChecker:
             model = self.jobs[key[:2]]
             self.occurrences[key] = OccurrenceModel(model, "schedule", model.spec, state="missed")
         row = self.occurrences[key]
-        if row.state in (*OPEN, "succeeded"):
+        # A success can be retried only to make up for the effects that it has left not done.
+        has_effects_left = bool(row.progress.effects.keys() - row.progress.completed.keys())
+        is_final_success = row.state == "succeeded" and not (has_effects_left and "effects_not_done" in row.reason)
+        if row.state in OPEN or is_final_success:
             self.violation("outcome-changed", host, f"{key} is retried, it was {row.state}")
         if self.progress.in_doubt(key):
             self.violation("doubt-ignored", host, f"{key} is retried with an effect in doubt")
-        if row.state == "unknown":
-            self._count(key[:2], "unknown", -1)
+        if row.state in ("unknown", "succeeded"):
+            self._count(key[:2], row.state, -1)
         self.reach(f"retried: {row.state}")
         if row.checkpoint:
             self.reach("retried with a checkpoint")
