@@ -12,7 +12,7 @@ _WORD = re.compile(rf"\s*(?:\d{{4}}-\d\d-\d\d \d\d:\d\d|{_QUOTED}|\S)+")
 # A comment stays in one piece, because a backslash cannot continue it.
 _ARGUMENT = re.compile(r"""\s+#.*|\s*(?:\$'(?:\\.|[^'\\])*'|'[^']*'|"(?:\\.|[^"\\])*"|\\.|\S)+""")
 # An unquoted command extends to the end of its line. It starts the line, or follows a label or a colon.
-_COMMAND = re.compile(r" *(?:\w+ +(?<=  )|(?<= )\w+ )?(?=tenure )")
+_LABEL_BEFORE_COMMAND = re.compile(r" *(?:\w+ +(?<=  )|(?<= )\w+ )?(?=tenure )")
 _INTRODUCTION = re.compile(r"(.*?:) (?=tenure )")
 _GAP = re.compile(r" {2,}(?=\S)")
 _CONTINUED = " \\"
@@ -40,7 +40,7 @@ def wrap(line: str, columns: int) -> list[str]:
     """Split a line of output. Further lines are indented past its label, and a command still works when pasted."""
     if width(line) <= columns:
         return [line]
-    if label := _COMMAND.match(line):
+    if label := _LABEL_BEFORE_COMMAND.match(line):
         return _wrap_command(label[0], line[label.end() :], columns)
 
     # The label ends at the last run of several spaces in the left half of the terminal.

@@ -97,7 +97,7 @@ class GuardedChild:
         commands_read, self.commands = os.pipe()
         self._reports, reports_write = os.pipe()
         os.set_blocking(self.commands, False)
-        self._send_deadline()
+        self._send_deadline()  # This also starts ``_timer``, which sends the next one.
         flags = {"tree": WHOLE_TREE, "group": not with_terminal, "keep": keep_background}
         options = [name for name, is_set in flags.items() if is_set]
         # Block signals while the guard starts, so that a signal meant for this process cannot kill it.
