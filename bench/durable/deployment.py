@@ -95,7 +95,7 @@ class Deployment(tenure_jobs.Tenure):
         await self.wait_until_ready(name, PATIENCE_S)
 
     async def deploy(self) -> None:
-        """In each language, start a new agent, and then stop its predecessor gracefully."""
+        """Start a new agent in each language, and then stop its predecessor gracefully."""
         for language in LANGUAGES:
             await self._start_agent(language, str(self.deploys + 1))
             old = self.workers.pop(f"{language}-{self.deploys}")

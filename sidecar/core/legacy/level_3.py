@@ -58,7 +58,7 @@ class Level3Evidence(OldEvidence):
         key = (row.tenant, row.job)
         job = self._context.part(Jobs).table.get(key)
         kept = self._context.part(Occurrences).by_job[key].counted.get(OccurrenceState.SUCCEEDED, [])
-        # A job that was deleted and created again counts its successes anew, so it must be older than the row.
+        # A job that was deleted and created again counts its successes from 0, so it must be older than the row.
         if job is not None and job.created_wall_ms <= row.created_wall_ms:
             keeps_every_success = job.succeeded <= len(kept)
             if keeps_every_success:

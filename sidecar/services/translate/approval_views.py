@@ -37,7 +37,7 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
         due_wall_ms=row.due_ms,
         sequence=row.sequence,
         cause=approval_pb2.ApprovalCause.ValueType(question.cause),
-        # Describe a change anew. Below feature level 3, the stored text presents the unverified actor as the author.
+        # Rebuild the description. Below feature level 3, the stored text presents the unverified actor as the author.
         explanation=describe_change(job) if question.cause is ApprovalCause.CHANGE else question.text,
         asked_wall_ms=question.wall_ms,
         # ``start_by_ms`` is a cluster time, so convert it to wall time.

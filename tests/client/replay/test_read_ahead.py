@@ -23,7 +23,7 @@ each_kind = pytest.mark.parametrize("kind", ["step", "effect"])
 
 
 class Traffic:
-    """What the second attempt has asked and received. Its reports of calls go by the clock, and are left out."""
+    """The second attempt's requests and responses. Reports of calls are left out, because a timer sends them."""
 
     def __init__(self):
         self.is_counting = False

@@ -229,7 +229,7 @@ class SharedLimits(Part):
             row = replace(row, held_until_ms=until_ms)
         else:
             row = replace(row, held_until_ms=0, operator_hold=None)
-        # ``returned`` counts the starts and requests of the ramp-up after a hold, which begins anew.
+        # ``returned`` counts the starts and requests of the ramp-up after a hold. That ramp-up restarts here.
         self._put(replace(row, held_by=by, held_identity=identity, held_reason=reason, returned=0))
         return None
 

@@ -125,7 +125,7 @@ class _Scan(ABC, Generic[T]):
                 self._buffer[key] = result
                 self._buffered_bytes += self._size(result)
         self._next_index = start + read.page_length
-        # A large answer leaves no room for a page. No later page should bring it again.
+        # A large result arrives with an empty page. Skip it, so that the next page does not repeat it.
         if read.index == self._next_index:
             self._next_index += 1
         self._is_finished = self._next_index >= read.list_length
