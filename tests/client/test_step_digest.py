@@ -7,14 +7,14 @@ from decimal import Decimal
 
 import pytest
 from tenure._replay.identity.arguments import digest
-from tenure._replay.identity.hashing import CHARACTERS_MIN, Conversations, start_hashes
+from tenure._replay.identity.hashing import CHARACTERS_MIN, EMPTY_HASH, Conversations, start_step_hash
 from tenure.fingerprint import fingerprint
 
 
 @pytest.mark.parametrize("value", [[], "é\ud800", [{"b": 1.0, "a": (None, b"x")}, {1: {2, 3}}, float("nan"), int]])
 def test_step_digest_equals_digest_of_whole(value: object) -> None:
     whole = digest(['fräg"e', ["arguments", value], "0a1b", 12])
-    assert Conversations().hash(start_hashes('fräg"e', "arguments"), value).digest_step("0a1b", 12) == whole
+    assert Conversations().hash(start_step_hash('fräg"e', "arguments"), value).digest_step("0a1b", 12) == whole
 
 
 @pytest.mark.parametrize("leaf", ['é\ud800"\n', -(10**30), True, None, (), {}, 1.0, 0.5])
@@ -56,9 +56,9 @@ def test_digests_follow_every_edit_of_a_conversation(shape: str) -> None:
 
     def check(other: object = None, name: str = "ask") -> None:
         value = SHAPES[shape](messages, other)
-        hashes = conversations.hash(start_hashes(name, "key"), value)
-        assert hashes.digest() == digest(value)
-        assert hashes.digest_step("", 0) == digest([name, ["key", value], "", 0])
+        assert conversations.hash(EMPTY_HASH, value).digest() == digest(value)
+        in_step = conversations.hash(start_step_hash(name, "key"), value)
+        assert in_step.digest_step("", 0) == digest([name, ["key", value], "", 0])
 
     for leaf in LEAVES:
         inner[0] = leaf
@@ -79,11 +79,11 @@ def test_digests_follow_every_edit_of_a_conversation(shape: str) -> None:
 
 def test_error_names_the_part_without_a_digest() -> None:
     with pytest.raises(TypeError, match=r"state\.client: object has no canonical form"):
-        Conversations().hash(start_hashes("ask", "key"), [{"state": {"client": object()}}])
+        Conversations().hash(start_step_hash("ask", "key"), [{"state": {"client": object()}}])
 
 
 def test_conversation_that_contains_itself_is_rejected() -> None:
     messages: list[object] = []
     messages += [messages, messages]
     with pytest.raises(RecursionError):
-        Conversations().hash(start_hashes("ask", "key"), messages)
+        Conversations().hash(start_step_hash("ask", "key"), messages)

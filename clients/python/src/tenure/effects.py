@@ -90,7 +90,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         numbers = (parent or run.root).numbers
 
         def key_of(number: int) -> str:
-            digest = identity.hashes.digest_step(parent_id, number)
+            digest = identity.hash.digest_step(parent_id, number)
             return run.key(f"step-{digest[:32]}")
 
         # The journal groups identical calls under the first one's key, and gives each its number.

@@ -37,7 +37,7 @@ async def choose_step(run: RunState, driver: Driver, present: Definition, argume
     # Look for a result under the key that the released definition gives the first such call.
     parent = current_call.get()
     parent_id = "" if parent is None else call_id(parent.key)
-    which = identity.hashes.digest_step(parent_id, number=0)
+    which = identity.hash.digest_step(parent_id, number=0)
     step = Step(run, Call(run.key(f"step-{which[:32]}"), present.name), functools.partial(present.function))
     try:
         await step.load(driver)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import http.client  # noqa: F401  loaded, so that it is observed even if an effect imports requests or urllib itself
 import itertools
@@ -27,6 +28,8 @@ pass_to_thread_pools(current_call)
 _counting = threading.Lock()
 
 
+# One call asks for the same few ids many times.
+@functools.lru_cache(maxsize=32)
 def call_id(key: str) -> str:
     return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()[:16]
 

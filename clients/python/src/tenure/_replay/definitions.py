@@ -32,7 +32,7 @@ from tenure._replay.identity.arguments import (
     summarize,
 )
 from tenure._replay.identity.graph_arguments import describe_objects, list_threads, stabilize
-from tenure._replay.identity.hashing import Conversations, Hashes, start_hashes
+from tenure._replay.identity.hashing import EMPTY_HASH, Conversations, Hash, start_step_hash
 from tenure._replay.identity.instances import plain_data, public_attributes
 
 __all__ = ["Caller", "Definition", "Key", "is_current"]
@@ -80,13 +80,13 @@ class Caller:
 @dataclass(frozen=True, slots=True)
 class Identity:
     which: object  # the key's value, or else the comparable arguments
-    hashes: Hashes  # of ``which``
+    hash: Hash  # of ``which``
     detail: str
     caller: Caller
 
     @property
     def digest(self) -> str:
-        return self.hashes.digest()
+        return self.hash.digest()
 
 
 class Definition:
@@ -219,14 +219,19 @@ class Definition:
             detail = summarize(None, key=which) if isinstance(which, str) else summarize(which)
             arguments = _digest_each(values) if self._kind == "effect" else []
         try:
-            hashes = earlier.hash(start_hashes(self.name, "key" if self.has_key else "arguments"), which)
+            hashed = earlier.hash(self._start_hash(), which)
         except (TypeError, ValueError, RecursionError) as error:
             raise errors.UnsupportedType(self._explain_unidentified(error), facts={"field": "key"}) from None
 
         # Calls of a step with the same key may share its result, so only their functions are compared.
         if self.has_key and self._kind == "step":
-            return Identity(which, hashes, detail, Caller(self._inner))
-        return Identity(which, hashes, detail, Caller(self._inner, self._captured(), instance, arguments))
+            return Identity(which, hashed, detail, Caller(self._inner))
+        return Identity(which, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+
+    def _start_hash(self) -> Hash:
+        if self._kind == "effect":
+            return EMPTY_HASH
+        return start_step_hash(self.name, "key" if self.has_key else "arguments")
 
     def _evaluate_key(self, bound: inspect.BoundArguments, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
         """Return the value of ``key=`` for one call. Raises InvalidArgument if that value is None."""

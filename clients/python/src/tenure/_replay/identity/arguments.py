@@ -184,10 +184,13 @@ def _list_field_names(dataclass: type) -> tuple[str, ...]:
 
 def comparable_fields(instance: object) -> dict[str, object]:
     """Return the fields of a dataclass or pydantic model that can identify it. A client among them cannot."""
+    fields = fields_of(instance)
+    if not fields:
+        return {}
     declared = dataclasses.fields(instance) if dataclasses.is_dataclass(instance) else ()
     ignored = {field.name for field in declared if not field.compare}
     found = {}
-    for name, value in (fields_of(instance) or {}).items():
+    for name, value in fields.items():
         with suppress(TypeError, ValueError, RecursionError):
             if name not in ignored:
                 digest(value)  # raises for a value that cannot be compared

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from tenure._replay.identity.arguments import canonicalize, serialize
 from tenure.fingerprint import dump_canonical, start_hash
 
-__all__ = ["Conversations", "Hashes", "start_hashes"]
+__all__ = ["EMPTY_HASH", "Conversations", "Hash", "start_step_hash"]
 
 # A remembered conversation keeps its texts alive, so a run has only a few, and no huge one.
 REMEMBERED_MAX = 8
@@ -34,44 +34,42 @@ _GAP = uuid.uuid4().hex
 _ONLY_TEXT = frozenset({str})
 
 
-class Hashes(NamedTuple):
-    """Two unfinished hashes of a value's text: alone, and as a part of a step's key. Neither is ever changed."""
+class Hash(NamedTuple):
+    """An unfinished hash of a value's text. It is never changed."""
 
-    alone: hashlib.blake2b
-    in_step: hashlib.blake2b
+    state: hashlib.blake2b
     characters: int
 
-    def with_text(self, text: str) -> Hashes:
-        data = text.encode()
-        longer = Hashes(self.alone.copy(), self.in_step.copy(), self.characters + len(text))
-        longer.alone.update(data)
-        longer.in_step.update(data)
-        return longer
+    def with_text(self, text: str) -> Hash:
+        state = self.state.copy()
+        state.update(text.encode())
+        return Hash(state, self.characters + len(text))
 
     def digest(self) -> str:
-        """Return ``digest(value)``."""
-        return self.alone.hexdigest()
+        """Return ``digest(value)`` after `EMPTY_HASH`. After another start, it only tells values apart."""
+        return self.state.hexdigest()
 
     def digest_step(self, parent: str, number: int) -> str:
-        """Return ``digest([name, [source, value], parent, number])``."""
-        whole = self.in_step.copy()
-        whole.update(f"],{dump_canonical(parent)},{number}]".encode())
-        return whole.hexdigest()
+        """Return ``digest([name, [source, value], parent, number])`` after `start_step_hash`."""
+        return self.with_text(f"],{dump_canonical(parent)},{number}]").digest()
+
+
+EMPTY_HASH = Hash(start_hash(""), characters=0)
 
 
 @functools.lru_cache(maxsize=1_024)
-def start_hashes(name: str, source: str) -> Hashes:
-    """Return the hashes before a value's text. `Conversations` recognizes a function by this cached object."""
-    return Hashes(start_hash(""), start_hash(f"[{serialize(name)},[{serialize(source)},"), characters=0)
+def start_step_hash(name: str, source: str) -> Hash:
+    """Return the hash of a step's key up to its value. `Conversations` recognizes a function by this cached object."""
+    return Hash(start_hash(f"[{serialize(name)},[{serialize(source)},"), characters=0)
 
 
 class _Hashed(NamedTuple):
     """A conversation, with the hashes before its head and after its last message."""
 
-    start: Hashes
+    start: Hash
     head: str
     messages: list[object]
-    end: Hashes
+    end: Hash
 
 
 class Conversations:
@@ -83,7 +81,7 @@ class Conversations:
     def clear(self) -> None:
         self._recent = []
 
-    def hash(self, start: Hashes, value: object) -> Hashes:
+    def hash(self, start: Hash, value: object) -> Hash:
         """Return ``start.with_text(serialize(value))``."""
         try:
             return self._hash_in_parts(start, value)
@@ -91,7 +89,7 @@ class Conversations:
             # This way allows deeper nesting, and its errors name the part that is at fault.
             return start.with_text(serialize(value))
 
-    def _hash_in_parts(self, start: Hashes, value: object) -> Hashes:
+    def _hash_in_parts(self, start: Hash, value: object) -> Hash:
         copier = _Copier()
         copy = copier.copy(value)
         messages = copier.longest_list.copy()
@@ -113,7 +111,7 @@ class Conversations:
             self._recent = [_Hashed(start, head, messages, end), *others][:REMEMBERED_MAX]
         return end.with_text(tail)
 
-    def _find_beginning(self, start: Hashes, head: str, messages: list[object]) -> _Hashed | None:
+    def _find_beginning(self, start: Hash, head: str, messages: list[object]) -> _Hashed | None:
         """Return a remembered conversation with which this one begins."""
         for each in self._recent:
             if each.start is start and each.head == head and each.messages == messages[: len(each.messages)]:
