@@ -21,9 +21,13 @@ const DETAIL_LEVELS = [
   { depth: 1, length: 80 },
 ];
 
+const decoder = new TextDecoder();
+
 /** Truncates a text to at most `size` bytes of UTF-8. Decoding as a stream leaves out a partial character. */
 export function shorten(text: string, size: number): string {
   const bytes = Buffer.from(String(text).slice(0, size));
+  // A stream needs a native converter of its own, which is slow to create and to collect.
+  if (bytes.length <= size) return decoder.decode(bytes);
   return new TextDecoder().decode(bytes.subarray(0, size), { stream: true });
 }
 

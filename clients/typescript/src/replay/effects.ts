@@ -68,7 +68,8 @@ class Effect<T> {
     private readonly runUserCode: RunUserCode,
   ) {
     this.#effect = {
-      ...call.description,
+      name: call.description.name,
+      detail: call.description.detail,
       key,
       decorated: call.decorated,
       isWrapped: call.isWrapped ?? false,

@@ -78,7 +78,7 @@ export class RunState {
   readonly uncertainEffects = new Map<string, Failure>();
   /** The steps that this attempt has stored or replayed, by key, each with the callee of its first call. */
   readonly storedSteps = new Map<string, Callee>();
-  /** The end of each step's latest call, by key. The next call with that key waits for it. */
+  /** The end of each running step's latest call, by key. The next call with that key waits for it. */
   readonly stepEnds = new Map<string, Promise<void>>();
   /** For each effect, the fingerprint of the arguments that it was done with. */
   readonly effectArguments = new Map<string, string>();

@@ -69,12 +69,15 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     // Concurrent calls with one key run one after another, so that the later ones get the first one's result.
     const previousEnd = state.stepEnds.get(key) ?? Promise.resolve();
     const result = previousEnd.then(() => step.replayOrPerform(check));
-    state.stepEnds.set(key, result.then(ignore, ignore));
+    // A promise keeps its async context in memory, and with it the call's report and stack.
+    const forget = (): void => {
+      if (state.stepEnds.get(key) === end) state.stepEnds.delete(key);
+    };
+    const end = result.then(forget, forget);
+    state.stepEnds.set(key, end);
     return result;
   });
 }
-
-function ignore(): void {}
 
 /** One call of a step. It gathers the facts for decisions.ts, and does the I/O. */
 class Step<T> {

@@ -9,7 +9,7 @@
 import type { Session } from "node:inspector";
 import * as errors from "../errors.js";
 import * as outcomes from "../outcomes.js";
-import { callId } from "./keys.js";
+import { shortHash } from "./keys.js";
 
 /** The name and a digest of the source, for a class and each of its base classes. */
 export type Lineage = [name: string, source: string][];
@@ -84,7 +84,7 @@ function isClass(prototype: object): boolean {
 }
 
 function lineageOf(prototype: object): Lineage {
-  const describe = ({ constructor: made }: object): Lineage[number] => [made.name, callId(String(made)).slice(0, 8)];
+  const describe = ({ constructor: made }: object): Lineage[number] => [made.name, shortHash(String(made)).slice(0, 8)];
   const lineage = lineages.get(prototype) ?? listClasses(prototype).map(describe);
   lineages.set(prototype, lineage);
   return lineage;

@@ -60,7 +60,8 @@ export function writeJson(root: unknown, what: string, dialect: Dialect): string
   }
 
   function writeArray(value: unknown[], path: string): string {
-    const items = Array.from(value, (item, index) => write(item, `${path}[${index}]`));
+    const items: string[] = [];
+    for (const item of value) items.push(write(item, `${path}[${items.length}]`));
     return `[${items.join(",")}]`;
   }
 

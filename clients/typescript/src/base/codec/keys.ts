@@ -1,16 +1,18 @@
 /** The keys and fingerprints that identify steps and effects. They equal those of the Python client. */
 
-import { createHash } from "node:crypto";
+import { createHash, hash } from "node:crypto";
 import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { blake2b } from "@noble/hashes/blake2";
 import { invalid } from "../arguments.js";
 import { InvalidArgument } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
+import { memoize } from "../memoize.js";
 import { slashKey } from "../older-formats.js";
 import { isPlainObject, typeName, writeJson } from "./json.js";
 
 const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;
 const PLAIN_MAX = 64;
+const SURROGATE = /\p{Surrogate}/u;
 const CANONICAL = { ascii: true, canonical: true, replace: comparable };
 
 /** Returns an idempotency key for one of several effects of an occurrence. */
@@ -24,14 +26,14 @@ export function runKey(message: Pick<RunMessage, "idempotencyKey" | "slashKeys">
   const characters = [...suffix];
   const start = characters.slice(0, PLAIN_MAX).join("");
   const words = start.match(/[A-Za-z0-9]+/g) ?? [];
-  const bytes = Buffer.concat(characters.map(encodeCharacter));
-  const hash = Buffer.from(blake2b(bytes, { dkLen: 8 }));
-  return [key, ...words, hash.toString("hex")].join("-");
+  const bytes = SURROGATE.test(suffix) ? Buffer.concat(characters.map(encodeCharacter)) : Buffer.from(suffix);
+  const unique = Buffer.from(blake2b(bytes, { dkLen: 8 }));
+  return [key, ...words, unique.toString("hex")].join("-");
 }
 
 /** Encodes a character as UTF-8. A lone surrogate keeps its code, so that different texts stay different. */
 function encodeCharacter(character: string): Buffer {
-  if (!/\p{Surrogate}/u.test(character)) return Buffer.from(character);
+  if (!SURROGATE.test(character)) return Buffer.from(character);
   const code = character.charCodeAt(0);
   return Buffer.of(0xed, 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f));
 }
@@ -98,8 +100,13 @@ export function decoratedEffectSuffix(name: string, args: unknown[], key: unknow
 }
 
 /** Returns the short id by which an effect's record names a step or an effect that encloses it. */
-export function callId(key: string): string {
-  return createHash("sha256").update(key).digest("hex").slice(0, 16);
+export const callId = memoize(shortHash);
+
+/** As `callId`, for a text that is no key, and may be too long to cache. */
+export function shortHash(text: string): string {
+  // Node has `hash` since 20.12. It leaves no native object for the garbage collector.
+  const hex = hash ? hash("sha256", text) : createHash("sha256").update(text).digest("hex");
+  return hex.slice(0, 16);
 }
 
 /** Returns a fingerprint of any arguments. A part that is not plain data counts by its type, or as `convert` says. */
@@ -111,7 +118,7 @@ export function looseFingerprint(args: unknown[], convert: (part: unknown) => un
     return isScalar ? value : convert(value);
   };
   try {
-    return callId(writeJson(args, "arguments", { canonical: true, replace }));
+    return shortHash(writeJson(args, "arguments", { canonical: true, replace }));
   } catch {
     return "";
   }

@@ -3,6 +3,7 @@
  * `[classes, tree]`. Every array in the tree starts with a tag that names a type.
  */
 
+import { isUtf8 } from "node:buffer";
 import { isBoxedPrimitive, isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { escapeAscii, isPlainObject, readJson, writeJson } from "./json.js";
 import { nonFiniteName } from "./keys.js";
@@ -137,6 +138,7 @@ export function attachChanges(result: Uint8Array, changes: string): Uint8Array {
 
 /** Returns the changes that are stored with a result, or "". */
 export function readChanges(stored: Uint8Array = new Uint8Array()): string {
+  if (stored[0] !== PREFIX.charCodeAt(0)) return ""; // Most results are plain JSON, and need no decoding here.
   const [first, entry] = Buffer.from(stored).toString().split("\n", 2);
   if (!first?.startsWith(PREFIX) || !entry?.startsWith(`["${CHANGES}`)) return "";
   const [, changes] = JSON.parse(entry);
@@ -146,7 +148,7 @@ export function readChanges(stored: Uint8Array = new Uint8Array()): string {
 /** Returns a stored result. Throws if it is damaged, or contains a Python type that JavaScript lacks. */
 export function readResult(bytes: Uint8Array): unknown {
   if (bytes.length === 0) return undefined;
-  const text = new TextDecoder("utf-8", { fatal: true }).decode(escapeSurrogates(bytes));
+  const text = new TextDecoder("utf-8", { fatal: true }).decode(isUtf8(bytes) ? bytes : escapeSurrogates(bytes));
   if (!text.startsWith(FAMILY)) return readJson(text);
   if (!text.startsWith(PREFIX)) throw new Error("a newer Tenure client wrote it. Upgrade this client");
   const [classes, tree] = readJson(text.slice(PREFIX.length)) as [string[][], unknown];

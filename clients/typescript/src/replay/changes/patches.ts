@@ -1,6 +1,6 @@
 /** The stored form of what a call has changed in its loop's state. All of it is JSON. */
 
-import { callId } from "../../base/codec/keys.js";
+import { shortHash } from "../../base/codec/keys.js";
 
 export type Key = string | number | boolean;
 
@@ -45,5 +45,5 @@ export interface Changes {
 /** Returns a short digest of values. Objects count alike, because their contents have edits of their own. */
 export function markOf(values: readonly unknown[]): string {
   const texts = values.map((each) => (Object(each) === each ? "" : `${typeof each} ${String(each)}`));
-  return callId(JSON.stringify(texts)).slice(0, 8);
+  return shortHash(JSON.stringify(texts)).slice(0, 8);
 }

@@ -18,6 +18,8 @@
 import { type Entry, hasFailed, holdsNumber, isNewWork, newEntry, Owed, type Page, type Stop } from "./entries.js";
 import type { Trail } from "./trails.js";
 
+const NO_ENTRIES: ReadonlySet<Entry> = new Set();
+
 export class Journal {
   /** The owed calls inside a call that has since succeeded without them. Replaying it does not reach them. */
   readonly leftOut = new Set<Entry>();
@@ -76,7 +78,10 @@ export class Journal {
   #indexAsUnclaimed(): void {
     // An interrupted replay has reordered only the entries that it reached. The labels keep the original order.
     for (const entry of [...this.entries.values()].sort(compareLabels)) {
-      for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#listUnclaimed(index).add(entry));
+      for (const index of indexesOf(entry)) {
+        const entries = this.#unclaimed.get(index) ?? new Set();
+        this.#unclaimed.set(index, entries.add(entry));
+      }
     }
   }
 
@@ -212,7 +217,11 @@ export class Journal {
 
   /** Takes a recorded entry for a call of this attempt, so that no other call finds it. */
   claim(entry: Entry): void {
-    for (const index of indexesOf(entry)) this.#listUnclaimed(index).delete(entry);
+    for (const index of indexesOf(entry)) {
+      const entries = this.#unclaimed.get(index);
+      entries?.delete(entry);
+      if (entries?.size === 0) this.#unclaimed.delete(index);
+    }
   }
 
   isUnclaimed(entry: Entry): boolean {
@@ -409,8 +418,8 @@ export class Journal {
     return page;
   }
 
-  #listUnclaimed(index: string): Set<Entry> {
-    return this.#unclaimed.get(index) ?? new Set();
+  #listUnclaimed(index: string): ReadonlySet<Entry> {
+    return this.#unclaimed.get(index) ?? NO_ENTRIES;
   }
 }
 

@@ -10,7 +10,8 @@ const LINE_BYTES_MAX = 1_024;
 const MESSAGE_LINES_MAX = 5;
 const CAUSES_MAX = 100;
 const SITE_DIGEST_LENGTH = 6;
-const INTERNAL = [resolve(__dirname, "../..") + sep, "node:internal/", "node:async_hooks", "(<anonymous>)"];
+const CLIENT_FOLDER = resolve(__dirname, "../..") + sep;
+const INTERNAL = [CLIENT_FOLDER, "node:internal/", "node:async_hooks", "(<anonymous>)"];
 const FRAME = /^\s+at /;
 
 /** The stack from which the user's code has called a step or an effect. */
@@ -28,11 +29,20 @@ export function captureSite(): Site {
 /** Returns "LINE.STACK": a digest of the line that has called `name`, and one of the frames since the last `await`. */
 export function digestSite(name: string, site: Site | undefined): string {
   const frames = String(site?.stack).split("\n").slice(2); // without the heading and the wrapper
-  const ownFrames = frames.filter((line) => !/at async |node:/.test(line));
-  const locations = ownFrames.map((line) => line.slice(line.lastIndexOf(sep) + 1));
+  const locations = listLocations(frames.filter((line) => !/at async |node:/.test(line)));
   const lineDigest = callId(`${name} ${locations[0]}`).slice(0, SITE_DIGEST_LENGTH);
   const stackDigest = callId(`${name} ${locations}`).slice(0, SITE_DIGEST_LENGTH);
   return `${lineDigest}.${stackDigest}`;
+}
+
+/** One word stands for Tenure and its callers, so that an upgrade between two attempts changes no site. */
+function listLocations(frames: string[]): string[] {
+  const locations: string[] = [];
+  for (const frame of frames) {
+    if (frame.includes(CLIENT_FOLDER)) return [...locations, "tenure"];
+    locations.push(frame.slice(frame.lastIndexOf(sep) + 1));
+  }
+  return locations;
 }
 
 /** Returns an error, the members of an `AggregateError` and their causes, outermost first. */

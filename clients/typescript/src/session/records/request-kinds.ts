@@ -1,6 +1,6 @@
 /** Tells what an observed HTTP request is for, and which other requests repeat it. */
 
-import { callId } from "../../base/codec/keys.js";
+import { shortHash } from "../../base/codec/keys.js";
 
 const TELEMETRY = /\/(v1|v0\.\d)\/traces$|\/api\/v2\/spans$|\/api\/\d+\/envelope\/?$/;
 const LOGIN =
@@ -40,9 +40,9 @@ export function isIdempotent(request: Outgoing): boolean {
 export function identityOf(request: Outgoing): string {
   const target = `${request.method} ${request.origin ?? header(request, "host")}${request.path}`;
   // These replace or remove their target, so the body does not matter.
-  if (/^(PUT|DELETE)$/.test(request.method)) return callId(target);
+  if (/^(PUT|DELETE)$/.test(request.method)) return shortHash(target);
   const content = describeContent(request);
-  return content ? callId(`${target} ${content}`) : "";
+  return content ? shortHash(`${target} ${content}`) : "";
 }
 
 /** Returns the best available stand-in for a request's content. For most bodies, Node shows only the length. */
