@@ -22,6 +22,8 @@ from bench.tenure_jobs import TENANT, TIMEOUT_S
 
 # V8 would enlarge its young generation in steps, long after the start.
 NODE_OPTIONS = ("--expose-gc", "--max-semi-space-size=1")
+# By default, glibc raises this threshold as it goes, and then keeps or returns several MB of freed buffers by chance.
+ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": str(128 * 1024)}
 COMMANDS = {
     "python": (),  # the class's program
     "typescript": (typescript.NODE, *NODE_OPTIONS, typescript.PROGRAMS / "soak_on_tenure.cjs"),
@@ -30,12 +32,20 @@ LANGUAGES = tuple(COMMANDS)
 TURNS = 10
 RETENTION_MS = 120_000
 PAGE = 1_000
+RUSH_TURN_MS = 100
+# Memory that a peak leaves free could hide a leak. These three keep the rush's state near that of the later loops.
+RUSH_HISTORY = 2
+RESPONSE_RETENTION_MS = 30_000
+CONCURRENT_DELETIONS = 50
 # The time for an agent to start or stop, on a machine that may be saturated.
 PATIENCE_S = 300.0
 
 
 class Deployment(tenure_jobs.Tenure):
-    """Each language has one agent that stays, and one that each deploy replaces."""
+    """Each language has one agent that stays, and one that each deploy replaces.
+
+    It starts in a *rush*: the staying agents run all loops at full speed, until ``end_rush``.
+    """
 
     program = "bench.programs.soak_on_tenure"
 
@@ -47,11 +57,13 @@ class Deployment(tenure_jobs.Tenure):
         self.finished: set[str] = set()  # the keys of occurrences
         self.failures: dict[str, str] = {}  # why an occurrence has failed or is held, by its key
         self.records = 0
+        self.deletions = 0  # of records; each adds a row to the audit log
         self._loops = loops
         self._turn_ms = turn_s * 1_000
-        self.settings = {
-            "TENURE_LIMITS_REQUEST_RETENTION_MS": str(RETENTION_MS),
-            "TENURE_LIMITS_REQUEST_RETENTION_MIN_MS": str(RETENTION_MS // 4),
+        self.variables |= ALLOCATOR
+        self.settings = ALLOCATOR | {
+            "TENURE_LIMITS_REQUEST_RETENTION_MS": str(RESPONSE_RETENTION_MS),
+            "TENURE_LIMITS_REQUEST_RETENTION_MIN_MS": str(RESPONSE_RETENTION_MS),
             "TENURE_LIMITS_EVENTS_MAX": "1000",
             "TENURE_SNAPSHOT_ENTRIES": "500",
             "TENURE_COMPARE_MS": str(RETENTION_MS),
@@ -70,23 +82,34 @@ class Deployment(tenure_jobs.Tenure):
         self._jobs: job_pb2_grpc.JobServiceAsyncStub = job_pb2_grpc.JobServiceStub(channel)
         self._records: dedup_pb2_grpc.DedupServiceAsyncStub = dedup_pb2_grpc.DedupServiceStub(channel)
         _, port = server.sockets[0].getsockname()
-        plan = {"port": port, "turn_ms": self._turn_ms, "turns": TURNS, "slots": self._loops}
+        plan = {"port": port, "turns": TURNS, "slots": self._loops}
         self.variables[work.OPTION] = json.dumps(plan)
         for language in LANGUAGES:
             await self._start_agent(language, "stays")
-            await self._start_agent(language, "0")
-        languages = itertools.cycle(LANGUAGES)
-        await self.apply({f"{next(languages)}-{number}": self._build_spec(number) for number in range(self._loops)})
+        await self._apply_loops(RUSH_TURN_MS, RUSH_HISTORY)
 
-    def _build_spec(self, number: int) -> job_pb2.JobSpec:
+    async def end_rush(self) -> None:
+        """Slow the loops down, and start the agents that the first deploy replaces."""
+        await self._apply_loops(self._turn_ms, history_count=None)
+        for language in LANGUAGES:
+            await self._start_agent(language, "0")
+
+    async def _apply_loops(self, turn_ms: int, history_count: int | None) -> None:
+        languages = itertools.cycle(LANGUAGES)
+        specs = [self._build_spec(number, turn_ms, history_count) for number in range(self._loops)]
+        await self.apply({f"{next(languages)}-{number}": spec for number, spec in enumerate(specs)})
+
+    def _build_spec(self, number: int, turn_ms: int, history_count: int | None) -> job_pb2.JobSpec:
         """Return a job that always has a loop running. The jobs are staggered, so a deploy meets different turns."""
-        interval = job_pb2.IntervalSchedule(every_ms=TURNS * self._turn_ms, anchor_wall_ms=number * self._turn_ms)
+        interval = job_pb2.IntervalSchedule(every_ms=TURNS * turn_ms, anchor_wall_ms=number * turn_ms)
         return job_pb2.JobSpec(
             owner="bench",
             runbook_url="https://example.org/bench",
             schedule=job_pb2.Schedule(interval=interval),
             overlap_policy=job_pb2.OVERLAP_POLICY_BUFFER_ONE,
             history_age_ms=RETENTION_MS,
+            history_count=history_count,
+            payload=json.dumps({"turn_ms": turn_ms}).encode(),
         )
 
     async def _start_agent(self, language: str, suffix: str) -> None:
@@ -119,8 +142,8 @@ class Deployment(tenure_jobs.Tenure):
         kept = {(occurrence.job, occurrence.due_wall_ms) for occurrence in history}
         expired = [record for record in records if (record.job, record.due_wall_ms) not in kept]
         self.records = len(records)
-        for first in range(0, len(expired), PAGE):
-            await asyncio.gather(*map(self._forget, expired[first : first + PAGE]))
+        for first in range(0, len(expired), CONCURRENT_DELETIONS):
+            await asyncio.gather(*map(self._forget, expired[first : first + CONCURRENT_DELETIONS]))
 
     def _note_outcome(self, occurrence: job_pb2.Occurrence) -> None:
         key = occurrence.idempotency_key
@@ -162,3 +185,4 @@ class Deployment(tenure_jobs.Tenure):
             reason="stands for the end of its retention",
         )
         await self._records.ResolveRecord(request, timeout=TIMEOUT_S)
+        self.deletions += 1

@@ -1,6 +1,7 @@
 """Run agent loops in Python and TypeScript under rolling deploys, and check that memory stays flat.
 
-A turn of a loop is a step of 2 kB and an effect. Retention is shortened, so that it sets in during the warm-up.
+A turn of a loop is a step of 2 kB and an effect. First the loops rush, until the audit log is full and Node has
+compiled its hot code. Then the clock starts. Retention is shortened, so that it sets in during the warm-up.
 The soak fails if the memory or the open files of a node or a long-lived agent grow after that, if an effect is missing
 or duplicated, or if a loop fails. It asserts nothing about speed, so the machine may be busy.
 """
@@ -22,12 +23,18 @@ import psutil
 
 from bench.clients import describe_error
 from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, parse_options, run_until_signal
-from bench.durable.deployment import LANGUAGES, TURNS, Deployment
+from bench.durable.deployment import LANGUAGES, PATIENCE_S, TURNS, Deployment
 from bench.figures import format_markdown
 from bench.schedulers import NotMeasured, run_scheduler
+from sidecar.core.extensions.access.audit import PEOPLE_PARTITION_MAX
 
 SAMPLE_S = 20.0
 SAMPLES_PER_DEPLOY = 3
+SAMPLES_PER_COLUMN = 12
+# The audit log's table is enlarged once more after its first evictions.
+RUSH_DELETIONS = PEOPLE_PARTITION_MAX * 11 // 10
+RUSH_REVIEW_S = 4.0
+RUSH_REPORTS = 20
 MEMORY = "MB"
 FILES = "open files"
 # The growth that still counts as flat: a share, or an amount if that is more.
@@ -88,6 +95,16 @@ def judge(samples: Sequence[Sample], staying: Sequence[str]) -> Iterator[str]:
             yield f"{agent} did no work in the last third, so its memory proves nothing"
 
 
+def tabulate_memory(samples: Sequence[Sample]) -> list[list[str]]:
+    """Return each process's medians over time, which tell a step from a slope."""
+    spans = [samples[first : first + SAMPLES_PER_COLUMN] for first in range(0, len(samples), SAMPLES_PER_COLUMN)]
+    table = [["median MB from minute", *(f"{span[0].minute:.0f}" for span in spans)]]
+    for process in samples[0].usage[MEMORY] if samples else ():
+        medians = [statistics.median(sample.usage[MEMORY][process] for sample in span) for span in spans]
+        table.append([process, *(f"{mb:.1f}" for mb in medians)])
+    return table
+
+
 def read_usage(deployment: Deployment) -> dict[str, dict[str, float]]:
     usage: dict[str, dict[str, float]] = {MEMORY: {}, FILES: {}}
     for each in (*deployment.servers, *(deployment.workers[name] for name in deployment.staying)):
@@ -112,19 +129,39 @@ class Soak:
     async def run(self, minutes: float) -> None:
         try:
             async with run_scheduler(self.deployment):
+                await self.rush(RUSH_DELETIONS)
                 await self._watch(minutes)
         except (NotMeasured, grpc.RpcError, psutil.Error) as error:
             self.errors.append(f"the soak ended early: {describe_error(error)}")
+
+    async def rush(self, deletions: int) -> None:
+        """Let the loops rush until this many effects were deleted. What grows with work then needs no more time."""
+        for report in range(1, RUSH_REPORTS + 1):
+            await self._wait_for_deletions(deletions * report // RUSH_REPORTS)
+            print(f"rush {report / RUSH_REPORTS:4.0%} | {self._format_state(read_usage(self.deployment))}", flush=True)
+        await self.deployment.end_rush()
+
+    async def _wait_for_deletions(self, deletions: int) -> None:
+        deadline_s = time.monotonic() + PATIENCE_S
+        while self.deployment.deletions < deletions:
+            if time.monotonic() > deadline_s:
+                raise NotMeasured(f"the rush has stalled after {self.deployment.deletions:,} deleted effects")
+            await asyncio.sleep(RUSH_REVIEW_S)
+            await self._review()
+
+    async def _review(self) -> None:
+        self.deployment.require_running()
+        try:
+            await self.deployment.review()
+        except grpc.RpcError as error:  # a starved cluster elects a leader or sheds load, and then recovers
+            print(f"the next review makes up for this one: {describe_error(error)}", flush=True)
 
     async def _watch(self, minutes: float) -> None:
         began_s = time.monotonic()
         cpu_before_s = self._cpu_s()
         while time.monotonic() - began_s < minutes * 60:
             await asyncio.sleep(SAMPLE_S)
-            try:
-                await self.deployment.review()
-            except grpc.RpcError as error:  # a starved cluster elects a leader or sheds load, and then recovers
-                print(f"the next review makes up for this one: {describe_error(error)}", flush=True)
+            await self._review()
             elapsed_s = time.monotonic() - began_s
             self.take_sample(elapsed_s / 60, (self._cpu_s() - cpu_before_s) / elapsed_s)
             if len(self.samples) % SAMPLES_PER_DEPLOY == 0:
@@ -137,8 +174,11 @@ class Soak:
     def take_sample(self, minute: float, cores: float) -> None:
         sample = Sample(minute, read_usage(self.deployment), self.deployment.receiver.by_agent.copy())
         self.samples.append(sample)
-        memory = ", ".join(f"{name} {mb:.1f}" for name, mb in sample.usage[MEMORY].items())
-        print(f"{minute:5.1f} min | MB: {memory} | {self._format_counts()} | {cores:.0%} of a core", flush=True)
+        print(f"{minute:5.1f} min | {self._format_state(sample.usage)} | {cores:.0%} of a core", flush=True)
+
+    def _format_state(self, usage: dict[str, dict[str, float]]) -> str:
+        memory = ", ".join(f"{name} {mb:.1f}" for name, mb in usage[MEMORY].items())
+        return f"MB: {memory} | {self._format_counts()}"
 
     def _count_faults(self) -> dict[str, int]:
         receiver = self.deployment.receiver
@@ -166,6 +206,7 @@ class Soak:
         samples = [sample for sample in self.samples if sample.minute >= warm_up_minutes]
         table = [[f"after minute {warm_up_minutes:g}: median (range)", "first third", "last third", "growth", ""]]
         table += [trend.format() for trend in find_trends(samples)]
+        print("", *format_markdown(tabulate_memory(self.samples)), sep="\n")
         print("", *format_markdown(table), "", self._format_counts(), sep="\n")
         return [
             *self.errors,
@@ -180,7 +221,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run ``python -m bench soak``. After a signal, judge the samples so far."""
     parser = argparse.ArgumentParser(prog="python -m bench soak", description=__doc__)
     add = parser.add_argument
-    add("--minutes", type=at_least(1), default=60, help="the duration, with the warm-up [60]")
+    add("--minutes", type=at_least(1), default=60, help="the duration after the rush, with the warm-up [60]")
     add("--warm-up", type=at_least(0), default=10, metavar="MINUTES", help="the time that is not judged [10]")
     add("--loops", type=at_least(4), default=48, help="concurrent loops [48]")
     add("--turn-seconds", type=at_least(1), default=1, help="with 3, eight loops need about 15%% of a core [1]")

@@ -7,8 +7,8 @@ const work = require("./work.cjs");
 const plan = work.option;
 const agent = new Agent(work.worker, { address: work.address, slots: plan.slots });
 
-const ask = step("ask", async (conversation) => {
-  await sleep(plan.turn_ms - (Date.now() % plan.turn_ms));
+const ask = step("ask", async (conversation, turnMs) => {
+  await sleep(turnMs - (Date.now() % turnMs));
   return { role: "assistant", content: work.reply(conversation.length) };
 });
 
@@ -19,7 +19,7 @@ const send = effect("send", async (occurrence, turn) => {
 agent.job("typescript-*", async (run) => {
   const conversation = [{ role: "user", content: `Help ${run.idempotencyKey}.` }];
   for (let turn = 0; turn < plan.turns; turn++) {
-    conversation.push(await ask(conversation));
+    conversation.push(await ask(conversation, run.payload.turn_ms));
     await send(run.idempotencyKey, turn);
   }
 });

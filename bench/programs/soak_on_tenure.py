@@ -19,9 +19,9 @@ agent = tenure.Agent(worker, os.environ[work.ADDRESS], slots=plan["slots"])
 
 
 @tenure.step
-async def ask(conversation: list[dict[str, str]]) -> dict[str, str]:
+async def ask(conversation: list[dict[str, str]], turn_ms: int) -> dict[str, str]:
     # All loops get their answers at the same moment. They then share commits, so a given CPU time buys more turns.
-    turn_s = plan["turn_ms"] / 1_000
+    turn_s = turn_ms / 1_000
     await asyncio.sleep(turn_s - time.time() % turn_s)
     return await loops.ask(conversation)
 
@@ -41,7 +41,7 @@ async def send(occurrence: str, turn: int) -> None:
 async def converse(run: tenure.Run) -> None:
     conversation = [{"role": "user", "content": f"Help {run.idempotency_key}."}]
     for turn in range(plan["turns"]):
-        conversation.append(await ask(conversation))
+        conversation.append(await ask(conversation, json.loads(run.payload)["turn_ms"]))
         await send(run.idempotency_key, turn)
 
 

@@ -34,6 +34,12 @@ def test_memory_must_be_flat_under_work(memory_mb: list[float], rate: int, probl
     assert list(soak.judge(samples, ["agent"])) == problems
 
 
+def test_report_shows_memory_over_time() -> None:
+    samples = [soak.Sample(minute, {soak.MEMORY: {"agent": 100 + minute}}, Counter()) for minute in range(15)]
+    assert soak.tabulate_memory(samples) == [["median MB from minute", "0", "12"], ["agent", "105.5", "113.0"]]
+    assert soak.tabulate_memory([]) == [["median MB from minute"]]
+
+
 def test_receiver_counts_missing_and_duplicate_effects() -> None:
     receiver = Receiver()
     for agent, turn in (("python-0", 0), ("python-0", 1), ("python-1", 1)):
@@ -59,11 +65,14 @@ async def test_loops_of_both_languages_survive_deploys(tmp_path: Path) -> None:
         assert await deployment.wait_for(lambda: not receiver.count_missing(begun, TURNS), WAIT_S)
 
     async with run_scheduler(deployment):
+        await soak.Soak(deployment).rush(deletions=TURNS)
+        assert deployment.deletions >= TURNS
         # A deploy can fall between two loops of its agent.
         while not all(map(receiver.count_hand_overs, LANGUAGES)):
             assert deployment.deploys < DEPLOYS_MAX
             await deploy_and_finish_loops()
         await deployment.review()
         memory_mb = soak.read_usage(deployment)[soak.MEMORY]
-    assert memory_mb.keys() == {"n1", "n2", "n3", *deployment.staying, "Node's main heap", "Node's session heap"}
+    heaps = {f"Node's {thread} {part}" for thread in ("main", "session") for part in ("heap", "code")}
+    assert memory_mb.keys() == {"n1", "n2", "n3", *deployment.staying, *heaps}
     assert deployment.records and not deployment.failures and not receiver.count_duplicates()
