@@ -31,8 +31,9 @@ LOG_FRACTION = 8
 # last snapshot's size. Snapshots then write half a byte for each byte of the log, or up to 1.5 while the state grows.
 EXTRA_FACTOR = 2
 EXTRA_BYTES_MAX = 1 << 30
-# A restart applies the log again, which takes time for each request, whatever its size. This many take a few seconds.
-QUICK_REQUESTS_MAX = 100_000
+# A restart applies the log again, which takes time for each request and each event, whatever their sizes. This many
+# take several seconds.
+QUICK_WORK_MAX = 100_000
 # During a snapshot transfer and for this long after it, the log may grow to the snapshot's whole size. Under heavy
 # writes, the follower would otherwise need one snapshot after another.
 CATCH_UP_S = 30.0
@@ -84,7 +85,7 @@ class Compaction:
         self._retry_s = 0.0  # the earliest time of another attempt after a failed write
         self._cooldown_until_s = 0.0
         self._catching_up_until_s = 0.0
-        self._requests_at_snapshot = 0  # the application's count of applied requests when the last snapshot was stored
+        self._work_at_snapshot = 0  # the application's ``work_applied`` when the last snapshot was stored
         # True if obsolete snapshot files may exist, which ``retain`` deletes.
         self._retain_due = store.snapshot is not None
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
@@ -172,8 +173,8 @@ class Compaction:
         snapshot_bytes = snapshot.size_bytes if snapshot else 0
         bytes_max = factor * max(self._settings.size_bytes, snapshot_bytes // LOG_FRACTION)
 
-        requests = self._application.requests_applied() - self._requests_at_snapshot
-        is_quick_to_apply = requests <= factor * QUICK_REQUESTS_MAX
+        work = self._application.work_applied() - self._work_at_snapshot
+        is_quick_to_apply = work <= factor * QUICK_WORK_MAX
         if is_quick_to_apply:
             bytes_max += extra_log_bytes(snapshot_bytes)
 
@@ -206,7 +207,7 @@ class Compaction:
         if snapshot is None or result.index > snapshot.index:
             keep_entries = self._settings.entries // TAIL_FRACTION
             self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
-            self._requests_at_snapshot = self._application.requests_applied()
+            self._work_at_snapshot = self._application.work_applied()
         self._retain_due = True  # ``retain`` deletes the older of the two snapshot files.
         self._cooldown_until_s = self._clock.monotonic_s() + self._settings.rest_s
         self._end(result.index, result.size_bytes, error=None)
@@ -249,7 +250,7 @@ class Compaction:
         meta, roster, swap = result
         if self._raft.install(meta, roster, swap):
             logger.info("the state was replaced by the leader's snapshot up to entry %d", meta.index)
-            self._requests_at_snapshot = self._application.requests_applied()
+            self._work_at_snapshot = self._application.work_applied()
         # Either the old state or the loaded one is now unused. Have its file deleted and its memory freed.
         self._retain_due = True
         self._complete(self.on_state_dropped)

@@ -48,8 +48,8 @@ class Application(Protocol):
     def apply(self, index: int, payload: bytes) -> None:
         """Apply a committed entry. Entries arrive in log order, once per process. An exception stops the node."""
 
-    def requests_applied(self) -> int:
-        """Return the number of requests in all entries that this process has applied."""
+    def work_applied(self) -> int:
+        """Return the number of requests that this process has applied, plus the events that they have caused."""
 
     def received(self, payload: bytes) -> None:
         """Note the timestamp of an entry that was added to this node's log.

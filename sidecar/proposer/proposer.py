@@ -223,7 +223,7 @@ class Proposer:
         self._renewals = RenewalWindow()
         # Results and events of the entries applied in this turn. ``settle`` delivers them.
         self._staged: dict[int, Result] = {}
-        self._requests_applied = 0
+        self._work_applied = 0
         self._unapplied: list[int] = []
         self._staged_failures: list[tuple[Pending, Failed]] = []
         self._events: list[Event] = []
@@ -890,7 +890,7 @@ class Proposer:
         level that this version does not support. In both cases the node must stop.
         """
         batch = decode_batch(payload)
-        self._requests_applied += len(batch.items)
+        self._work_applied += len(batch.items)
         before_ms = self.machine.stamp.cluster_ms
         self._note_applied(batch.stamp.cluster_ms)
         for item in batch.items:
@@ -906,6 +906,7 @@ class Proposer:
             if type(command) is SetLevel and command.level > self.settings.level:
                 raise NewerLevel(command.level, command.release)
             result, events = self.machine.apply(batch.stamp, item.request)
+            self._work_applied += len(events)  # One request can define or start hundreds of jobs.
             self._events += events
             if is_own:
                 self._staged[item.sequence] = result
@@ -918,8 +919,8 @@ class Proposer:
             # the log, so all nodes compare their states at the same entry.
             self._node.compare(index, self.capture())
 
-    def requests_applied(self) -> int:
-        return self._requests_applied
+    def work_applied(self) -> int:
+        return self._work_applied
 
     def _note_applied(self, stamp_ms: int) -> None:
         self._applied_stamp_ms = stamp_ms

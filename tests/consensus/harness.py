@@ -138,7 +138,7 @@ class ListApplication:
         if payload.startswith(COMPARE):
             self.compare(index, self.capture())
 
-    def requests_applied(self) -> int:
+    def work_applied(self) -> int:
         return self.requests
 
     def received(self, payload: bytes) -> None:

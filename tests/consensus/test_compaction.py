@@ -54,7 +54,7 @@ def test_snapshots_of_a_steady_state_write_half_a_byte_per_byte():
 
 def test_log_of_many_requests_stays_short_until_the_next_snapshot():
     cluster, host = cluster_with_snapshot()
-    host.application.requests += compaction.QUICK_REQUESTS_MAX
+    host.application.requests += compaction.QUICK_WORK_MAX
     assert bytes_until_next_snapshot(cluster, host) <= 12_500
     assert bytes_until_next_snapshot(cluster, host) >= 200_000
 

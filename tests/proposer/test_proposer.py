@@ -759,11 +759,16 @@ def test_digests_are_compared_at_same_indexes_after_snapshot_restore() -> None:
     assert seen_again.compared == seen.compared
 
 
-def test_each_request_of_a_batch_counts_as_applied() -> None:
+def test_each_request_of_a_batch_and_each_event_counts_as_work() -> None:
     proposer, *_ = proposer_alone()
     items = [encode_item(Item("n2/1", number, Request(command=open_session()))) for number in (1, 2, 3)]
     proposer.apply(2, encode_batch(Stamp(10, 0), items))
-    assert proposer.requests_applied() == 3
+    assert proposer.work_applied() == 3 + 3
+
+    # A day later, one request ends all three sessions.
+    tick = encode_item(Item("n2/1", 4, Request(command=Tick())))
+    proposer.apply(3, encode_batch(Stamp(86_400_000, 0), [tick]))
+    assert proposer.work_applied() == 4 + 6
 
 
 def test_snapshot_keeps_state_and_dedup_window(cluster: ProposingCluster) -> None:

@@ -103,7 +103,7 @@ class RegisterApplication:
         for done, index in settled:
             done(index)
 
-    def requests_applied(self) -> int:
+    def work_applied(self) -> int:
         return 0  # An entry holds one request, so the limit on entries already bounds them.
 
     def role_changed(self, role: Role, term: int, leader: str | None) -> None:
