@@ -45,7 +45,11 @@ def agent_commands(program: Program, fleet: str) -> list[list[str]]:
     return [commands[language] for language in FLEETS[fleet]]
 
 
-def summarize(fleet: str, emails: Iterable[Entry]) -> str:
+def language_of(agent: str, fleet: str) -> str:
     languages = dict(zip(map(agent_of, NODES), FLEETS[fleet], strict=True))
-    sent = Counter(languages[email.agent] for email in emails)
+    return languages[agent]
+
+
+def summarize(fleet: str, emails: Iterable[Entry]) -> str:
+    sent = Counter(language_of(email.agent, fleet) for email in emails)
     return "newsletters  " + ", ".join(f"{sent[each]} sent from {each}" for each in sorted(set(FLEETS[fleet])))

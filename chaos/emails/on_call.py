@@ -2,7 +2,7 @@
 
 For each email whose outcome is unknown, the operator checks the log. It then runs the matching command that ``explain``
 printed, unchanged. It does the same for an email that is held because a deploy has changed it. It accepts a
-new path only if a replica cannot rebuild an error that one in the other language has caught.
+new path only where a replica has continued a caught error in another language (`is_held_between_languages`).
 
 Tenure also holds an occurrence for review when too many of its agents were lost. The operator resumes such an
 occurrence with the printed ``tenure job retry`` command. The operator resumes no other held occurrence, because Tenure
@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from chaos.emails.agent import JOB
+from chaos.emails.languages import language_of
+from chaos.emails.servers import Entry, Servers
 from chaos.emails.shell import Shell
 
 CUSTOMER = re.compile(r"[\w-]+@example\.\w+")
@@ -28,6 +30,8 @@ HEADING = re.compile(r"\s*(new call|in doubt) ")
 COMMAND = re.compile(r"\s*(tenure dedup resolve .* --as (completed|retry)\b.*)")
 ACCEPT_PATH = re.compile(r"tenure dedup resolve .* --as new-path\b.*")
 NOT_REBUILT = re.compile(r"cannot\s+be\s+rebuilt")
+OTHER_ARGUMENTS = re.compile(r"was tried again, and the effect email \((\S+)\) is now called with other arguments")
+ATTEMPT = re.compile(r"Attempt \d+, (agent-\d+)")
 RETRY_OCCURRENCE = re.compile(r"tenure job retry .*")
 CRASH_LOOP = "its worker was stopped or lost)"
 FINAL_STATES = ("succeeded", "failed", "cancelled", "missed", "skipped")
@@ -74,8 +78,23 @@ async def follow_advice(shell: Shell, advice: list[Advice], has_delivered: Calla
     return settled
 
 
+def is_held_between_languages(explanation: str, fleet: str, emails: Sequence[Entry]) -> bool:
+    """Return whether a replica could not rebuild an error of the other language, or compare arguments after one."""
+    if fleet != "mixed":
+        return False
+    if NOT_REBUILT.search(explanation):
+        return True
+    present_hold = explanation.partition("\nnew path ")[2]
+    changed = OTHER_ARGUMENTS.search(present_hold)
+    if changed is None:
+        return False
+    last_agent = ATTEMPT.findall(explanation)[-1]
+    senders = (email.agent for email in emails if email.customer == changed[1])
+    return any(language_of(sender, fleet) != language_of(last_agent, fleet) for sender in senders)
+
+
 class Operator:
-    def __init__(self, shell: Shell, has_delivered: Callable[[str], bool], eager: bool, is_mixed: bool = False) -> None:
+    def __init__(self, shell: Shell, servers: Servers, eager: bool, fleet: str) -> None:
         """Create an operator.
 
         By default, the operator resolves unknown outcomes only when the occurrence is held for review. An ``eager``
@@ -85,9 +104,9 @@ class Operator:
         self.changed_paths: set[str] = set()  # the recipients of the emails that were held as changed
         self.restarts = 0
         self.explanation = ""
-        self._is_mixed = is_mixed
+        self._fleet = fleet
         self._shell = shell
-        self._has_delivered = has_delivered
+        self._servers = servers
         self._eager = eager
 
     @property
@@ -114,9 +133,10 @@ class Operator:
         changed = [x for x in advice if x.changed_path]
         doubts = [x for x in advice if not x.changed_path]
         self.changed_paths.update(each.customer for each in changed)
-        await follow_advice(self._shell, changed, self._has_delivered)
-        self.settled += await follow_advice(self._shell, doubts, self._has_delivered)
-        if self._is_mixed and NOT_REBUILT.search(output) and (printed := ACCEPT_PATH.search(output)):
+        await follow_advice(self._shell, changed, self._servers.has_delivered)
+        self.settled += await follow_advice(self._shell, doubts, self._servers.has_delivered)
+        printed = ACCEPT_PATH.search(output)
+        if printed and is_held_between_languages(output, self._fleet, self._servers.emails):
             await self._shell.run(printed[0])
         why = output.partition("\nwhy ")[2].partition("\n")[0]
         if not advice and CRASH_LOOP in why and (printed := RETRY_OCCURRENCE.search(output)):

@@ -38,7 +38,7 @@ async def run_scenario(
     announces = languages == "python" and not without
     with folder.log("operator").open("w") as transcript:
         shell = Shell(fleet.addresses, transcript)
-        operator = Operator(shell, servers.has_delivered, eager, is_mixed=languages == "mixed")
+        operator = Operator(shell, servers, eager, languages)
         flags = [f"--without={without}"] if without else []
         flags += [f"--editor={EDITOR}"] if announces else []
         async with servers.listening(), receipt_servers.listening(), fleet.running([*servers.agent_arguments, *flags]):

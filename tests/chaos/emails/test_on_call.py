@@ -1,0 +1,29 @@
+"""The scripted operator accepts only the new paths that a change of language explains."""
+
+import pytest
+
+from chaos.emails.on_call import is_held_between_languages
+from chaos.emails.servers import Entry
+
+CUSTOMER = "customer-004@example.net"
+AFTER_RETRY = "a call whose error the handler had caught was tried again"
+
+
+@pytest.mark.parametrize(
+    ("fleet", "sender", "cause", "is_accepted"),
+    [
+        ("mixed", "agent-2", AFTER_RETRY, True),
+        ("mixed", "agent-1", AFTER_RETRY, False),
+        ("mixed", "agent-2", "a step's result was lost", False),
+        ("typescript", "agent-2", AFTER_RETRY, False),
+    ],
+)
+def test_other_arguments_are_accepted_only_from_the_other_language(fleet, sender, cause, is_accepted):
+    explanation = f"""
+  09:21:04.061Z  Attempt 7, agent-2 on host (run r7, 124 ms).
+  09:21:04.185Z  Attempt 8, agent-3 on host (run r8, 147 ms).
+new path  email ({CUSTOMER}), started 2026-12-30 09:21:04.281Z
+  {cause}, and the effect email ({CUSTOMER}) is now called with other arguments than when it happened
+"""
+    emails = [Entry("customer-003@example.org", "Offer", "agent-2"), Entry(CUSTOMER, "Offer", sender)]
+    assert is_held_between_languages(explanation, fleet, emails) is is_accepted
