@@ -64,8 +64,9 @@ async def assert_lost_run_is_not_started(address: str, when: str, style: str) ->
             await client.trigger_job(f"{job}-later")
             await eventually(wakes_and_exits, 30)
         started = (await process.communicate())[0].decode().splitlines()
-        assert f"{job} 1" not in started
-        assert any(line.startswith(f"{job}-later") for line in started)
+        assert process.returncode == 0, f"the agent ended with status {process.returncode} after {started}"
+        assert f"{job} 1" not in started, started
+        assert any(line.startswith(f"{job}-later") for line in started), started
     finally:
         if process.returncode is None:
             process.kill()
@@ -110,7 +111,8 @@ async def serve(address: str, job: str, when: str, style: str) -> None:
     async with tenure.connect(address, ttl_ms=600_000, disconnect_grace_ms=600_000) as client:
 
         def in_thread(run: tenure.Run) -> None:
-            print(run.job, run.attempt, flush=True)
+            # One write, because `print` can mix the lines of two threads.
+            os.write(sys.stdout.fileno(), f"{run.job} {run.attempt}\n".encode())
             if run.job != job:
                 client.stop_work()
 
