@@ -98,7 +98,7 @@ function noteAttempt(facts: Facts, known: Known): void {
   for (const doubt of known.doubts ?? []) facts.doubts.set(doubt.key, buildCall(doubt));
   facts.hasRepeatedStepSinceDoubt = known.hasRepeatedStep ?? false;
   facts.hold = known.hold ?? "";
-  facts.whyNoEffects = known.stopped ?? "";
+  facts.whyNoEffects ||= known.stopped ?? "";
   facts.noteCheckpointLoaded();
   for (const key of known.called ?? []) reach(facts, buildCall({ key }));
   for (const key of known.replayed ?? []) {

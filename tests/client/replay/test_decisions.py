@@ -83,7 +83,7 @@ def note_attempt(facts: Facts, known: Fields) -> None:
     facts.doubts = {each["key"]: build_call(each) for each in known.get("doubts", ())}
     facts.has_repeated_step_since_doubt = known.get("hasRepeatedStep", False)
     facts.hold = known.get("hold", "")
-    facts.why_no_effects = known.get("stopped", "")
+    facts.why_no_effects = known.get("stopped", facts.why_no_effects)
     facts.note_checkpoint_loaded()
     for key in known.get("called", ()):
         reach(facts, build_call({"key": key}))

@@ -533,3 +533,28 @@ async def test_merged_changed_and_skipped_effects_are_named(start, style, mail, 
     assert "25})" not in caplog.text
     assert "send (bob) has already happened with other arguments" in caplog.text
     assert "send (ann) happened in an earlier attempt" in caplog.text
+
+
+async def test_open_hold_of_the_path_stops_the_attempt_after_a_deferral(start, style, mail, monkeypatch):
+    mail.faults = {"visa": [429]}
+    send = style.effect(mail.send, key="to")
+
+    async def handler(run):
+        with monkeypatch.context() as patch:
+            if run.attempt == 2:  # Only this attempt meets the cause of the hold.
+                patch.setattr("tenure._replay.turns.decode_error", lambda _: None)
+            try:
+                await send("visa")
+            except requests.HTTPError:
+                await send("amex")
+            except tenure.RecordUnknown:
+                raise tenure.NotNow(after=0.01) from None
+        fail_first(run)
+        await send("receipt")
+
+    async with start(handler) as job:
+        assert (await job.reaches("UNKNOWN")).attempt == 3
+        assert mail.received == ["amex"]
+        await job.accept_new_path()
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["amex", "receipt"]

@@ -39,6 +39,7 @@
  *   other call. Only an operator who accepts the new path *clears* the earlier effects.
  * - Doubt. An attempt is *stopped* if it meets the doubt of an earlier attempt, or seems to retry its own in another
  *   form. No new effect starts then, because it may be a fallback for work that has happened.
+ *   An open hold of the whole path stops every later attempt from its start.
  * - Lookup. Before another try, a lookup's result is the effect's result, and "not found" lets it run. An answer that
  *   could mean either is held, because a wrong guess would repeat or lose the effect.
  * - Approval. A verdict covers exactly the arguments that the approver saw. After a person's verdict, other arguments

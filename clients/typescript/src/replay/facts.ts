@@ -109,6 +109,10 @@ export class Facts {
       this.#effectsById.set(this.idOf(record.key), record);
       if (record.cleared && record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
     }
+    // A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
+    if (records.some(isOpenPathHold)) {
+      this.whyNoEffects = "an earlier attempt has left its recorded path, and nobody has accepted the new one";
+    }
   }
 
   /** Marks the call's effect as reached. */
@@ -176,8 +180,7 @@ export class Facts {
   claimHold(why: string): boolean {
     if (this.hold) return false;
     this.hold = why;
-    const earlierHolds = [...this.effects.values()].filter((each) => each.placement?.wholePath);
-    return earlierHolds.every((each) => each.state !== RecordState.UNKNOWN);
+    return ![...this.effects.values()].some(isOpenPathHold);
   }
 
   // ---- queries
@@ -260,4 +263,8 @@ export function enclosingIds(record: Record): string[] {
 
 export function show({ name, detail }: Omit<Named, "key">): string {
   return detail ? `${name} (${detail})` : name;
+}
+
+function isOpenPathHold(record: Record): boolean {
+  return Boolean(record.placement?.wholePath) && record.state === RecordState.UNKNOWN;
 }

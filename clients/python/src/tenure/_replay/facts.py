@@ -100,6 +100,9 @@ class Facts:
         self._keys = {self.id_of(each.key): each.key for each in records}
         oldest_first = sorted(records, key=lambda each: each.begun_ms)
         self.effects = {each.key: each for each in oldest_first}
+        # A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
+        if any(map(_is_open_path_hold, records)):
+            self.why_no_effects = "an earlier attempt has left its recorded path, and nobody has accepted the new one"
 
     def note_call(self, call: EffectCall) -> None:
         """Record that this attempt has called an effect, and so has reached it."""
@@ -159,8 +162,7 @@ class Facts:
         if self.hold:
             return False
         self.hold = why
-        earlier_holds = (each for each in self.effects.values() if each.placement.whole_path)
-        return all(each.state != RECORD_STATE_UNKNOWN for each in earlier_holds)
+        return not any(map(_is_open_path_hold, self.effects.values()))
 
     # ---- queries -------------------------------------------------------------------------------------------------
 
@@ -217,6 +219,10 @@ class Facts:
             if is_confirmed and effect.run_token < token <= hold.run_token:
                 return True
         return False
+
+
+def _is_open_path_hold(record: Record) -> bool:
+    return record.placement.whole_path and record.state == RECORD_STATE_UNKNOWN
 
 
 def may_have_happened(record: Record) -> bool:
