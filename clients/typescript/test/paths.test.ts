@@ -97,6 +97,29 @@ describe("changed code", { concurrency: 6 }, () => {
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["ann"]]);
   });
 
+  test("an open hold of the path stops the attempt after a deferral", async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const email = effect("email", send);
+    const check = step("check", () => Promise.reject(Object.assign(new Error("declined"), { explain: () => "" })));
+    let attempts = 0;
+    const handler: Handler = async (run) => {
+      attempts = run.attempt;
+      const error = await check().catch((each) => each);
+      if (run.attempt === 2) {
+        // A rebuilt error lacks its functions, and only this attempt calls one.
+        assert.throws(() => error.explain());
+        throw new NotNow({ after: 1 });
+      }
+      await email("ann");
+      if (run.attempt === 1) throw new Retry();
+      await email("receipt");
+    };
+    const { name, ended } = await start(t, sidecar, handler, SHORT);
+    assert.deepEqual([(await ended()).held, attempts, accepted], [true, 3, ["ann"]]);
+    await settle(t, sidecar, name, "new-path");
+    assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["ann", "receipt"]]);
+  });
+
   test("a loop that catches the hold sends nothing", async (t) => {
     const { accepted, send } = await startMailServer(t);
     const email = effect("email", (to: string, _attempt: number) => send(to));
