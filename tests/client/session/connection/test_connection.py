@@ -12,6 +12,7 @@ from tenure._session.connection import addresses
 from tenure._session.connection.connection import BACKOFF_MAX, DEATH_NOTICED_WITHIN, TAKEN_OVER
 from tenure._session.connection.jitter import positive_jitter
 from tenure._session.connection.stream import Stream
+from tenure.v1 import session_pb2
 
 from tests.client.timed import connected
 from tests.support.waiting import eventually
@@ -117,6 +118,22 @@ async def test_locally_ended_session_is_closed_and_not_reopened(server, clock):
         client._connection.io_thread.post(client._connection.session.end, "expired")
         await eventually(lambda: server.closed_sessions == ["s1"] and client.session_id == "s2")
         assert len({attach.open.request_id for attach in server.attaches} - {""}) == 2
+
+
+async def test_close_is_no_loss_if_the_session_ends_before_the_answer(server, clock, caplog):
+    close_session = server._close_session
+
+    def announce_end_first(*arguments):
+        server.push(session_pb2.Push(session_lost={}))
+        return close_session(*arguments)
+
+    server._close_session = announce_end_first
+    lost = []
+    async with connected(server, clock) as client:
+        client.on_session_lost(lost.append)
+    assert server.closed_sessions == ["s1"]
+    assert lost == []
+    assert "are lost" not in caplog.text
 
 
 async def test_unary_call_stays_indefinite_when_its_retry_is_rejected(connection):

@@ -174,6 +174,7 @@ class Connection:
         self.closing = False  # if true, no new work may start
         self.releases_at_close = True  # if false, the session expires as after a crash
         self._work_until = float("inf")
+        self._has_asked_to_close = False  # if true, the end of the session is no loss
         self._closed = False  # True once calls are rejected
         self._finished = False  # True once all tasks and channels are closed too
 
@@ -205,6 +206,7 @@ class Connection:
             return
         is_attached = self._carried is self.session and bool(self.session.id)
         if self.releases_at_close and is_attached and not self._closed:
+            self._has_asked_to_close = True
             # Ignore a failure to close the session, because the session then expires after its grace period or TTL.
             with suppress(errors.TenureError):
                 await self.call(CLOSE, session_pb2.CloseSessionRequest, timeout=CLOSE_TIMEOUT, session=self.session)
@@ -329,7 +331,7 @@ class Connection:
         """Replace the ended session with a new one, and queue the old one for closing in the cluster."""
         if session is not self.session or self._closed:
             return
-        if session.id:
+        if session.id and not self._has_asked_to_close:
             log.warning("session %s has ended (%s); its leases and runs are lost", session.id, session.ended)
             self.on_session_lost(session.id)
             self._retired.append(session.id)
