@@ -843,12 +843,14 @@ class Node:
     def clock_offsets_ms(self) -> Sequence[tuple[str, int]]:
         """Return each connected voter's wall clock minus this node's. The result is empty on a follower.
 
-        Offsets are measured on heartbeats and corrected by half the round-trip time.
+        Offsets are measured on heartbeats and corrected by half the round-trip time. A jump of this node's own clock
+        shows at once.
         """
+        own_base_ms = self._clock.wall_ms() - self._clock.monotonic_s() * 1000
         return [
-            (peer, progress.offset_ms)
+            (peer, round(progress.wall_base_ms - own_base_ms))
             for peer, progress in sorted(self._raft.progress.items())
-            if progress.offset_ms is not None and peer in self._raft.connected_peers and peer in self._raft.members
+            if progress.wall_base_ms is not None and peer in self._raft.connected_peers and peer in self._raft.members
         ]
 
     # ---- requests from the application -----------------------------------------------------------------------------

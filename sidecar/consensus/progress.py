@@ -112,7 +112,8 @@ class Progress:
         self.standing: VotingStatus | None = None  # from the follower's last response in this term, if any
         self.echoed_round = 0
         self.answered_s: float | None = None
-        self.offset_ms: int | None = None
+        # The follower's wall time minus the leader's monotonic time, which stays true if the leader's wall clock jumps.
+        self.wall_base_ms: float | None = None
         # The durations of the follower's disk writes. The leader measures them, so they include the network round trip.
         self.writes = WriteDurations()
         self.probing = True

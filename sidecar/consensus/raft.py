@@ -1121,7 +1121,7 @@ class Raft(Library):
             progress.writes.record(arrived_s - sent_s)
         # Assume that the follower read its wall clock halfway through the round trip.
         midpoint_s = (sent_s + arrived_s) / 2
-        progress.offset_ms = envelope.wall_ms - self.clock.wall_ms() + round((self._now() - midpoint_s) * 1000)
+        progress.wall_base_ms = envelope.wall_ms - midpoint_s * 1000
         if progress.standing is VotingStatus.VOTER and peer in self.members:
             member = self.members[peer]
             contact_s = min(arrived_s, sent_s + self.settings.election_min_s)

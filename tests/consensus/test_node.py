@@ -875,6 +875,8 @@ def test_clock_offsets_are_measured_on_heartbeats() -> None:
     cluster.run(500)
     assert leader.node is not None
     assert dict(leader.node.clock_offsets_ms()) == {ahead.name: 5_000, behind.name: -3_000}
+    leader.clock.wall_ahead_ms = 1_000  # Its own jump needs no heartbeat.
+    assert dict(leader.node.clock_offsets_ms()) == {ahead.name: 4_000, behind.name: -4_000}
     assert ahead.node is not None
     assert ahead.node.clock_offsets_ms() == []
 

@@ -136,6 +136,26 @@ def test_leader_with_skewed_clock_transfers_and_fires_nothing(cluster: Schedulin
     assert due_times(cluster) == [first_ms]
 
 
+@pytest.mark.parametrize("jump_ms", [60 * MINUTE_MS, -60 * MINUTE_MS])
+def test_clock_jump_after_the_poll_misses_no_occurrence(cluster, monkeypatch, jump_ms):
+    cluster.apply("report", every_minute(starting_deadline_ms=10 * MINUTE_MS))
+    first_ms = cluster.next_minute()
+    leading = cluster.leading()
+    submit = leading.proposer.submit
+
+    def jump_and_submit(command, done, **options):
+        if isinstance(command, SettleDue) and command.settlements[0].due:
+            leading.clock.wall_ahead_ms = jump_ms
+        return submit(command, done, **options)
+
+    monkeypatch.setattr(leading.proposer, "submit", jump_and_submit)
+    cluster.until_wall(first_ms + 5_000)
+    assert cluster.leading() is not leading
+    (row,) = cluster.leading().history("report")
+    assert row.state is OccurrenceState.PENDING
+    assert abs(row.created_wall_ms - first_ms) < 100
+
+
 def test_skewed_leader_that_cannot_transfer_fires_nothing(
     cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
