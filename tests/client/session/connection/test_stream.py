@@ -698,16 +698,20 @@ async def test_dead_socket_reports_nothing_listening(server: Double, folder: Pat
 
 
 async def test_non_grpc_socket_raises_connect_error(folder: Path) -> None:
-    async def garbage(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-        writer.close()
-        with suppress(OSError):
-            await writer.wait_closed()
+    def answer_with_garbage():
+        accepted, _ = other.accept()
+        with accepted, suppress(OSError):
+            accepted.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
-    other = await asyncio.start_unix_server(garbage, f"{folder}/garbage.sock")
-    async with other:
-        with pytest.raises(tenure.ConnectError):
-            await tenure.connect(f"unix:{folder}/garbage.sock", connect_timeout=0.5)
+    # An asyncio server would leak a connection that it accepts just before it closes.
+    loop = asyncio.get_running_loop()
+    with socket.create_server(f"{folder}/garbage.sock", family=socket.AF_UNIX) as other:
+        loop.add_reader(other, answer_with_garbage)
+        try:
+            with pytest.raises(tenure.ConnectError):
+                await tenure.connect(f"unix:{folder}/garbage.sock", connect_timeout=0.5)
+        finally:
+            loop.remove_reader(other)
 
 
 async def test_failed_connect_reports_whether_attach_request_was_sent(folder: Path, server: Double) -> None:
