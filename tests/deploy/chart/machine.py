@@ -72,7 +72,7 @@ def start_machine(plane, number):
     folder = plane.folder / name
     write_settings(plane, folder, number)
     outer = psutil.Process(plane.spawn(name, Path(__file__).with_name("isolate.sh"), "catatonit", "-P").pid)
-    plane.until(lambda: [each.name() for each in outer.children()] == ["catatonit"])
+    plane.until(lambda: has_started_init(outer))
     (init,) = outer.children()
     inside = ("nsenter", f"--target={init.pid}", "--all", "env", f"--chdir={folder}")
     run(*f"ip link add {name} up master pods type veth peer name eth0 netns {init.pid}".split())
@@ -88,6 +88,13 @@ def start_machine(plane, number):
         *(*inside, "kubelet", "--config=kubelet.json", f"--kubeconfig={plane.config}", f"--node-ip={address}"),
         *(f"--hostname-override={name}", f"--node-labels=topology.kubernetes.io/zone=z{number}"),
     )
+
+
+def has_started_init(outer):
+    try:
+        return [each.name() for each in outer.children()] == ["catatonit"]
+    except psutil.NoSuchProcess:  # One of the script's own commands has just ended.
+        return False
 
 
 def write_settings(plane, folder, number):
