@@ -258,7 +258,10 @@ def test_children_die_when_owner_or_guard_process_is_killed(
     (folder / "more").mkdir(parents=True)
     script = f"{LEFT[left]} ./work"
     command = [sys.executable, "-c", OWNER, script, str(folder), with_terminal]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"PYTHONPATH": str(ROOT)}) as owner:
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    # The owner gets its own process group, as it would from a shell. With a terminal, the program's exit can orphan
+    # that group, and the kernel would then send SIGHUP to the processes that other tests have suspended in it.
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, process_group=0) as owner:
         assert owner.stdout is not None
         guard_pid = int(owner.stdout.readline())
         wait_until(lambda: len(written()) == 2, 30)
