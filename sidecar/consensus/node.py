@@ -249,9 +249,9 @@ class Node:
         self._leader_commit: tuple[float, int] | None = None
         self._current_s: float | None = None  # the last time at which the state was known to be up to date
         self._was_paused = False
-        # ``_input_is_stale`` is set after this process was paused. The leader's messages may have been queued during
-        # the pause, so they do not prove that this node is up to date. ``_confirming_current`` is set while a read
-        # barrier checks that instead.
+        # ``_input_is_stale`` is set after this process was paused or out of contact. The leader's messages may have
+        # been queued meanwhile, so they do not prove that this node is up to date. ``_confirming_current`` is set while
+        # a read barrier checks that instead.
         self._input_is_stale = False
         self._confirming_current = False
 
@@ -447,7 +447,7 @@ class Node:
         if self._raft.leads():
             self._current_s = self._raft.quorum_contact_s()
         elif self._leader_commit is not None and self._input_is_stale:
-            # The leader's message may have been queued while this process was paused.
+            # The leader's message may have been queued while this process was paused or out of contact.
             self._confirm_current()
         elif self._leader_commit is not None:
             arrived_s, committed = self._leader_commit
@@ -456,10 +456,10 @@ class Node:
         self._leader_commit = None
 
     def _confirm_current(self) -> None:
-        """Use a read barrier to confirm that this node is up to date after its process was paused.
+        """Use a read barrier to confirm that this node is up to date after a pause or a loss of contact.
 
-        A heartbeat cannot prove this, because it may have been queued during the pause. The barrier sends a new request
-        to the leader, so its response cannot date from before the pause.
+        A heartbeat cannot prove this, because it may have been queued meanwhile. The barrier sends a new request to
+        the leader, so its response cannot be older than that request.
         """
         asked_s = self._clock.monotonic_s()
 
@@ -481,6 +481,8 @@ class Node:
             self._on_message(item.peer, body)
         if isinstance(envelope.body, Append) and (envelope.term, item.peer) == (self._raft.term(), self._raft.leader()):
             self._leader_commit = (item.arrived_s, envelope.body.commit_index)
+            if self._current_s is not None and item.arrived_s - self._current_s > self._raft.settings.election_min_s:
+                self._input_is_stale = True
 
     def _on_message(self, peer: str, body: Body) -> None:
         if isinstance(body, Forward):

@@ -286,6 +286,25 @@ def test_paused_follower_does_not_count_old_messages_as_contact() -> None:
     assert sleeper.node.status().leader_contact_ms <= sleeper.node.settings.idle_heartbeat_ms()
 
 
+@pytest.mark.parametrize("delay_ms", [1_200, 3_000])
+def test_follower_does_not_count_messages_that_the_network_held_as_contact(delay_ms: int) -> None:
+    cluster = Cluster(3)
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
+    cluster.run(500)
+    assert follower.node is not None
+    way = (leader.name, follower.name)
+    cluster.hold(*way)
+    cluster.run(delay_ms)
+    for _ in range(3):
+        cluster._deliver(*way, cluster.held[way].pop(0))
+        cluster.run(5)
+        assert follower.node.status().leader_contact_ms >= delay_ms
+    cluster.release(*way)
+    cluster.run(300)
+    assert follower.node.status().leader_contact_ms <= follower.node.settings.idle_heartbeat_ms()
+
+
 def test_reads_are_bounded() -> None:
     cluster = Cluster(3, reads_max=10)
     cluster.leader()
