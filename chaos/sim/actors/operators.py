@@ -369,6 +369,14 @@ class Operator(Agent):
             yield self._sleep(world.between(0, 2 * SECOND))
             if world.chance(700):
                 yield from self._clear_one(self._switches[-1])
+            elif command.mode is SwitchMode.DRAIN:
+                yield from self._escalate(command)
+
+    def _escalate(self, drain: SetSwitch) -> Step:
+        """Replace a drain with a kill of the same scope, as an operator does who cannot wait any longer."""
+        result = yield from self._call(replace(drain, mode=SwitchMode.KILL))
+        if result is not None and not isinstance(result, Rejected):
+            self._switches.append((drain.tenant, result.switch))
 
     def _clear(self) -> Step:
         """Clear a random switch that this operator has set. Often the switch has already ended."""
