@@ -8,7 +8,7 @@
 name: tenure
 
 x-sidecar: &sidecar
-  image: tenure:0.5.0
+  image: tenure:0.6.0
   depends_on:
     certificates: {condition: service_completed_successfully}
   # Slightly longer than drain_timeout_ms.
@@ -33,7 +33,7 @@ services:
   # wait for it. It writes to the image's data directory, because the image's user owns that directory.
   certificates:
     build: ..
-    image: tenure:0.5.0
+    image: tenure:0.6.0
     command: [certs, n1, n2, n3, --cluster, demo, --out, /var/lib/tenure]
     healthcheck: {disable: true}
     volumes:

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 import msgspec
 
 # The release that introduced each feature level. LEVEL is the highest level that this version supports.
-RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0"}
+RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0"}
 LEVEL = max(RELEASES)
 
 
@@ -117,6 +117,8 @@ class Feature(IntEnum):
     LEASE_SWITCHES = 5
     OWN_DEADLINES = 5
     SWEEPS = 5
+    # Release 0.6.0
+    CHECKSUMS = 6
 
 
 T = TypeVar("T", bound=msgspec.Struct)

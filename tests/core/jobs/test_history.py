@@ -42,6 +42,11 @@ RELEASES = {
     "0_4_budgets": Expected("43f745ed71ea66c1e2b07f59172ad106d97f70f8e8617d4dbe3b2e9ff890d033", 465, 58),
     "0_4_limits": Expected("cf1cfe20147c2ecf051bb6a0d5625f4efb69e354f7d3183dc8430ed12be0b452", 642, 69),
     "0_4_effects": Expected("f535557e471a0cea10d15a1e9b05982bd76fafecc52bbb4a70db1163e0fa829e", 526, 60),
+    "0_5": Expected("d5ccbcb4a1945eec2a1531b175c4ad456ae56debd8404dfc9f094b6ec8ccb5ce", 1477, 240),
+    "0_5_jobs": Expected("de4da86e0211067851edb95c0b419a00063c15dfa3f5b200450e94e5c40a9384", 3162, 211),
+    "0_5_budgets": Expected("7628f98f33affd195eae7a4ab3bd02b27054ae915c093ef42e146e421eb4d006", 494, 58),
+    "0_5_limits": Expected("c6ce9c8ce79b59c90fcf8ded3eecc6cb955f468361b72ffa0bad9758c44a4066", 642, 69),
+    "0_5_effects": Expected("02a0ca41bd0758ef7c7fcecdbf575a76f71de27b85b1bc8cdc0bd244fcdd708e", 526, 60),
 }
 
 
