@@ -119,6 +119,9 @@ class Feature(IntEnum):
     SWEEPS = 5
     # Release 0.6.0
     CHECKSUMS = 6
+    ORDERED_TRIMS = 6
+    PROMPT_STARTS = 6
+    ZONED_INTERVALS = 6
 
 
 T = TypeVar("T", bound=msgspec.Struct)

@@ -1,0 +1,295 @@
+"""Checks that a machine which is restored from a snapshot at any entry behaves like one that never stopped.
+
+Use
+  * ``twins = Twins(machine)`` follows one live machine. Make a new one if its state changes outside the log, as by
+    ``restore`` or ``mark_restored``.
+  * ``twins.follow(stamp, request, result, events)`` comes after each apply. It costs one apply for each twin. It
+    compares results and events, and looks for work that could have started.
+  * ``twins.compare()`` compares the state and the derived data. Its cost grows with the state.
+  * ``twins.restart()`` adds a twin from a new snapshot, compares all, and drops the oldest. This costs the most.
+  * Each raises ``Divergence``, and drops all twins, so that the caller can continue.
+
+Rules
+  * Every attribute of every part is compared, and a dict also by its order. The tables below list the exceptions.
+  * A dict in ``UNORDERED`` is reversed in the twin. If its order decides something after all, the twin diverges.
+  * Old feature levels keep their faults (sidecar/core/legacy). There, a twin gets the live machine's order of a dict in
+    ``ORDERED_BEFORE``, and no twin is kept while a drain has left a retry stuck. All else is checked at every level.
+
+Terms
+  * A *label* names an attribute as ``Class.attribute``. Each ``[]`` after it stands for the values of a container.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from enum import Enum
+from functools import cache
+from types import FunctionType, MethodType, NoneType
+from typing import Any
+
+import msgspec
+
+from sidecar.core.commands import Request, Stamp, SwitchMode
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
+from sidecar.core.jobs.limits.start_rate import StartRate
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, row_key
+from sidecar.core.jobs.runs.assignment import Assignment, demand_of, fits, needed_limits
+from sidecar.core.jobs.runs.rows import Worker
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.deadlines import Deadlines
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Sorted, SortedKeys
+from sidecar.core.kernel.results import Result
+from sidecar.core.machine import Machine
+
+NOT_COMPARED = {
+    "Context._parts": "the parts are compared one by one",
+    "Context.nodes_served": "it describes this process, and no command reads it",
+    "Agenda._kinds": "it holds only callbacks",
+    "EventHistory._recent": "it is trimmed in batches, and the digest covers the events that count",
+    "EventHistory._start": "it is a position in ``_recent``",
+    "Occurrences.trimmed": "it is a cache that no command reads",
+    "Occurrences.changed": "a load marks every job, and ``find_startable`` shows a missing mark",
+    "SharedLimits.opened": "``find_startable`` shows a missing mark",
+    "Runs._by_key": "it is a cache that is built on demand",
+    "Tenants._turns": "a load renumbers the turns, and the digest covers their order",
+    "Tenants._last_turn": "it numbers the turns",
+    "LimitQueues._arrivals": "it numbers the requests, and the digest covers their order",
+    "LimitQueues._entries": "a load renumbers the requests",
+    "LimitQueues._queues": "a load renumbers the requests, and events show the order of their grants",
+    "Coverage._level": "it may lag, except at the one upgrade that it detects",
+}
+
+# The dicts whose order decides nothing.
+UNORDERED = {
+    # They are only looked up by key.
+    "Actions.by_approval", "Alerts._by_source", "Alerts._members", "Audit._partitions", "Audit._used",
+    "Budgets._reserved", "CallLog._ranked", "Claims._by_scope", "Claims._scopes", "Definitions._of_session",
+    "EventHistory.used", "JobIndex.ready", "Leases._waits", "Leases.held", "LimitQueues._waiting",
+    "Notifications._repeated", "Occurrences._ending_requests", "Occurrences._expiries_of", "Occurrences._large",
+    "Occurrences.approval_order", "Occurrences.by_approval", "Occurrences.open", "Records._decorated",
+    "Records._decorated[]", "Records._doubts", "Records._effects", "Records._path_holds", "Records._running",
+    "Records.retained", "Requests._operations", "Requests._tenant_of", "Requests.used", "RunCosts._of_occurrence",
+    "RunCosts._rankings", "Runs._by_job", "ScopeIndex._borrowers", "ScopeIndex._borrowers[]", "ScopeIndex._by_scope",
+    "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._groups", "StepSpace._sizes",
+    "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
+    # Commands sort or count their entries, or take an extreme without ties.
+    "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
+    "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
+    "LimitQueues._wakes_ms", "Occurrences.budget_waiters", "Occurrences.budget_waiters[]", "Records._doubts[]",
+    "Records._path_holds[]", "Records._running[]", "RunCosts._retired", "RunCosts._unconfirmed[][]",
+    "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
+    # Commands treat each entry independently of the others, and emit no event for it.
+    "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]",
+    # Only reads iterate over them.
+    "Actions._open", "Alerts.by_target", "JobIndex.undone", "Jobs._due_of", "Jobs.expected", "Notifications.outboxes",
+    "Occurrences.by_job", "RunCosts._unconfirmed", "RunCosts._unconfirmed[]", "Runs.by_session", "Runs.by_tenant",
+}  # fmt: skip
+# The dicts whose order does decide something without a feature.
+ORDERED_BEFORE = {"JobIndex.counted": Feature.ORDERED_TRIMS}
+# The dicts that keep a key whose value has become empty or 0, which means the same as no key.
+KEEP_EMPTY = {
+    "Definitions._of_session", "EventHistory.used", "JobIndex.counted", "JobIndex.undone", "LimitQueues._waiting",
+    "Occurrences._expiries_of", "Occurrences._large", "Requests.used", "RunCosts.unsettled",
+}  # fmt: skip
+
+
+def _pending_deadlines(heap: Deadlines[Any]) -> list[tuple[Any, int]]:
+    """Return each key with the time at which it fires. A limit's timer only sets a mark, and can be left over."""
+    found = ((key, at_ms, heap._due_ms(key)) for at_ms, key in heap._armed.values() if key[0] is not Rank.LIMIT_OPENS)
+    return sorted((key, max(at_ms, due_ms)) for key, at_ms, due_ms in found if due_ms is not None)
+
+
+# What to compare of the structures whose layout depends on their past: chunks, and heaps with stale entries.
+_CONTENTS: dict[type, Callable[[Any], object]] = {
+    Sorted: list,
+    SortedKeys: list,
+    Deadlines: _pending_deadlines,
+    # ``find_startable`` checks the queues. A group without members is a cache for sessions that poll.
+    Assignment: lambda each: {key: set(group.members) for key, group in each.groups.table.items() if group.members},
+    FunctionType: lambda function: function.__name__,
+    MethodType: lambda method: method.__name__,
+}
+_SHOWN_MAX = 600
+
+
+class Divergence(AssertionError):
+    """A restart would change what the machine does."""
+
+
+class Twins:
+    def __init__(self, machine: Machine, twins_max: int = 2) -> None:
+        self.machine = machine
+        self._twins_max = twins_max
+        self._twins: list[Machine] = []
+
+    def follow(self, stamp: Stamp, request: Request, result: Result, events: Sequence[Event]) -> None:
+        """Apply to the twins the request that the live machine has just applied."""
+        with self._checking(f"after {type(request.command).__name__}"):
+            if _has_frozen_fault(self.machine):
+                self._twins.clear()
+                return
+            for row in find_startable(self.machine):
+                raise Divergence(f"{row_key(row)} could start, but waits")
+            for twin in self._twins:
+                twin_result, twin_events = twin.apply(stamp, request)
+                _expect_equal("the result", result, twin_result)
+                _expect_equal("the list of events", list(events), list(twin_events))
+
+    def restart(self) -> None:
+        if not _has_frozen_fault(self.machine):
+            self._twins.append(restored(self.machine))
+        self.compare()
+        del self._twins[: -self._twins_max]
+
+    def compare(self) -> None:
+        machine = self.machine
+        digest = machine.digest()
+        with self._checking("in a comparison"):
+            for twin in self._twins:
+                _Walk(machine.level).compare("parts", machine._parts, twin._parts)
+                _expect_equal("the digest", digest, twin.digest())
+
+    @contextmanager
+    def _checking(self, when: str) -> Iterator[None]:
+        try:
+            yield
+        except Divergence as error:
+            self._twins.clear()
+            raise Divergence(f"{when} at revision {self.machine.revision}: {error}") from None
+
+
+def restored(machine: Machine) -> Machine:
+    """Return a new machine that has loaded a snapshot of this one."""
+    twin = Machine()
+    twin.restore(b"".join(machine.capture().encode()))
+    return twin
+
+
+# ---- derived data ----------------------------------------------------------------------------------------------------
+
+
+class _Walk:
+    """One comparison of all that two machines hold. It also reorders the twin's dicts in ``UNORDERED``."""
+
+    def __init__(self, level: int) -> None:
+        self._level = level
+        self._seen: set[int] = set()
+
+    def compare(self, label: str, live: Any, twin: Any) -> None:
+        kind: type = type(live)
+        if _is_plain(kind) or twin is None:
+            _expect_equal(label, live, twin)
+        elif kind in _CONTENTS:
+            _expect_equal(label, _CONTENTS[kind](live), _CONTENTS[kind](twin))
+        elif id(live) not in self._seen:
+            self._seen.add(id(live))
+            if isinstance(live, dict):
+                self._compare_dicts(label, live, twin)
+            elif isinstance(live, list | deque):
+                self._compare_values(label, live, twin)
+            else:
+                self._compare_attributes(live, twin)
+
+    def _compare_attributes(self, live: Any, twin: Any) -> None:
+        for name in getattr(live, "__dict__", None) or live.__slots__:
+            value = getattr(live, name)
+            if id(value) in self._seen:  # Most attributes refer to other parts.
+                continue
+            label = f"{type(live).__name__}.{name}"
+            if label not in NOT_COMPARED:
+                self.compare(label, value, getattr(twin, name))
+
+    def _compare_values(self, label: str, live: Sequence[Any], twin: Sequence[Any]) -> None:
+        if len(live) != len(twin) or all(map(_is_plain, set(map(type, live)))):
+            _expect_equal(label, live, twin)
+            return
+        for pair in zip(live, twin, strict=True):
+            self.compare(f"{label}[]", *pair)
+
+    def _compare_dicts(self, label: str, live: dict[Any, Any], twin: dict[Any, Any]) -> None:
+        if not live and not twin:
+            return
+        keys = [key for key in live if label not in KEEP_EMPTY or live[key]]
+        twin_keys = [key for key in twin if label not in KEEP_EMPTY or twin[key]]
+        _expect_equal(f"the keys of {label}", set(keys) - set(twin_keys), set(twin_keys) - set(keys))
+        if self._level < ORDERED_BEFORE.get(label, 0):
+            for key, value in live.items():
+                twin[key] = twin.pop(key, type(value)())
+        elif label in UNORDERED:
+            for key in reversed(keys):
+                twin[key] = twin.pop(key)
+        else:
+            _expect_equal(f"the order of {label}", keys, twin_keys)
+        self._compare_values(label, [live[key] for key in keys], [twin[key] for key in keys])
+
+
+@cache
+def _is_plain(kind: type) -> bool:
+    """Return whether ``==`` sees all that a value of this type holds."""
+    return issubclass(kind, int | str | bytes | tuple | Enum | msgspec.Struct | NoneType)
+
+
+def _expect_equal(what: str, live: object, twin: object) -> None:
+    if live == twin:
+        return
+    if isinstance(live, list) and isinstance(twin, list):  # Show only the first difference.
+        live, twin = next((pair for pair in zip(live, twin, strict=False) if pair[0] != pair[1]), (live, twin))
+    raise Divergence(f"a restart changes {what} from {live!r:.{_SHOWN_MAX}} to {twin!r:.{_SHOWN_MAX}}")
+
+
+# ---- work that could start -------------------------------------------------------------------------------------------
+
+
+def find_startable(machine: Machine) -> list[Occurrence]:
+    """Return the occurrences that a free worker could start. This uses neither the marks nor the queues of changes."""
+    matched = [row for row in _unblocked(machine) if _has_free_worker(machine, row)]
+    rate = machine._context.part(StartRate)
+    # All wait behind an occurrence that the start rate holds back, and the machine then asks for a tick.
+    if machine._starts.held_back and any(not rate.allowance(row.tenant) for row in matched):
+        return []
+    return matched
+
+
+def _unblocked(machine: Machine) -> Iterator[Occurrence]:
+    """Yield the first occurrence of each lane, if the switches and its job's concurrency limit let it start."""
+    occurrences = machine._occurrences
+    for key in occurrences.ready_order:
+        index = occurrences.by_job[key]
+        for (retrying, _), positions in index.ready.items():
+            if occurrences.may_start(index, retrying):
+                _, _, due_ms, sequence = positions[0]
+                yield occurrences.table[(*key, due_ms, sequence)]
+
+
+def _has_free_worker(machine: Machine, row: Occurrence) -> bool:
+    job = machine._jobs.table[row.tenant, row.job]
+    if machine._context.part(SharedLimits).blocking_limit(row.tenant, needed_limits(job)) is not None:
+        return False
+    for session, worker in machine._workers.table.items():
+        if _serves(worker, row) and machine._sessions.can_be_given_work(session):
+            busy = sum(not run.claimed for run in machine._runs.of_session(session))
+            if busy < worker.slots and fits(machine._sessions.table[session], demand_of(job, row.canary)):
+                return True
+    return False
+
+
+def _serves(worker: Worker, row: Occurrence) -> bool:
+    is_too_old = (row.needs_plain_keys and not worker.plain_keys) or (row.needs_paths and not worker.follows_paths)
+    if is_too_old or worker.tenant != row.tenant:
+        return False
+    return any(row.job.startswith(name[:-1]) if name.endswith("*") else row.job == name for name in worker.jobs)
+
+
+def _has_frozen_fault(machine: Machine) -> bool:
+    """Return whether a drain may have left a retry stuck, at the one level that has this fault."""
+    if not Feature.SWEEPS <= machine.level < Feature.PROMPT_STARTS:
+        return False
+    for row in _unblocked(machine):
+        switch = machine.effective_switch(row.tenant, row.job)
+        if row.state is OccurrenceState.RETRYING and switch is not None and switch.mode is SwitchMode.DRAIN:
+            return True
+    return False
