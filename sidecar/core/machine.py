@@ -10,7 +10,7 @@ Rules of this package
   * Rows are frozen, and are replaced rather than modified. ``capture`` therefore copies only references, and another
     thread can encode the copy while the machine continues.
   * The state consists only of the tables and values that the parts declare. ``restore`` rebuilds the indexes and the
-    agenda from them.
+    agenda from them. A machine that is restored at any entry behaves like one that never stopped.
   * A rule that changes after a release gets a feature level (levels.py). In today's cluster, every
     ``context.has(Feature.NAME)`` is true. legacy/ has the old rules.
 
@@ -88,6 +88,7 @@ from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored,
 from sidecar.core.legacy.level_2 import accept_queued_work
 from sidecar.core.legacy.level_3 import assume_forgotten
 from sidecar.core.legacy.level_4 import rank_resolved_calls, record_cap_causes
+from sidecar.core.legacy.level_5 import recheck_ready_jobs, recompute_zoned_jobs
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
 
@@ -213,16 +214,24 @@ class Machine(Reads):
 
         for part in self._after_request:
             part.after_request()
-        self._starts.assign()
-        # Check again, because ``assign`` fails an occurrence if its idempotency record has failed. That failure may
-        # bring the job to ``pause_after_failures``.
-        self._pause_failing()
+        self._assign()
 
         # The request may have shortened how long a job keeps its history, so more rows may have expired.
         self._occurrences.remove_expired()
         self._remove_finished_jobs()
         self._occurrences.schedule_sweeps()
         return result, context.take_new_events()
+
+    def _assign(self) -> None:
+        """Start all work that can start."""
+        self._starts.assign()
+        # ``assign`` fails an occurrence if its idempotency record has failed, which may bring the job to
+        # ``pause_after_failures``. That pause unblocks the work that waited behind the job for the start rate.
+        while self._occurrences.failing:
+            self._pause_failing()
+            if not self._context.has(Feature.PROMPT_STARTS):
+                return
+            self._starts.assign()
 
     def _answer(self, request: Request) -> Result:
         """Validate a request and return its result, which comes from the cache if the request is a retry."""
@@ -428,6 +437,10 @@ class Machine(Reads):
             rank_resolved_calls(context)
         if before < Feature.CAP_CAUSES <= context.level:
             record_cap_causes(context)
+        if before < Feature.PROMPT_STARTS <= context.level:
+            recheck_ready_jobs(context)
+        if before < Feature.ZONE_UPDATES <= context.level:
+            recompute_zoned_jobs(context)
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:

@@ -13,7 +13,7 @@ Rules
   * Every attribute of every part is compared, and a dict also by its order. The tables below list the exceptions.
   * A dict in ``UNORDERED`` is reversed in the twin. If its order decides something after all, the twin diverges.
   * Old feature levels keep their faults (sidecar/core/legacy). There, a twin gets the live machine's order of a dict in
-    ``ORDERED_BEFORE``, and no twin is kept while a drain has left a retry stuck. All else is checked at every level.
+    ``ORDERED_BEFORE``, and no twin is kept while such a fault may have left work unstarted. All else is checked.
 
 Terms
   * A *label* names an attribute as ``Class.attribute``. Each ``[]`` after it stands for the values of a container.
@@ -32,6 +32,7 @@ from typing import Any
 import msgspec
 
 from sidecar.core.commands import Request, Stamp, SwitchMode
+from sidecar.core.coordination import tenants
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, row_key
@@ -44,6 +45,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Sorted, SortedKeys
 from sidecar.core.kernel.results import Result
 from sidecar.core.machine import Machine
+from sidecar.core.wiring import CLUSTER_ACTOR
 
 NOT_COMPARED = {
     "Context._parts": "the parts are compared one by one",
@@ -62,6 +64,8 @@ NOT_COMPARED = {
     "LimitQueues._queues": "a load renumbers the requests, and events show the order of their grants",
     "Coverage._level": "it may lag, except at the one upgrade that it detects",
 }
+# The attributes that a restart does change without a feature.
+COMPARED_SINCE = {"CallLog._ranked": Feature.RESOLVED_CALLS, "_Calls.rank": Feature.RESOLVED_CALLS}
 
 # The dicts whose order decides nothing.
 UNORDERED = {
@@ -200,7 +204,7 @@ class _Walk:
             if id(value) in self._seen:  # Most attributes refer to other parts.
                 continue
             label = f"{type(live).__name__}.{name}"
-            if label not in NOT_COMPARED:
+            if label not in NOT_COMPARED and self._level >= COMPARED_SINCE.get(label, 0):
                 self.compare(label, value, getattr(twin, name))
 
     def _compare_values(self, label: str, live: Sequence[Any], twin: Sequence[Any]) -> None:
@@ -285,8 +289,14 @@ def _serves(worker: Worker, row: Occurrence) -> bool:
 
 
 def _has_frozen_fault(machine: Machine) -> bool:
-    """Return whether a drain may have left a retry stuck, at the one level that has this fault."""
-    if not Feature.SWEEPS <= machine.level < Feature.PROMPT_STARTS:
+    """Return whether the last apply may have left work unstarted, in a way that legacy/level_5.py describes."""
+    if machine.level >= Feature.PROMPT_STARTS:
+        return False
+    if machine._starts.held_back:
+        actors = [row.actor for row in machine._switches.table.values() if row.set_ms == machine.stamp.cluster_ms]
+        if CLUSTER_ACTOR in actors or len(machine._context.part(tenants.Tenants)._turns) >= tenants.TURNS_MAX:
+            return True
+    if machine.level < Feature.SWEEPS:
         return False
     for row in _unblocked(machine):
         switch = machine.effective_switch(row.tenant, row.job)

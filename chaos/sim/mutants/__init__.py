@@ -21,6 +21,7 @@ from chaos.sim.mutants import (  # noqa: F401
     effects,
     jobs,
     recovery,
+    restarts,
     upgrades,
 )
 from chaos.sim.mutants.registry import MUTANTS, Mutant, apply_mutant

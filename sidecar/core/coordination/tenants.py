@@ -288,5 +288,10 @@ class Tenants(Part):
         self._turns.pop(tenant, None)
         self._last_turn += 1
         self._turns[tenant] = (self._last_turn, self._context.now_ms)
-        if len(self._turns) > TURNS_MAX:
+        if not self._context.has(Feature.PROMPT_STARTS):
+            self.remove_expired(is_tick=False)
+
+    def remove_expired(self, *, is_tick: bool) -> None:
+        """Forget the oldest turns. That moves their tenants to the front, so it must not happen while assigning."""
+        while len(self._turns) > TURNS_MAX:
             del self._turns[next(iter(self._turns))]

@@ -124,6 +124,13 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     last_start: Annotated[tuple[int, int], Since(Feature.JOB_TURNS)] = (0, 0)
 
     @property
+    def follows_zone(self) -> bool:
+        """True if zone rules can decide the next due time: by whole days, by exclusions, or by lacking the zone."""
+        schedule = self.spec.schedule
+        has_passed = schedule.kind is ScheduleKind.ONCE and schedule.at_ms <= self.settled_ms
+        return schedule.zone != "UTC" and schedule.kind is not ScheduleKind.MANUAL and not has_passed
+
+    @property
     def is_over(self) -> bool:
         """True if the job will not be due again and may be deleted automatically."""
         if not self.spec.remove_when_over or self.next_due_ms:
@@ -548,9 +555,10 @@ class Jobs(Part):
     def set_tzdata(self, command: SetTzdata) -> Done:
         if command.version != self.tzdata:
             self.tzdata = command.version
-            # New time zone rules can move the due times of cron schedules, so the leader must compute them again.
+            # New time zone rules can move due times, so the leader must compute them again.
+            covers_all_kinds = self._context.has(Feature.ZONE_UPDATES)
             for job in list(self.table.values()):
-                if job.spec.schedule.kind is ScheduleKind.CRON:
+                if job.spec.schedule.kind is ScheduleKind.CRON or (covers_all_kinds and job.follows_zone):
                     self.put(replace(job, next_due_ms=NOT_COMPUTED))
         return Done(revision=self._context.revision)
 

@@ -143,7 +143,8 @@ class OccurrenceTable(Part, ABC):
         self._ending_requests = Counter[Key]()  # how many rows of each ``approval_order`` a sweep is to end
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
         self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
-        # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start.
+        # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start. The
+        # table marks a job whenever one of its rows is stored, becomes ready or goes into a sweep.
         self.changed: dict[Key, None] = {}
         self.without_history: dict[Key, None] = {}
         # For each tenant, the finished occurrences whose result, payload or checkpoint can be dropped to free bytes.
@@ -314,6 +315,8 @@ class OccurrenceTable(Part, ABC):
 
     def _sweeps_for(self, index: JobIndex, groups: Container[Group]) -> list[Sweep]:
         """Move all rows of these groups into sweeps. Return those, for the caller to record its decision in."""
+        if self._context.has(Feature.PROMPT_STARTS):
+            self.changed[index.key] = None
         backlog = index.backlog
         found = []
         for sweep in backlog.sweeps:
@@ -606,13 +609,18 @@ class OccurrenceTable(Part, ABC):
         index = self.by_job.get(key)
         if index is None:
             return
-        for positions in index.counted.values():
+        for outcome in self._outcomes_to_trim(index):
+            positions = index.counted[outcome]
             while bisect_left(positions, (ended_by_ms + 1,)) > count:
                 _, due_ms, sequence = positions[0]
                 row = self.table[(*key, due_ms, sequence)]
                 self._remove(row)
                 # A caller may still be waiting for the row's result (trimmed.py).
                 self.trimmed.add(row, self._context.now_ms)
+
+    def _outcomes_to_trim(self, index: JobIndex) -> list[OccurrenceState]:
+        """Return the outcomes in the order of trimming, which decides how forgotten due times merge (repeats.py)."""
+        return sorted(index.counted) if self._context.has(Feature.ORDERED_TRIMS) else list(index.counted)
 
     def drop_oldest(self, key: Key) -> None:
         """Remove the job's history row that ended first."""

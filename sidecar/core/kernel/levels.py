@@ -121,7 +121,7 @@ class Feature(IntEnum):
     CHECKSUMS = 6
     ORDERED_TRIMS = 6
     PROMPT_STARTS = 6
-    ZONED_INTERVALS = 6
+    ZONE_UPDATES = 6
 
 
 T = TypeVar("T", bound=msgspec.Struct)

@@ -215,7 +215,7 @@ class Audit(Part):
     def _append_within_limits(self, row: AuditEntry) -> None:
         """Append a row, and evict rows to keep the whole log and the row's partition within their limits."""
         # Sizes count objects, so a row that names three jobs counts three times.
-        while self._total + len(row.objects) > ALL_PARTITIONS_MAX:
+        while self._total and self._total + len(row.objects) > ALL_PARTITIONS_MAX:
             _, largest_tenant, largest_section = next(iter(self._by_size))
             self._evict((largest_tenant, largest_section))
         self.table[row.number] = row
