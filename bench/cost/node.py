@@ -164,8 +164,16 @@ class Node:
     def forward(self, payload: bytes) -> bool:
         raise AssertionError("a leader forwards nothing")
 
-    def compare(self, index: int, captured: object) -> None:
+    def compare(self, index: int, captured: object, *, is_requested: bool = False) -> None:
         """Do nothing, because there is no peer to compare the state with."""
+
+    def note_checksum(self, index: int, *, matches: bool) -> None:
+        assert matches
+
+    def describe_difference(self) -> str:
+        return ""
+
+    describe_distrust = describe_difference
 
     def transfer_leadership(self, to: str | None, done: Callable[[str | None], None]) -> None:
         raise AssertionError("there is no other node")

@@ -28,6 +28,7 @@ PRODUCT = ("sidecar", "clients/python/src")
 # The files to mutate, each with the tests that run first.
 TARGETS = {
     "sidecar/consensus/*.py": ("tests/consensus/test_{stem}",),
+    "sidecar/consensus/divergence/*.py": ("tests/consensus/divergence/test_{stem}",),
     "sidecar/core/coordination/leases.py": ("tests/core/test_golden", "tests/core/coordination/test_{stem}"),
     "sidecar/core/jobs/runs/[setw]*.py": ("tests/core/test_golden", "tests/core/jobs/test_runs"),
     "sidecar/core/coordination/sessions.py": ("tests/core/test_golden", "tests/core/coordination/test_{stem}"),

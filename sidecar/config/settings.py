@@ -224,6 +224,12 @@ class Settings:
     feature_level_max: int = _number(
         0, 0, 1_000, "highest feature level to use; setting it on one node caps the whole cluster; 0 for no limit"
     )
+    accept_mismatch: int = _number(
+        0,
+        0,
+        1 << 53,
+        "lets a single node start although the checksum of this log entry does not match; may lose writes",
+    )
     log_level: str = _setting(one_of("debug", "info", "warning", "error"), "info", "minimum severity to log")
     log_format: str = _setting(one_of("json", "console"), "json", "format of log lines")
     # Limits on the replicated state.

@@ -175,9 +175,13 @@ class SqliteLogStore:
     The constructor raises StoreError if the store is corrupt, belongs to another cluster or node, has a newer format,
     is locked by another process, or cannot be accessed. It also does so if the store has been used with different
     ``voters`` (the sorted ids of all voters).
+
+    With ``read_only``, an existing store stays unchanged until ``start_writing``, and ``close`` drops queued writes.
     """
 
-    def __init__(self, data_dir: Path, identity: StoreIdentity, voters: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, data_dir: Path, identity: StoreIdentity, voters: tuple[str, ...] = (), *, read_only: bool = False
+    ) -> None:
         self._folder = data_dir
         self._path = data_dir / "log.sqlite3"
         self._identity = identity
@@ -199,6 +203,8 @@ class SqliteLogStore:
             raise access_error(data_dir, error) from error
         try:
             self._open()
+            if not read_only:
+                self.start_writing()
         except BaseException:
             self._release()
             raise
@@ -206,37 +212,44 @@ class SqliteLogStore:
     # -- opening -------------------------------------------------------------------------------------------------------
 
     def _open(self) -> None:
-        """Create the store if it is missing, verify and load it, and durably record a new incarnation."""
+        """Create the store if it is missing, verify and load it, and queue a new incarnation."""
         try:
             if not self._path.exists():
                 self._create()
             mark = self._read_watermark()
             self._verify_head()
-            self._state, self._entries, self._lowest_row = self._verify(mark)
-            self._fresh = self._never_used()
-            promised_nothing = self._fresh or self._state.amnesiac_term == NOT_A_VOTER_YET
-            self._continues = 0 if promised_nothing else self._state.incarnation
-
-            # The store has passed the checks, so it may be written now.
-            self._connection = self._connect()
-            self._watermark = os.open(self._watermark_path, os.O_RDWR | os.O_CLOEXEC)
-            self._commit_new_incarnation()
-            os.fsync(self._watermark)
-            sync_folder(self._folder)
+            # A read-only connection writes only to the -shm file.
+            self._connection = sqlite3.connect(f"file:{quote(str(self._path))}?mode=ro", uri=True, isolation_level=None)
+            self._state, self._entries, self._lowest_row = self._verify(self._connection, mark)
         except sqlite3.Error as error:
             raise self._sqlite_error(error) from error
         except OSError as error:
             raise access_error(self._path, error) from error
+        self._fresh = self._never_used()
+        promised_nothing = self._fresh or self._state.amnesiac_term == NOT_A_VOTER_YET
+        self._continues = 0 if promised_nothing else self._state.incarnation
 
-    def _commit_new_incarnation(self) -> None:
         self._state.incarnation = next_incarnation(self._state.incarnation, time.time_ns() // 1_000_000)
         self._state.store_id = self._state.store_id or os.urandom(_STORE_ID_BYTES)
         voters_come_from_settings = self._state.voters != _REPLICATED
         if voters_come_from_settings:
             self._state.voters = self._voters or self._state.voters
         self._changed = True
-        commit = self.take()
-        commit()
+
+    def start_writing(self) -> None:
+        """Open the files for writing, and commit the new incarnation. No peer may learn of it before."""
+        assert self._connection is not None
+        try:
+            self._connection.close()
+            self._connection = self._connect()
+            self._watermark = os.open(self._watermark_path, os.O_RDWR | os.O_CLOEXEC)
+            self.sync()
+            os.fsync(self._watermark)
+            sync_folder(self._folder)
+        except sqlite3.Error as error:
+            raise self._sqlite_error(error) from error
+        except OSError as error:
+            raise access_error(self._path, error) from error
 
     @property
     def _watermark_path(self) -> Path:
@@ -307,20 +320,16 @@ class SqliteLogStore:
         if len(head) < _PAGE_BYTES or not head.startswith(_SQLITE_MAGIC):
             raise corruption_error(self._path, "it is not an SQLite file, or its first page is truncated")
 
-    def _verify(self, mark: int) -> tuple[_State, _Entries, int]:
-        """Read and verify the whole store through a read-only connection, which writes only to the -shm file.
+    def _verify(self, connection: sqlite3.Connection, mark: int) -> tuple[_State, _Entries, int]:
+        """Read and verify the whole store.
 
         ``mark`` is the watermark. Return the state row, the entries, and the lowest index on disk.
         """
-        connection = sqlite3.connect(f"file:{quote(str(self._path))}?mode=ro", uri=True, isolation_level=None)
-        try:
-            state = self._verify_state(connection, mark)
-            verdict = connection.execute("PRAGMA quick_check(1)").fetchone()
-            if verdict != ("ok",):
-                raise corruption_error(self._path, f"SQLite's integrity check reports: {verdict}")
-            entries, lowest_row = self._verify_entries(connection, state)
-        finally:
-            connection.close()
+        state = self._verify_state(connection, mark)
+        verdict = connection.execute("PRAGMA quick_check(1)").fetchone()
+        if verdict != ("ok",):
+            raise corruption_error(self._path, f"SQLite's integrity check reports: {verdict}")
+        entries, lowest_row = self._verify_entries(connection, state)
         snapshot = state.snapshot
         if snapshot is not None and entries.items and state.first_index > snapshot.index + 1:
             raise corruption_error(
@@ -757,8 +766,9 @@ class SqliteLogStore:
         if self._closed:
             return
         try:
+            is_writable = self._watermark is not None and self._failed is None
             # Transactions must commit in order, so start none while an earlier one is still unwritten.
-            if self._failed is None and self._taken == self._written:
+            if is_writable and self._taken == self._written:
                 commit = self.take()
                 commit()
         finally:

@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 
 # Lowest and highest protocol version that this release supports. Two nodes use the highest version they share.
-PROTOCOLS = (1, 2)
+PROTOCOLS = (1, 3)
 ENVELOPE_BYTES_MAX = 64 << 10  # maximum size of a frame, not counting its entries' commands or its snapshot chunk
 # The encoding adds up to 15 bytes to each entry's command. With this many entries, that still fits into the envelope.
 APPEND_ENTRIES_MAX = ENVELOPE_BYTES_MAX // 16
@@ -202,6 +202,12 @@ class StateRequest(msgspec.Struct, frozen=True, array_like=True, tag=19):
     digest: Digest
 
 
+class ComparisonRequest(msgspec.Struct, frozen=True, array_like=True, tag=23):
+    """A voter's request that the leader has all states compared, at entry ``index`` or later (mismatches.py)."""
+
+    index: Count
+
+
 class Broadcast(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """Information about the sender that is sent outside the log. Delivery is not guaranteed."""
 
@@ -258,12 +264,20 @@ Body = (
     | HandOverRejected
     | StateDigest
     | StateRequest
+    | ComparisonRequest
     | Broadcast
     | Change
     | ChangeReply
 )
 
-_FIRST_PROTOCOL: dict[type, int] = {StateDigest: 2, StateRequest: 2, Broadcast: 2, Change: 2, ChangeReply: 2}
+_FIRST_PROTOCOL: dict[type, int] = {
+    StateDigest: 2,
+    StateRequest: 2,
+    Broadcast: 2,
+    Change: 2,
+    ChangeReply: 2,
+    ComparisonRequest: 3,
+}
 
 
 def first_protocol(kind: type) -> int:

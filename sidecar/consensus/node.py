@@ -35,10 +35,11 @@ import msgspec
 
 from sidecar.consensus.changes import Changes, Decided
 from sidecar.consensus.compaction import Compaction, CompactionSettings
-from sidecar.consensus.digests import Digests
+from sidecar.consensus.divergence.digests import Digests
+from sidecar.consensus.divergence.mismatches import Mismatches
 from sidecar.consensus.handover import Handover, is_slow
 from sidecar.consensus.history import LISTENING, ListenPeriod, OtherClusters
-from sidecar.consensus.members import Contacts
+from sidecar.consensus.members import Contacts, with_roster
 from sidecar.consensus.messages import (
     ENVELOPE_BYTES_MAX,
     PROTOCOLS,
@@ -48,6 +49,7 @@ from sidecar.consensus.messages import (
     Broadcast,
     Change,
     ChangeReply,
+    ComparisonRequest,
     Envelope,
     Forward,
     HandOver,
@@ -280,12 +282,14 @@ class Node:
             self._run_in_background,
             self._complete,
         )
+        self.mismatches = Mismatches(self._raft, application, clock)
         self._digests = Digests(
             self._raft,
             application,
             clock,
             self._handover,
             self._compaction,
+            self.mismatches,
             self._run_in_background,
             self._versions.protocol_with,
         )
@@ -300,6 +304,26 @@ class Node:
         self._announce_members()
 
         transport.start(self)
+
+    def replay_alone(self) -> int:
+        """Apply the whole log if this node is the only voter. Return the entry of a mismatch, or 0.
+
+        Call this before the first turn. It writes nothing.
+        """
+        raft = self._raft
+        if raft.commit_alone():
+            while raft.applied_index() < raft.commit_index():
+                raft.apply_committed()
+                self._answer()
+        return self.mismatches.index
+
+    def accept_mismatch(self) -> None:
+        """Make the current state this node's snapshot, after ``replay_alone``. The store's next sync records it."""
+        raft = self._raft
+        index = raft.applied_index()
+        self.mismatches.clear_up_to(index)
+        payload = with_roster(raft.roster, self._application.capture().encode(lambda: None))
+        self._store.set_snapshot(raft.snapshots.write(index, raft.last_term(), self._store.term_at(-2), payload))
 
     # ---- the turn --------------------------------------------------------------------------------------------------
 
@@ -376,6 +400,8 @@ class Node:
             completion()
         if self._raft.can_be_trusted():
             self._application.settle()
+        else:
+            self._application.withhold()
 
     def _complete(self, call: Callable[[], None]) -> None:
         """Queue ``call`` to run at the end of this turn."""
@@ -500,6 +526,8 @@ class Node:
             self._digests.on_digest(peer, body)
         elif isinstance(body, StateRequest):
             self._digests.on_request(peer, body)
+        elif isinstance(body, ComparisonRequest):
+            self.mismatches.on_request(peer, body)
         elif isinstance(body, Broadcast):
             self.on_broadcast(peer, body.payload)
         elif isinstance(body, Change):
@@ -745,13 +773,23 @@ class Node:
             versions=dict(self._versions.voters),
             common_level=self._versions.common_level,
             common_for_ms=self._versions.common_for_ms(),
-            differs=self._digests.differs,
+            differs=self.describe_difference(),
         )
+
+    def describe_difference(self) -> str:
+        """Return how this node's state differs from its peers' or from the log's checksums, or ""."""
+        return self._digests.differs or self.mismatches.describe()
+
+    def describe_distrust(self) -> str:
+        """Return why this node must not answer from its state, or "" if it may."""
+        if self._raft.can_be_trusted():
+            return ""
+        return self.describe_difference() or "the state of this node is being replaced"
 
     def _reason_not_ready(self, now: float) -> str:
         """Return why this node is not ready, or "" if it is."""
         raft = self._raft
-        if trouble := self.other_clusters.second_cluster or self._digests.differs:
+        if trouble := self.other_clusters.second_cluster or self.describe_difference():
             return trouble
         if raft.leader() is None:
             return self._describe_missing_leader()
@@ -820,7 +858,8 @@ class Node:
         commands that rest on such a state, but nothing rejects a message to the outside.
         """
         no_op = self._raft.no_op_index
-        return self.is_leader() and no_op is not None and self._raft.applied_index() >= no_op
+        has_caught_up = no_op is not None and self._raft.applied_index() >= no_op
+        return self.is_leader() and has_caught_up and self._raft.can_be_trusted()
 
     def forward(self, payload: bytes) -> bool:
         """Forward an application message from a follower to the leader. Return False if no leader is connected."""
@@ -868,7 +907,8 @@ class Node:
         if self._raft.state_is_wrong:
             self._complete(lambda: done(False))
         else:
-            self._reads.ask(done)
+            # The entries that the read waits for may reveal a mismatch.
+            self._reads.ask(lambda is_current: done(is_current and self._raft.can_be_trusted()))
 
     def transfer_leadership(self, to: str | None, done: Callable[[str | None], None]) -> None:
         """Transfer leadership to node ``to``, or to the most up-to-date voter if ``to`` is None.
@@ -886,13 +926,19 @@ class Node:
         """
         self._changes.start(change, done)
 
-    def compare(self, index: int, captured: Captured) -> None:
+    def compare(self, index: int, captured: Captured, *, is_requested: bool = False) -> None:
         """Start comparing this node's state with its peers' states at entry ``index``.
 
-        Every node must call this from ``Application.apply``, with the state captured right after that entry. The call
-        is ignored while this node is catching up.
+        Every node must call this from ``Application.apply``, with the state captured right after that entry. A node
+        that is catching up takes part only if the comparison ``is_requested`` (``Application.request_comparison``).
         """
-        self._digests.compare(index, captured)
+        self._digests.compare(index, captured, is_requested=is_requested)
+
+    def note_checksum(self, index: int, *, matches: bool) -> None:
+        """Report from ``Application.apply`` whether the log's checksum of entry ``index`` equals this node's."""
+        self.mismatches.on_checksum(index, matches=matches)
+        if not matches:
+            self._wake()
 
     def capture_state(self) -> StateCapture | str:
         """Capture the current state, or return the reason why that is not possible. Call this between turns."""
@@ -900,8 +946,8 @@ class Node:
         index = raft.applied_index()
         term = raft.term_at(index)
         previous_term = raft.term_at(index - 1)
-        if not raft.can_be_trusted():
-            return self._digests.differs or "the state of this node is being replaced"
+        if reason := self.describe_distrust():
+            return reason
         if term is None or previous_term is None:
             return "this node has no state yet"
         return StateCapture(index, term, previous_term, self._application.capture())
@@ -912,8 +958,7 @@ class Node:
 
     def take_snapshot(self, done: Callable[[int, int, str | None], None]) -> None:
         """Take a snapshot now, and call ``done(index, size_bytes, error)`` at the end of a turn."""
-        if self._raft.state_is_wrong:
-            reason = self._digests.differs
+        if reason := self.describe_distrust():
             self._complete(lambda: done(0, 0, reason))
         elif waiting := self._raft.restored.describe_wait():
             # The leader's snapshot may replace this state with one that has a lower index.

@@ -66,6 +66,12 @@ class Application(Protocol):
     def settle(self) -> None:
         """Respond to clients and publish events for the entries applied in this turn, which are now durable."""
 
+    def withhold(self) -> None:
+        """Note that the state may be wrong. The node calls this in place of ``settle``."""
+
+    def request_comparison(self) -> None:
+        """Make this leader's next entry one at which every node calls ``Node.compare``."""
+
     def role_changed(self, role: Role, term: int, leader: str | None) -> None:
         """Handle a change of the role, the term or the known leader. ``leader`` may be this node."""
 

@@ -213,6 +213,7 @@ class Raft(Library):
         # index and term of the entry at which this node's state was found to have diverged
         self.wanted_state: tuple[int, int] | None = None
         self.state_is_wrong = False  # this node's state differs from the majority's
+        self.awaits_verdict = False  # either this node's state or a leader's is wrong; see mismatches.py
         self.replacements = 0  # number of times that a diverged state was replaced
         self._applied_before = 0  # highest index that was applied before a diverged state was replaced
         self.joined = False  # True once this node has caught up with a leader for the first time
@@ -364,6 +365,13 @@ class Raft(Library):
             # The log ends before the snapshot or conflicts with it. Discard the log, because the snapshot holds only
             # committed entries.
             self.store.reset(sentinels(meta))
+
+    def commit_alone(self) -> bool:
+        """Commit the recovered log and return True if this node is the only voter, whose disk is a majority."""
+        is_only_voter = self.is_voter() and not self.members and self.roster.index <= self.commit_index()
+        if is_only_voter:
+            self.committed = self.last_index()
+        return is_only_voter
 
     # ---- membership, see members.py (hole l) -----------------------------------------------------------------------
 
@@ -1172,7 +1180,7 @@ class Raft(Library):
         """Send the next snapshot chunks to a follower. Return True if a chunk was sent.
 
         Only a limited amount of data may be unacknowledged. At that limit, the follower receives heartbeats that carry
-        no log position. A state that is known to have diverged is never sent.
+        no log position. A state that may have diverged is never sent.
 
         Unmodified pysyncobj sends a whole snapshot as fast as it can. While the leader has no snapshot, pysyncobj
         floods the follower with empty messages.
@@ -1181,7 +1189,7 @@ class Raft(Library):
         assert meta is not None
         if progress.transfer is None or progress.transfer.meta != meta:
             progress.transfer = Transfer(meta, self._now(), self.settings.election_min_s)
-        sent = not self.state_is_wrong and self._send_chunks(peer, progress.transfer, heartbeat)
+        sent = self.can_be_trusted() and self._send_chunks(peer, progress.transfer, heartbeat)
         if heartbeat and not sent:
             # Entry 1, of term 0, is the same in every log, so every follower accepts this heartbeat.
             self._send(peer, Append(previous_index=1, previous_term=0, commit_index=1), self.round + 1)
@@ -1360,7 +1368,7 @@ class Raft(Library):
         A diverged state would give wrong results. Waiting clients get their responses once their entries have been
         applied to the repaired state.
         """
-        return not (self.state_is_wrong or self.is_reapplying())
+        return not (self.state_is_wrong or self.awaits_verdict or self.is_reapplying())
 
     def compact_log(self, meta: SnapshotMeta, keep_entries: int, keep_bytes: int) -> None:
         """Record this node's new snapshot and truncate the log before it, keeping a tail for slow followers."""

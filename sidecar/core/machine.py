@@ -322,13 +322,14 @@ class Machine(Reads):
 
     # ---- restoring a backup ------------------------------------------------------------------------------------------
 
-    def mark_restored(self, mark: Restored) -> None:
+    def mark_restored(self, mark: Restored, *, keep_identity: bool = False) -> None:
         """Mark the state as restored from a backup, so that the next apply starts a new cluster (restored.py).
 
         Call this before any node uses the state.
         """
         self._restoration.mark = mark
-        self._restoration.cluster_identity = ""
+        if not keep_identity:
+            self._restoration.cluster_identity = ""
 
     def is_marked_restored(self) -> bool:
         """Return True if the state was restored from a backup, and no entry has been applied to it since."""

@@ -16,6 +16,7 @@ import msgspec
 
 from sidecar.core.commands import Request, Stamp
 from sidecar.core.kernel.levels import omit_added_defaults
+from sidecar.proposer.checksums import Checksum
 
 # The deduplication window tracks this many sequence numbers per node, starting at the node's oldest number that is not
 # applied yet. A node never has this many proposals in flight. If a proposal's number still falls out of the window, the
@@ -24,7 +25,7 @@ WINDOW_SEQUENCES = 16_384
 # The number of node ids that the deduplication window tracks. It is larger than any cluster, to leave space for the ids
 # of members that were replaced.
 WINDOW_NODES_MAX = 64
-# Encoded size of a batch without its items: the tag, the stamp and the array headers.
+# Encoded size of a batch without its items: the tag, the stamp, the checksum and the array headers.
 BATCH_OVERHEAD_BYTES = 64
 
 
@@ -47,13 +48,9 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 class Batch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     stamp: Stamp
     items: list[Item]
-
-
-class _RawBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A batch built from items that are already encoded. It encodes to the same bytes as ``Batch``."""
-
-    stamp: Stamp
-    items: list[msgspec.Raw]
+    # Both are omitted while they hold their defaults, as they always do below feature level 6.
+    checksum: Checksum | None = None  # the leader's latest, of an earlier entry
+    compare: bool = False  # the nodes compare their states after this entry
 
 
 class _StampOnly(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -82,8 +79,12 @@ def encode_item(item: Item) -> bytes:
     return _encoder.encode((item.origin, item.sequence, (command, request.key, request.not_after_ms)))
 
 
-def encode_batch(stamp: Stamp, items: Sequence[bytes]) -> bytes:
-    return _encoder.encode(_RawBatch(stamp, [msgspec.Raw(item) for item in items]))
+def encode_batch(
+    stamp: Stamp, items: Sequence[bytes], checksum: Checksum | None = None, *, compare: bool = False
+) -> bytes:
+    """Encode a ``Batch`` from items that are already encoded."""
+    added = (checksum, compare) if checksum is not None or compare else ()
+    return _encoder.encode((Batch.__struct_config__.tag, stamp, [msgspec.Raw(item) for item in items], *added))
 
 
 def decode_batch(payload: bytes) -> Batch:

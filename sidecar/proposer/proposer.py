@@ -72,6 +72,7 @@ from sidecar.proposer.batches import (
     format_origin,
     parse_origin,
 )
+from sidecar.proposer.checksums import Checksums
 from sidecar.proposer.cluster_time import ClusterTime
 from sidecar.proposer.outcomes import Done, Failed, Failure, Outcome, Subscriber
 from sidecar.proposer.pressure import Pressure, Rates
@@ -107,7 +108,9 @@ class ProposerNode(Protocol):
 
     def is_leader(self) -> bool: ...
     def forward(self, payload: bytes) -> bool: ...
-    def compare(self, index: int, captured: Captured) -> None: ...
+    def compare(self, index: int, captured: Captured, *, is_requested: bool) -> None: ...
+    def note_checksum(self, index: int, *, matches: bool) -> None: ...
+    def describe_difference(self) -> str: ...
 
 
 class Observer(Protocol):
@@ -151,10 +154,11 @@ _TAG = 1
 
 
 class _Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=_TAG):
-    """A decoded snapshot: the state machine and the window of applied items. ``Captured.encode`` writes this format."""
+    """A decoded snapshot of the replicated state. ``Captured.encode`` writes this format."""
 
     machine: memoryview  # a view into the payload, because a copy would double the memory use
     window: list[AppliedSequenceWindow]
+    checksum: int = 0  # omitted if it is 0, as it is below feature level 6
 
 
 def decode_snapshot(payload: bytes | memoryview) -> _Snapshot:
@@ -168,20 +172,20 @@ def decode_snapshot(payload: bytes | memoryview) -> _Snapshot:
 class Captured:
     """An immutable view of the replicated state. ``encode`` and ``digest`` may run on another thread."""
 
-    def __init__(self, machine: MachineCaptured, window: list[AppliedSequenceWindow]) -> None:
+    def __init__(self, machine: MachineCaptured, window: list[AppliedSequenceWindow], checksum: int = 0) -> None:
         self._machine = machine
-        self._window = window
+        self._later_fields = [window, checksum] if checksum else [window]
 
     def encode(self, give_way: Callable[[], object] = never_yield) -> list[bytes]:
         """Encode the snapshot as chunks. Joined together, they form the payload that ``Proposer.load`` accepts."""
-        # The chunks form a ``_Snapshot``, which is the msgpack array [tag, machine, window].
-        start = [array_start(1 + len(_Snapshot.__struct_fields__)), msgspec.msgpack.encode(_TAG)]
+        # The chunks form a ``_Snapshot``, which is the msgpack array [tag, machine, window, checksum].
+        start = [array_start(2 + len(self._later_fields)), msgspec.msgpack.encode(_TAG)]
         machine = as_bytes(self._machine.encode(give_way))
-        return [*start, *machine, msgspec.msgpack.encode(self._window)]
+        return [*start, *machine, *map(msgspec.msgpack.encode, self._later_fields)]
 
     def digest(self, give_way: Callable[[], object] = never_yield) -> str:
-        window = msgspec.msgpack.encode(self._window)
-        return hashlib.blake2b(self._machine.digest(give_way).encode() + window, digest_size=16).hexdigest()
+        rest = b"".join(map(msgspec.msgpack.encode, self._later_fields))
+        return hashlib.blake2b(self._machine.digest(give_way).encode() + rest, digest_size=16).hexdigest()
 
 
 class Proposer:
@@ -214,6 +218,7 @@ class Proposer:
         self._published_level = 1
         # Replicated state.
         self._window = AppliedWindow()
+        self._checksums = Checksums()
         # Callers that are waiting on this node.
         self._sequence = 0
         self._pending: dict[int, Pending] = {}
@@ -228,8 +233,9 @@ class Proposer:
         self._staged_failures: list[tuple[Pending, Failed]] = []
         self._events: list[Event] = []
         self._published = machine.revision
-        self._restored = False
-        self._restored_revision = 0
+        self._has_skipped_events = False  # ``_events`` is incomplete, so ``_publish`` reads them from the state
+        self._is_withholding = False
+        self._had_diverged = False  # subscribers may have received events of a state that was replaced
         self._subscribers: dict[int, tuple[Subscriber, Callable[[], None] | None, frozenset[Kind]]] = {}
         self._subscriptions = 0
         # Returns the wall time that a leader stamps on entries. The scheduler can supply a replacement that corrects
@@ -254,6 +260,7 @@ class Proposer:
         self._applied_stamp_ms = 0
         self._ticked_s = -NEVER  # when this leader last proposed a Tick
         self._limits_proposed = False
+        self._comparison_requested = False
         # ``_wanted`` caches the configured limits, without those that feature level ``_wanted_at`` does not support.
         self._wanted_at = 0
         self._wanted = Limits()
@@ -761,7 +768,8 @@ class Proposer:
         if self._queue:
             return None  # any request advances cluster time, so no Tick is needed
         now_s = self._clock.monotonic_s()
-        if self._tick_due_ms() <= now_ms and now_s >= self._ticked_s + TICK_SPACING_S:
+        is_due = self._tick_due_ms() <= now_ms and now_s >= self._ticked_s + TICK_SPACING_S
+        if is_due or self._comparison_requested:
             self._ticked_s = now_s
             return Tick()
         return None
@@ -821,7 +829,14 @@ class Proposer:
         if self._queue:
             # The batch is full, so request another turn for the rest.
             self._wake()
-        return encode_batch(Stamp(now_ms, self.wall_ms()), items)
+        # The checksum of a state that may be wrong would stop the nodes whose state is right.
+        checksum = None if self._node.describe_difference() else self._checksums.latest()
+        compare = self._comparison_requested
+        self._comparison_requested = False
+        return encode_batch(Stamp(now_ms, self.wall_ms()), items, checksum, compare=compare)
+
+    def request_comparison(self) -> None:
+        self._comparison_requested = True
 
     def _fill_batch(self, now_ms: int) -> tuple[list[bytes], int]:
         """Take the leader's own command and as many queued items as fit. Return them and the batch's size."""
@@ -890,6 +905,11 @@ class Proposer:
         level that this version does not support. In both cases the node must stop.
         """
         batch = decode_batch(payload)
+        if batch.checksum is not None and (own := self._checksums.advance_to(batch.checksum.index)):
+            self._node.note_checksum(own.index, matches=own == batch.checksum)
+        has_checksum = self.machine.level >= Feature.CHECKSUMS
+        results = []
+        first_event = len(self._events)
         self._work_applied += len(batch.items)
         before_ms = self.machine.stamp.cluster_ms
         self._note_applied(batch.stamp.cluster_ms)
@@ -908,16 +928,18 @@ class Proposer:
             result, events = self.machine.apply(batch.stamp, item.request)
             self._work_applied += len(events)  # One request can define or start hundreds of jobs.
             self._events += events
+            results.append(result)
             if is_own:
                 self._staged[item.sequence] = result
+        if has_checksum:
+            self._checksums.add(index, results, self._events[first_event:])
 
         starts_new_period = (
             self.machine.stamp.cluster_ms // self.settings.compare_ms != before_ms // self.settings.compare_ms
         )
-        if starts_new_period:
-            # Compare this node's state with its peers' once per ``compare_ms``. The condition depends only on stamps in
-            # the log, so all nodes compare their states at the same entry.
-            self._node.compare(index, self.capture())
+        if starts_new_period or batch.compare:
+            # The condition depends only on the log, so all nodes compare their states at the same entry.
+            self._node.compare(index, self.capture(), is_requested=batch.compare)
 
     def work_applied(self) -> int:
         return self._work_applied
@@ -934,8 +956,15 @@ class Proposer:
         if not self._leading:
             self._time.note_received(decode_stamp(payload).cluster_ms)
 
+    def withhold(self) -> None:
+        """Keep the staged results until the state is trusted again. Drop the events, because nothing bounds them."""
+        self._is_withholding = True
+        self._has_skipped_events = True
+        self._events.clear()
+
     def settle(self) -> None:
         """Deliver the results of the entries applied in this turn, then publish their events."""
+        self._is_withholding = False
         staged = self._staged
         self._staged = {}
         unapplied = self._unapplied
@@ -1034,6 +1063,7 @@ class Proposer:
         self._outbound.clear()
         self._stamped_ms = 0
         self._limits_proposed = False
+        self._comparison_requested &= self._leading
 
         now_s = self._clock.monotonic_s()
         if self._leading or leader is not None:
@@ -1049,7 +1079,7 @@ class Proposer:
             changed()
 
     def capture(self) -> Captured:
-        return Captured(self.machine.capture(), self._window.dump())
+        return Captured(self.machine.capture(), self._window.dump(), self._checksums.value)
 
     def load(self, payload: bytes | memoryview, give_way: Callable[[], object] = never_yield) -> Callable[[], None]:
         """Build a snapshot's state on any thread, and return a function that makes it the current state.
@@ -1059,16 +1089,21 @@ class Proposer:
         snapshot = decode_snapshot(payload)
         swap_machine = self.machine.load(snapshot.machine, give_way)
         window = AppliedWindow.load(snapshot.window)
-        return lambda: self._swap(swap_machine, window)
+        checksums = Checksums(snapshot.checksum)
+        return lambda: self._swap(swap_machine, window, checksums)
 
-    def _swap(self, swap_machine: Callable[[], None], window: AppliedWindow) -> None:
+    def _swap(self, swap_machine: Callable[[], None], window: AppliedWindow, checksums: Checksums) -> None:
         """Switch to a snapshot's state, and retry or fail the proposals whose entries it may have skipped."""
         swap_machine()
         self._window = window
+        self._checksums = checksums
         self._time.note_received(self.machine.stamp.cluster_ms)
-        # Let ``_publish`` catch up on the events that the snapshot skipped.
-        self._restored = True
-        self._restored_revision = self.machine.revision
+        self._has_skipped_events = True
+        self._had_diverged |= self._is_withholding or self.machine.revision <= self._published
+        if self._is_withholding:
+            # The results of the replaced state must not reach their callers.
+            self._staged.clear()
+            self._unapplied.clear()
         skipped = [each for each in self._pending.values() if each.handed and each.sequence not in self._staged]
         for pending in skipped:
             self._handle_skipped(pending)
@@ -1082,7 +1117,7 @@ class Proposer:
             self._staged_failures.append((pending, _SKIPPED))
 
     def digest(self) -> str:
-        """Return a digest of the state machine and the window. It is equal on all nodes at the same applied index."""
+        """Return a digest of the replicated state. It is equal on all nodes at the same applied index."""
         return self.capture().digest()
 
     def cluster_identity(self) -> str:
@@ -1093,20 +1128,21 @@ class Proposer:
     def _publish(self) -> None:
         """Notify the listeners of a new feature level, and the subscribers of new events.
 
-        After a snapshot, the skipped events are read from the state. If that is impossible, ``on_gap`` is called.
+        Skipped events are read from the state. If that is impossible, ``on_gap`` is called.
         """
         if self._published_level != self.machine.level:
             self._published_level = self.machine.level
             for on_level in self.on_level:
                 on_level()
-        if not (self._events or self._restored):
+        if not (self._events or self._has_skipped_events):
             return
         events: Sequence[Event] = self._events
         self._events = []
         has_gap = False
-        if self._restored:
-            self._restored = False
-            has_gap = self._has_gap_after_snapshot()
+        if self._has_skipped_events:
+            has_gap = self._had_diverged or self.machine.first_revision() > self._published + 1
+            self._has_skipped_events = False
+            self._had_diverged = False
             events = () if has_gap else self.machine.events_from(self._published + 1, self.machine.limits.events_max)
         self._published = self.machine.revision
 
@@ -1116,12 +1152,6 @@ class Proposer:
                 on_gap()
             if not kinds.isdisjoint(wanted_kinds):
                 subscriber(events)
-
-    def _has_gap_after_snapshot(self) -> bool:
-        """Return True if the snapshot's events do not continue the events that subscribers have received."""
-        # A snapshot that is not newer than the last published revision has replaced a diverged state.
-        had_diverged = self._restored_revision <= self._published
-        return had_diverged or self.machine.first_revision() > self._published + 1
 
     def _finish(self, pending: Pending) -> None:
         """Stop tracking a proposal, without calling its ``done``."""

@@ -37,6 +37,7 @@ from sidecar.observability.metrics import Metrics
 from sidecar.proposer import AsyncProposer, ProposerSettings
 from sidecar.runtime import Runtime
 from sidecar.server.garbage import collect_gradually
+from sidecar.server.log_replay import check_replay
 from sidecar.server.restoring import mark_older_restore
 from sidecar.server.second_cluster import SecondClusterGuard
 from sidecar.services import members
@@ -74,7 +75,7 @@ class Assembly:
         """Open the log store and the peer port, and create the components. Raise StoreError or TransportError."""
         settings = self.settings
         identity = StoreIdentity(settings.cluster_id, settings.node_id)
-        self.store = SqliteLogStore(settings.data_dir, identity, tuple(sorted(settings.peers)))
+        self.store = SqliteLogStore(settings.data_dir, identity, tuple(sorted(settings.peers)), read_only=True)
         self._cleanup.callback(self._close_store)
         snapshots = FileSnapshotStore(settings.data_dir, identity)
         mark_older_restore(self.store, snapshots)
@@ -116,6 +117,8 @@ class Assembly:
 
         self.node.free_states_with(collect_gradually)
         proposer.start(self.node, self.loop.wake)
+        check_replay(settings, self.node, proposer.machine)
+        self.store.start_writing()  # The transport has not run yet, because this method never yields to the loop.
         self._add_duties(proposer)
         guard = SecondClusterGuard(settings, self.node.other_clusters, proposer, self.clock)
         self._cleanup.callback(guard.stop)
@@ -232,6 +235,7 @@ class Assembly:
         vitals.own = self.runtime.vitals_now
         self.runtime.readiness_checks.append(self.transport.describe_rejection)
         self.runtime.warnings.append(node.other_clusters.warnings)
+        self.runtime.warnings.append(node.mismatches.warnings)
         self.runtime.warnings.append(webhooks.warnings)
         self.runtime.warnings.append(lambda: members.warnings(self.runtime))
         self.runtime.prepare_for_peer = self._prepare_for_peer

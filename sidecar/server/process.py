@@ -124,6 +124,12 @@ class Sidecar:
             raise StartError(Status.STORE, str(error)) from error
         except (TransportError, ListenError, CertificateError) as error:
             raise StartError(Status.LISTEN, str(error)) from error
+        except Exception as error:
+            # A single node applies its log while it starts, so the core can fail here too.
+            if not _passed_through_core(error):
+                raise
+            self.fail(error)
+            raise StartError(Status.FAILED, str(error)) from error
         self._start_sampler()
         for shortage in shortages_here(self.settings.limits, self.settings.data_dir):
             log.warning("the configured state limits exceed this machine's resources", why=shortage)

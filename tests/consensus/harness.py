@@ -153,6 +153,9 @@ class ListApplication:
     def settle(self) -> None:
         self.settled += 1
 
+    def withhold(self) -> None:
+        pass
+
     def role_changed(self, role: Role, term: int, leader: str | None) -> None:
         self.roles.append((role, term, leader))
 

@@ -657,7 +657,10 @@ class _Node:
     def is_leader(self) -> bool:
         return self.leads
 
-    def compare(self, index: int, captured: Captured) -> None:
+    def describe_difference(self) -> str:
+        return ""
+
+    def compare(self, index: int, captured: Captured, *, is_requested: bool) -> None:
         self.compared.append((index, captured.digest()))
 
     def forward(self, payload: bytes) -> bool:

@@ -41,6 +41,7 @@ def api_with(proposer: Noting, tenants: tuple[str, ...] = ("default", "other")) 
     runtime: Any = SimpleNamespace(
         settings=settings, proposer=proposer, clock=SystemClock(), draining=False, levels=SimpleNamespace(), spans=None
     )
+    runtime.node = SimpleNamespace(describe_distrust=lambda: "")
     return Api(runtime)
 
 

@@ -103,6 +103,12 @@ class RegisterApplication:
         for done, index in settled:
             done(index)
 
+    def withhold(self) -> None:
+        """Do nothing: the results wait for ``settle``."""
+
+    def request_comparison(self) -> None:
+        raise AssertionError("the register's entries have no checksums")
+
     def work_applied(self) -> int:
         return 0  # An entry holds one request, so the limit on entries already bounds them.
 

@@ -1,8 +1,9 @@
-"""The calls that a node rejects because it may not belong to the caller's cluster (see consensus/history.py).
+"""The calls that a node rejects because its state may not be that of the caller's cluster.
 
 1. A node that may still bootstrap serves a relay only its status. Any other call could wait here for a leader, and
    would then run in a new cluster.
-2. A node that runs a second cluster confirms no fencing token.
+2. A node that runs a second cluster (consensus/history.py) confirms no fencing token.
+3. A node whose state may have diverged (consensus/divergence) serves only the calls that show and repair a cluster.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from sidecar.services.calls.caller import Operation, Peer
 from sidecar.services.calls.errors import ApiError, error_from_failure
 
 RETRY_DELAY_MS = 200
+_CLUSTER_SERVICES = ("ClusterService", "OverviewService")
 
 
 def check_available(runtime: Runtime, operation: Operation, peer: Peer) -> None:
@@ -24,6 +26,9 @@ def check_available(runtime: Runtime, operation: Operation, peer: Peer) -> None:
     halt_reason = runtime.proposer.halted
     if halt_reason and operation.name == "CheckLease":
         raise _unavailable(halt_reason)
+    distrust = runtime.node.describe_distrust()
+    if distrust and operation.ours and operation.method.containing_service.name not in _CLUSTER_SERVICES:
+        raise _unavailable(distrust)
 
 
 def _unavailable(message: str) -> ApiError:

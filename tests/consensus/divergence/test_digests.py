@@ -12,8 +12,8 @@ import pytest
 
 from chaos.sim.nodes.process import RegisterProcess
 from chaos.sim.simulation import simulate
-from sidecar.consensus import digests
-from sidecar.consensus.digests import Digests
+from sidecar.consensus.divergence import digests
+from sidecar.consensus.divergence.digests import Digests
 from sidecar.consensus.messages import (
     Appended,
     Envelope,

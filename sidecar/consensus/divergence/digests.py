@@ -1,7 +1,8 @@
 """Detects and repairs state that has diverged between nodes.
 
 At entries determined by the log alone, every node captures its state, computes a digest in the background, and sends
-the digest to its peers. The correct digest is the one that a majority of all voters reports.
+the digest to its peers. The correct digest is the one that a majority of all voters reports. Comparisons are periodic,
+or *requested* by a node whose checksum of outcomes differs from the log's (mismatches.py).
 
 * A diverged follower requests the leader's state at that entry. The leader writes its capture as a snapshot and sends
   it in the usual way. The follower installs the snapshot, checks the digest, and re-applies its own log from there. The
@@ -10,7 +11,8 @@ the digest to its peers. The correct digest is the one that a majority of all vo
 * If no digest has a majority, the correct state is unknown. Every node reports the problem, and none repairs itself.
 
 A diverged node sends no responses to clients and is not ready until its state has the correct digest. The results are
-kept only in memory. A node that restarts during a repair detects the divergence again at the next comparison.
+kept only in memory. A node that restarts during a repair detects the divergence again at the next checksum or
+comparison.
 
 A *comparison* collects the digests for one entry. ``_open`` is this node's latest one, while its capture may still be
 needed. ``_wrong`` is the one in which this node's digest differs from the majority's.
@@ -23,6 +25,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from sidecar.consensus.compaction import Background, Compaction
+from sidecar.consensus.divergence.mismatches import Mismatches
 from sidecar.consensus.handover import Handover, may_lead
 from sidecar.consensus.messages import StateDigest, StateRequest, first_protocol
 from sidecar.consensus.ports import Application, Captured, Clock
@@ -39,8 +42,8 @@ SETTLED_AFTER_S = 60.0
 # sent a digest but no single digest has a majority.
 DIGEST_TIMEOUT_S = 10.0
 REPAIR_RETRY_S = 3.0
-# Maximum number of attempts to repair the state at one log entry. More would not help if the leader's disk or memory is
-# faulty.
+# Maximum number of repairs in a row. More would not help if the leader's disk or memory is faulty, or if loading a
+# snapshot causes the fault. Each periodic comparison allows one further attempt.
 REPAIRS_MAX = 3
 
 
@@ -53,7 +56,7 @@ class _Comparison:
         self.terms = (0, 0)  # terms of the entry and of the entry before it
         self.captured: Captured | None = None
         self.digests: dict[str, str] = {}  # digest reported by each voter
-        self.repairs = 0
+        self.is_replayed = False  # this node was catching up, so its peers may have been repaired since
 
     def majority_digest(self, voters: int) -> str | None:
         """Return the digest that a majority of all voters reported, or None."""
@@ -76,6 +79,7 @@ class Digests:
         clock: Clock,
         handover: Handover,
         compaction: Compaction,
+        mismatches: Mismatches,
         background: Background,
         protocol_with: Callable[[str], int],
     ) -> None:
@@ -85,6 +89,7 @@ class Digests:
         self._clock = clock
         self._handover = handover
         self._compaction = compaction
+        self._mismatches = mismatches
         self._background = background
         self._protocol_with = protocol_with
         self._own = raft.settings.node_id
@@ -96,6 +101,7 @@ class Digests:
         self._asked_leader: str | None = None
         self._asked_s = 0.0
         self._replacements = 0  # value of ``Raft.replacements`` when the state was last checked
+        self._repairs_left = REPAIRS_MAX
         self.differs = ""  # human-readable description of the divergence; empty if there is none
 
     @property
@@ -104,13 +110,16 @@ class Digests:
 
     # ---- computing and exchanging digests --------------------------------------------------------------------------
 
-    def compare(self, index: int, captured: Captured) -> None:
+    def compare(self, index: int, captured: Captured, *, is_requested: bool) -> None:
         """Start a comparison at entry ``index``, which was just applied. ``captured`` is the state after that entry."""
         raft = self._raft
-        # Skip this entry while a digest is being computed, while this node is replaying older entries, or if too few
-        # voters send digests.
-        if self._computing or not raft.joined or raft.is_reapplying() or not self._can_decide():
+        if raft.is_reapplying() or not self._can_decide():
             return
+        # A node that is busy or catching up takes part only if another one may be waiting for its digest.
+        if not is_requested:
+            if self._computing or not raft.joined:
+                return
+            self._repairs_left = min(self._repairs_left + 1, REPAIRS_MAX)
         term = raft.term_at(index)
         previous_term = raft.term_at(index - 1)
         comparison = self._find_comparison(index)
@@ -123,7 +132,11 @@ class Digests:
         comparison.terms = (term, previous_term)
         comparison.captured = captured
         self._open = comparison
-        self._compute(comparison, captured)
+        comparison.is_replayed = not raft.joined
+        if raft.joined:
+            self._mismatches.on_comparison()
+        if not self._computing:
+            self._compute(comparison, captured)
 
     def _can_decide(self) -> bool:
         """Return True if this node and a majority of voters run a release that sends digests.
@@ -156,6 +169,9 @@ class Digests:
         for peer in self._raft.members:
             self._send_digest(peer, comparison)
         self._evaluate(comparison)
+        later = self._open
+        if later is not None and later is not comparison and later.captured is not None:
+            self._compute(later, later.captured)
 
     def _send_digest(self, peer: str, comparison: _Comparison) -> None:
         digest = comparison.digests.get(self._own)
@@ -191,9 +207,17 @@ class Digests:
             self._asked_leader = None
             self._asked_s = 0.0
             self._raft.state_is_wrong = True
+        if self._wrong is comparison and not self._computing:
+            self._report_wrong(comparison)
+
+    def _report_wrong(self, comparison: _Comparison) -> None:
+        problem = f"the state of this node differs from the majority's (found at entry {comparison.index})"
+        if self._repairs_left:
+            self._report(f"{problem}; it is being replaced with the leader's state", comparison)
+        else:
             self._report(
-                f"the state of this node differs from the majority's (found at entry {comparison.index}); it is being "
-                "replaced with the leader's state",
+                f"{problem}, and repairs keep failing. What to do: use the other nodes, restart none of them, and see "
+                "'State differs' in the runbook",
                 comparison,
             )
 
@@ -208,6 +232,7 @@ class Digests:
             logger.warning("the state of this node matches the majority's again, at entry %d", comparison.index)
         self.differs = ""
         self._raft.state_is_wrong = False
+        self._mismatches.clear_up_to(comparison.index)
         self._forget_wrong()
         if len(comparison.digests) == self._voters and comparison.is_unanimous():
             self._settle(comparison)
@@ -221,10 +246,12 @@ class Digests:
         majority_has_reported = reported * 2 > self._voters
         has_timed_out = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S
         is_final = reported == self._voters or (has_timed_out and majority_has_reported)
-        if not comparison.is_unanimous() and is_final:
+        if not comparison.is_unanimous() and is_final and not comparison.is_replayed:
             self._forget_wrong()
             # Without a majority, this node's state may be the correct one, so allow other nodes to copy it.
             self._raft.state_is_wrong = False
+            if reported == self._voters:
+                self._mismatches.on_no_majority(comparison.index)
             self._report(
                 f"the nodes' states differ (found at entry {comparison.index}) and no majority agrees, so they cannot "
                 "be repaired automatically. What to do: make the node with the correct state the leader, then start "
@@ -253,14 +280,18 @@ class Digests:
     # ---- repair ----------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Advance the open comparison or its repair. Call this in every turn, before entries are applied."""
-        comparison = self._open
-        if comparison is None:
-            return
+        """Request or advance a comparison or its repair. Call this in every turn, before entries are applied."""
+        if self._open is not None:
+            self._advance(self._open)
+        has_given_up = self._raft.state_is_wrong and not self._repairs_left
+        self._mismatches.advance(is_computing=self._computing, can_be_repaired=not has_given_up)
+
+    def _advance(self, comparison: _Comparison) -> None:
         if self._replacements != self._raft.replacements:
             # A repair has just replaced the state. Compute the digest again, to check that it worked.
             self._replacements = self._raft.replacements
-            comparison.repairs += 1
+            self._repairs_left -= 1
+            self._mismatches.on_repaired(comparison.index)
             self._compute(comparison, self._application.capture())
         elif self._wrong is comparison:
             self._repair(comparison)
@@ -276,7 +307,7 @@ class Digests:
         raft = self._raft
         now_s = self._clock.monotonic_s()
         leader = raft.leader()
-        if leader is None or self._computing or comparison.repairs == REPAIRS_MAX:
+        if leader is None or self._computing:
             return
         attempt_is_due = leader != self._asked_leader or now_s - self._asked_s > REPAIR_RETRY_S
         if not attempt_is_due:
@@ -286,7 +317,7 @@ class Digests:
             self._asked_leader = leader
             self._asked_s = now_s
             self._hand_over_to_correct_voter(comparison, majority_digest)
-        elif majority_digest is not None and leader in raft.connected_peers:
+        elif self._repairs_left and majority_digest is not None and leader in raft.connected_peers:
             self._asked_leader = leader
             self._asked_s = now_s
             term, _ = comparison.terms

@@ -1,0 +1,1 @@
+"""Finding and repairing a node whose state differs from the others."""

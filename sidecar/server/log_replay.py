@@ -1,0 +1,35 @@
+"""Checks that a single node gets the recorded outcomes when it applies its log again, before it writes anything.
+
+No other node could repair it, so after a mismatch it does not start. An operator can accept the new state. That state
+may lack acknowledged writes, as a backup does, so it gets the protections of a restore (core/jobs/restored.py).
+"""
+
+from __future__ import annotations
+
+from sidecar.config.settings import Settings
+from sidecar.consensus.node import Node
+from sidecar.consensus.ports import StoreError
+from sidecar.core.jobs.restored import Restored
+from sidecar.core.machine import Machine
+from sidecar.observability.logs import Log
+
+log = Log("tenure.server")
+
+
+def check_replay(settings: Settings, node: Node, machine: Machine) -> None:
+    """Raise StoreError after a mismatch that the settings do not accept. Do nothing if there are other voters."""
+    index = node.replay_alone()
+    if not index:
+        return
+    if settings.accept_mismatch != index:
+        raise StoreError(
+            f"{settings.data_dir}: the checksum of entry {index} does not match: the log now gives other results than "
+            "before this restart, so continuing may lose acknowledged writes. This is a bug in Tenure or a hardware "
+            "fault. The log and the snapshots were not changed. What to do: keep a copy of the directory, then start "
+            f"once with --accept-mismatch {index} (TENURE_ACCEPT_MISMATCH={index}). As after a restore, that ends all "
+            "sessions, holds unfinished work for review and pauses all jobs"
+        )
+    reason = f"writes from entry {index} on may be lost: review 'tenure job held', then resume"
+    machine.mark_restored(Restored("tenure serve --accept-mismatch", reason), keep_identity=True)
+    node.accept_mismatch()
+    log.warning("continuing with a state that differs from the log's checksums, as after a restore", entry=index)
