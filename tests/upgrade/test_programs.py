@@ -35,8 +35,8 @@ NAMED = re.compile(
 COUNTED = re.compile(r"(_ms|time|_local|revision|token|sequence|index|term|remaining|digest|epoch|bytes|_id)$")
 # Words for people may change.
 WORDS = {"text", "explanation", "schedule_text", "warnings", "version"}
-# What depends on the release of the sidecar, or on the directories and ports of the test.
-SETUP = re.compile(r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source)$")
+# What depends on the release of the sidecar, or on the directories, ports and processes of the test.
+SETUP = re.compile(r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source|\.pid)$")
 # Since 0.3.0, the output of an apply has a placeholder for each payload.
 APPLIED_PAYLOAD = re.compile(r"\.job apply .*\.(before|after)\.payload$")
 # What goes on while one looks.

@@ -1,4 +1,4 @@
-"""Occurrences that release 0.4.0 has left unfinished, and today's client at feature level 4."""
+"""Occurrences that a release has left unfinished, and today's client at that release's feature level."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import os
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import grpc.aio
 import pytest
@@ -22,10 +23,28 @@ from tests.upgrade.test_mixed_clients import start
 
 pytestmark = pytest.mark.process
 
-BILLER = str(Path(__file__).with_name("biller.py"))
-JOBS = ("unchanged", "reworded", "shrunk", "approved", "caught")
-FIRST_HALF = ["draft", "mail-ann", "mail-bob", "mail-di", "mail-flo", "mail-gus", "post-Hello"]
-SECOND_HALF = ["mail-cy", "mail-ed", "post-Bye", "refund-a1"]
+
+class Worker(NamedTuple):
+    """A program, and the sorted lines that each of its two versions prints."""
+
+    file: str
+    jobs: tuple[str, ...]
+    first_half: list[str]
+    second_half: list[str]
+
+
+BILLER = Worker(
+    "biller.py",
+    ("unchanged", "reworded", "shrunk", "approved", "caught"),
+    ["draft", "mail-ann", "mail-bob", "mail-di", "mail-flo", "mail-gus", "post-Hello"],
+    ["mail-cy", "mail-ed", "post-Bye", "refund-a1"],
+)
+SHOPPER = Worker(
+    "shopper.py",
+    ("journal", "loop_state", "requests"),
+    ["add", "add", "request", "request", "told-sold_out", "turn", "turn"],
+    ["answers-first-first", "cart-bag-first-first-10", "closed-sold_out"],
+)
 
 
 async def list_occurrences(nodes: Cluster) -> list[job_pb2.Occurrence]:
@@ -34,23 +53,35 @@ async def list_occurrences(nodes: Cluster) -> list[job_pb2.Occurrence]:
         return list((await job_pb2_grpc.JobServiceStub(channel).ListOccurrences(request, timeout=STOP_S)).occurrences)
 
 
-async def trigger_all(nodes: Cluster) -> None:
+async def trigger_all(nodes: Cluster, jobs: tuple[str, ...]) -> None:
     async with grpc.aio.insecure_channel(nodes.address("n1")) as channel:
         stub = job_pb2_grpc.JobServiceStub(channel)
-        await stub.ApplyJobs(job_pb2.ApplyJobsRequest(jobs=map(definition, JOBS)), timeout=STOP_S)
-        for job in JOBS:
+        await stub.ApplyJobs(job_pb2.ApplyJobsRequest(jobs=map(definition, jobs)), timeout=STOP_S)
+        for job in jobs:
             await stub.TriggerJob(job_pb2.TriggerJobRequest(tenant="default", name=job, **BY), timeout=STOP_S)
 
 
-async def work(nodes: Cluster, client: Release, version: str) -> list[str]:
-    """Run the worker until each occurrence has ended or waits for an approval, and return its effects."""
+async def continue_all(nodes: Cluster) -> None:
+    for row in await list_occurrences(nodes):
+        arguments = ("approval", "approve", row.approval_id) if row.approval_id else ("job", "retry", row.job)
+        status, output = await command(nodes, *arguments, "--reason", "test")
+        assert status == 0, output
+
+
+async def work(nodes: Cluster, worker: Worker, client: Release, version: str) -> list[str]:
+    program = [sys.executable, str(Path(__file__).with_name(worker.file)), nodes.address("n1"), version]
+    return await run_until_idle(nodes, program, program_environment(client))
+
+
+async def run_until_idle(nodes: Cluster, program: list[str], variables: dict[str, str]) -> list[str]:
+    """Run a worker until each occurrence has ended or waits for an approval, and return its effects."""
 
     async def is_idle() -> bool:
         rows = await list_occurrences(nodes)
         return all(row.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED or row.approval_id for row in rows)
 
-    arguments = tie_to_parent([sys.executable, BILLER, nodes.address("n1"), version])
-    environment = os.environ | program_environment(client)
+    arguments = tie_to_parent(program)
+    environment = os.environ | variables
     process = await asyncio.create_subprocess_exec(*arguments, env=environment, stdout=asyncio.subprocess.PIPE)
     try:
         await eventually(is_idle, STOP_S)
@@ -64,20 +95,20 @@ async def work(nodes: Cluster, client: Release, version: str) -> list[str]:
     ("first", "upgrades", "second"),
     [("old", True, "new"), ("old", True, "old"), ("old", False, "new"), ("new", False, "old"), ("new", True, "new")],
 )
-async def test_unfinished_occurrences_of_level_4_finish(
-    first: str, upgrades: bool, second: str, tmp_path: Path
+@pytest.mark.parametrize(
+    ("release", "worker"), [("0.4.0", BILLER), ("0.5.0", BILLER), ("0.5.0", SHOPPER)], ids=["0.4.0", "0.5.0", "formats"]
+)
+async def test_unfinished_occurrences_of_a_release_finish(
+    release: str, worker: Worker, first: str, upgrades: bool, second: str, tmp_path: Path
 ) -> None:
-    versions = {"old": releases.get("0.4.0"), "new": NOW}
+    versions = {"old": releases.get(release), "new": NOW}
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await start(nodes, versions["old"])
-        await trigger_all(nodes)
-        assert await work(nodes, versions[first], "first") == FIRST_HALF
-        for row in await list_occurrences(nodes):
-            arguments = ("approval", "approve", row.approval_id) if row.approval_id else ("job", "retry", row.job)
-            status, output = await command(nodes, *arguments, "--reason", "test")
-            assert status == 0, output
+        await trigger_all(nodes, worker.jobs)
+        assert await work(nodes, worker, versions[first], "first") == worker.first_half
+        await continue_all(nodes)
         if upgrades:
             await nodes.stop("n1")
             await start(nodes, NOW)
-        assert await work(nodes, versions[second], "second") == SECOND_HALF
+        assert await work(nodes, worker, versions[second], "second") == worker.second_half
         assert {row.state for row in await list_occurrences(nodes)} == {job_pb2.OCCURRENCE_STATE_SUCCEEDED}

@@ -13,7 +13,7 @@ import { Client, credentials } from "@grpc/grpc-js";
 import { GetStatusResponseSchema } from "../../src/base/generated/tenure/v1/cluster_pb.js";
 
 const PATIENCE_MS = 60_000;
-const FEATURE_LEVEL = 5;
+const FEATURE_LEVEL = 6;
 export const TENURE = process.env.TENURE_BIN ?? resolve(__dirname, "../../../../../.venv/bin/tenure");
 const ENVIRONMENT = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TENURE_")));
 
