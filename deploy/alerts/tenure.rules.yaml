@@ -211,10 +211,10 @@ groups:
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureDiskSlow"
 
       - alert: TenureDiskNearlyFull
-        expr: tenure_disk_free_bytes < 2 * tenure_disk_reserve_bytes
+        expr: tenure_disk_free_bytes < tenure_disk_needed_bytes or tenure_disk_free_bytes < 2 * tenure_disk_reserve_bytes
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
+          summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left: free space or enlarge it"
           next: "tenure cluster snapshot"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureDiskNearlyFull"
 

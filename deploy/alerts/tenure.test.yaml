@@ -156,6 +156,21 @@ tests:
           - {labels: '{alertname="TenureOverloaded"}', value: 1}
           - {labels: '{alertname="TenureCertificateEnds"}', value: 1}
 
+  - name: the disk alert fires far above the reserve if the next snapshot is large
+    interval: 1m
+    input_series:
+      - {series: 'tenure_disk_free_bytes{instance="n1"}', values: 1300 1100}
+      - {series: 'tenure_disk_needed_bytes{instance="n1"}', values: 1189 1189}
+      - {series: 'tenure_disk_reserve_bytes{instance="n1"}', values: 64 64}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TenureDiskNearlyFull"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TenureDiskNearlyFull", alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{}', value: 1}
+
   - name: budgets, approvals and shared limits are quiet at first, and fire when the trouble lasts
     interval: 1m
     input_series:

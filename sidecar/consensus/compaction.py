@@ -37,6 +37,8 @@ QUICK_WORK_MAX = 100_000
 # During a snapshot transfer and for this long after it, the log may grow to the snapshot's whole size. Under heavy
 # writes, the follower would otherwise need one snapshot after another.
 CATCH_UP_S = 30.0
+# A postponed snapshot must leave this multiple of the disk reserve free. Postponing then raises no disk alert.
+RESERVE_FACTOR = 2
 
 Background = Callable[[Callable[[], object], Callable[[object | BaseException], None]], None]
 SnapshotTaken = Callable[[int, int, str | None], None]  # receives the index, the size in bytes, and an error or None
@@ -48,6 +50,12 @@ class CompactionSettings(msgspec.Struct, frozen=True):
     entries: int
     size_bytes: int
     rest_s: float  # time for which compaction is postponed after a snapshot; see HELD_FACTOR
+    reserve_bytes: int  # free disk space below which the node is not ready
+
+
+def usual_log_bytes(limit_bytes: int, snapshot_bytes: int) -> int:
+    """Return the log's size limit while no snapshot is postponed. ``limit_bytes`` is the configured limit."""
+    return max(limit_bytes, snapshot_bytes // LOG_FRACTION)
 
 
 def extra_log_bytes(snapshot_bytes: int) -> int:
@@ -91,12 +99,15 @@ class Compaction:
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
         self.held: Callable[[], bool] = lambda: False
         self.on_state_dropped: Callable[[], None] = lambda: None
+        self._shrink_due = False  # True while the log's file should release its unused space
+        self._shrink_if_short()
 
     # ---- this node's snapshots -------------------------------------------------------------------------------------
 
     def request(self, done: SnapshotTaken) -> None:
         """Request a snapshot as soon as possible, regardless of the length of the log."""
         self._wanted.append(done)
+        self._shrink_if_short()
 
     def start_if_due(self) -> None:
         """Start writing a snapshot if one was requested or the log is too long."""
@@ -149,7 +160,8 @@ class Compaction:
     def _log_is_long(self) -> bool:
         """Return True if the log has enough entries or bytes to be compacted.
 
-        While compaction is postponed, the limits are multiplied by HELD_FACTOR.
+        While compaction is postponed, the limits are multiplied by HELD_FACTOR. Nothing postpones it on a disk that is
+        running out of space for the snapshot.
         """
         if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
             return False
@@ -162,6 +174,11 @@ class Compaction:
         if snapshot_is_current or now_s < self._retry_s:
             return False
 
+        is_due = len(self._store) > self._settings.entries or self._store.size_bytes > self._usual_log_bytes()
+        # An obsolete snapshot file must be deleted first, or the disk would hold three.
+        if is_due and not self._retain_due and self._spare_bytes(self._store.size_bytes) < self._margin(now_s):
+            return True
+
         is_postponed = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
         factor = HELD_FACTOR if is_postponed else 1
         has_too_many_entries = len(self._store) > factor * self._settings.entries
@@ -169,9 +186,8 @@ class Compaction:
 
     def _log_bytes_max(self, factor: int, now_s: float) -> int:
         """Return the log's size limit. It grows with the last snapshot, so that a large state is rarely rewritten."""
-        snapshot = self._store.snapshot
-        snapshot_bytes = snapshot.size_bytes if snapshot else 0
-        bytes_max = factor * max(self._settings.size_bytes, snapshot_bytes // LOG_FRACTION)
+        snapshot_bytes = self._snapshot_bytes()
+        bytes_max = factor * self._usual_log_bytes()
 
         work = self._application.work_applied() - self._work_at_snapshot
         is_quick_to_apply = work <= factor * QUICK_WORK_MAX
@@ -192,6 +208,7 @@ class Compaction:
         if isinstance(result, StoreError | OSError):
             logger.error("cannot write the snapshot: %s", result)
             self._retry_s = self._clock.monotonic_s() + self._raft.settings.election_max_s
+            self._shrink_if_short()
             self._end(index=0, size_bytes=0, error=str(result))
             return
         if isinstance(result, BaseException):
@@ -207,6 +224,7 @@ class Compaction:
         if snapshot is None or result.index > snapshot.index:
             keep_entries = self._settings.entries // TAIL_FRACTION
             self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
+            self._shrink_if_short(obsolete=snapshot)
             self._work_at_snapshot = self._application.work_applied()
         self._retain_due = True  # ``retain`` deletes the older of the two snapshot files.
         self._cooldown_until_s = self._clock.monotonic_s() + self._settings.rest_s
@@ -248,17 +266,43 @@ class Compaction:
             raise result
         assert isinstance(result, tuple)
         meta, roster, swap = result
+        previous = self._store.snapshot
         if self._raft.install(meta, roster, swap):
+            self._shrink_if_short(obsolete=previous)
             logger.info("the state was replaced by the leader's snapshot up to entry %d", meta.index)
             self._work_at_snapshot = self._application.work_applied()
         # Either the old state or the loaded one is now unused. Have its file deleted and its memory freed.
         self._retain_due = True
         self._complete(self.on_state_dropped)
 
-    # ---- old files -------------------------------------------------------------------------------------------------
+    # ---- disk space ------------------------------------------------------------------------------------------------
+
+    def _snapshot_bytes(self) -> int:
+        return self._store.snapshot.size_bytes if self._store.snapshot else 0
+
+    def _usual_log_bytes(self) -> int:
+        return usual_log_bytes(self._settings.size_bytes, self._snapshot_bytes())
+
+    def _spare_bytes(self, log_bytes: int) -> int:
+        """Return the free space beyond the next snapshot, if the state grows by ``log_bytes``."""
+        next_snapshot_bytes = self._snapshot_bytes() + log_bytes
+        return self._store.free_bytes() - next_snapshot_bytes
+
+    def _margin(self, now_s: float) -> int:
+        """Return the bytes that a postponed snapshot must leave free, of which the log takes some during the write."""
+        # A snapshot would make another node's recovery start again, which is worse than using the reserve.
+        is_log_needed = now_s < self._catching_up_until_s or self.held()
+        reserves_bytes = 0 if is_log_needed else RESERVE_FACTOR * self._settings.reserve_bytes
+        return max(reserves_bytes, self._usual_log_bytes())
+
+    def _shrink_if_short(self, obsolete: SnapshotMeta | None = None) -> None:
+        """Have the log's file shrunk if the next snapshot may need its space. ``obsolete`` is about to be deleted."""
+        freed_bytes = obsolete.size_bytes if obsolete else 0
+        spare_bytes = self._spare_bytes(self._usual_log_bytes()) + freed_bytes
+        self._shrink_due = spare_bytes < max(RESERVE_FACTOR * self._settings.reserve_bytes, self._usual_log_bytes())
 
     def retain(self) -> None:
-        """Delete old snapshot files, unless a file is being written.
+        """Delete old snapshot files and shrink the log's file, unless a file is being written.
 
         Call this once the log store has durably recorded the newest snapshot.
         """
@@ -266,3 +310,5 @@ class Compaction:
         if self._retain_due and not is_file_in_progress and self._store.snapshot is not None:
             self._retain_due = False
             self._snapshots.retain(self._store.snapshot)
+        elif self._shrink_due and not is_file_in_progress:
+            self._shrink_due = self._store.shrink(self._usual_log_bytes())

@@ -43,7 +43,6 @@ from urllib.parse import quote
 import msgspec
 
 from sidecar.consensus.files import (
-    DiskSpace,
     access_error,
     corruption_error,
     disk_full_error,
@@ -67,6 +66,11 @@ _PAGE_BYTES = 4_096
 _DELETE_ROWS_MAX = 1_000
 # The same limit in bytes, because SQLite reads every page of a row that it deletes.
 _DELETE_BYTES_MAX = 8 << 20
+# Rebuilding the file copies the log through memory and delays a commit. It is therefore done only for a short log, in
+# a file that is well above its usual size and emptier than after an ordinary compaction, which keeps up to half of it.
+_REBUILD_BYTES_MAX = 128 << 20
+_REBUILD_SIZE_FACTOR = 1.25
+_REBUILD_USED_RATIO_MAX = 0.45
 # The size of the newest entries whose commands stay in memory.
 LOADED_BYTES_MAX = 8 << 20
 _ENTRY_OVERHEAD_BYTES = 48
@@ -157,6 +161,7 @@ class _Kind(IntEnum):
     APPEND = 1
     DELETE_FROM = 2
     CLEAR = 3
+    REBUILD = 4
 
 
 class _Operation(msgspec.Struct):
@@ -418,6 +423,7 @@ class SqliteLogStore:
                 "fullfsync=ON",  # without this, a sync on macOS only reaches the drive's cache
                 "checkpoint_fullfsync=ON",
                 "secure_delete=OFF",  # some builds enable this by default, which rewrites every freed page
+                "temp_store=MEMORY",  # VACUUM needs a temporary copy, and no other directory may be writable
                 f"wal_autocheckpoint={_CHECKPOINT_PAGES}",
             ):
                 connection.execute(f"PRAGMA {pragma}").fetchall()
@@ -542,9 +548,9 @@ class SqliteLogStore:
         """The reason why the store became unusable, or None while it works."""
         return self._failed
 
-    def disk_space(self) -> DiskSpace:
-        """Return the free and total space of the store's file system. Raise StoreError if it cannot be read."""
-        return disk_space(self._folder)
+    def free_bytes(self) -> int:
+        """Return the free space of the store's file system. Raise StoreError if it cannot be read."""
+        return disk_space(self._folder).free_bytes
 
     # -- write (queued) ------------------------------------------------------------------------------------------------
 
@@ -638,6 +644,20 @@ class SqliteLogStore:
         self._mark_dirty()
         self._state.cluster_identity = identity
 
+    def shrink(self, usual_bytes: int) -> bool:
+        """Queue a step towards a smaller file, and return True if more must follow. SQLite only reuses free pages."""
+        try:
+            file_bytes = self._path.stat().st_size
+        except OSError as error:
+            raise access_error(self._path, error) from error
+        if file_bytes <= _REBUILD_SIZE_FACTOR * usual_bytes:
+            return False
+        self._mark_dirty()  # Each transaction deletes some compacted rows.
+        if self._lowest_row < self._state.first_index:
+            return True
+        self._queue.append(_Operation(_Kind.REBUILD))
+        return False
+
     def _mark_dirty(self) -> None:
         self._check_usable()
         self._dirty = True
@@ -697,6 +717,8 @@ class SqliteLogStore:
                 connection.execute("UPDATE state SET checksum = ?, body = ? WHERE id = 1", (zlib.crc32(body), body))
                 connection.execute("COMMIT")
                 write_all(watermark, _encode_watermark(transaction), 0)
+                if any(operation.kind is _Kind.REBUILD for operation in operations):
+                    self._rebuild(connection)
             except (sqlite3.Error, OSError) as error:
                 raise self._fail(error) from error
             self._written = transaction
@@ -707,7 +729,7 @@ class SqliteLogStore:
             self._lowest_row = min(self._lowest_row, operation.entries[0].index)
         elif operation.kind is _Kind.DELETE_FROM:
             connection.execute("DELETE FROM entries WHERE log_index >= ?", (operation.index,))
-        else:
+        elif operation.kind is _Kind.CLEAR:
             connection.execute("DELETE FROM entries")
             # No row is left. This exceeds every index, so the next append sets the real value.
             self._lowest_row = 1 << 62
@@ -728,6 +750,18 @@ class SqliteLogStore:
         connection.execute("DELETE FROM entries WHERE log_index < ?", (stop,))
         self._lowest_row = stop
 
+    def _rebuild(self, connection: sqlite3.Connection) -> None:
+        """Rewrite a mostly empty file without its free pages. VACUUM is a transaction, so a crash loses nothing."""
+        (pages,) = connection.execute("PRAGMA page_count").fetchone()
+        (free_pages,) = connection.execute("PRAGMA freelist_count").fetchone()
+        used_bytes = (pages - free_pages) * _PAGE_BYTES
+        # The copy passes through the WAL, and must not fill the disk.
+        if used_bytes > min(_REBUILD_USED_RATIO_MAX * pages * _PAGE_BYTES, _REBUILD_BYTES_MAX, self.free_bytes() // 2):
+            return
+        connection.execute("VACUUM")
+        connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        _log.info("the disk is short of space, so the log's file released %d bytes", free_pages * _PAGE_BYTES)
+
     def _fail(self, error: sqlite3.Error | OSError) -> StoreError:
         """Mark the store as failed, and return the error to raise.
 
@@ -745,7 +779,7 @@ class SqliteLogStore:
         code = getattr(error, "sqlite_errorcode", None)
         # The low byte of an extended result code is its primary code.
         primary = code & 0xFF if isinstance(code, int) else None
-        free_bytes = disk_space(self._folder).free_bytes
+        free_bytes = self.free_bytes()
         failed_for_space = primary == sqlite3.SQLITE_IOERR and free_bytes < _PAGE_BYTES
         if primary == sqlite3.SQLITE_FULL or failed_for_space:
             return disk_full_error(self._path)

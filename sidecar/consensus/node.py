@@ -106,6 +106,7 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     compact_entries: int = 50_000
     compact_bytes: int = 64 << 20
     compact_rest_ms: int = 0  # after a snapshot, the log may exceed its compaction limits for this long
+    disk_reserve_bytes: int = 0  # free space that a postponed snapshot must not use
     snapshot_chunk_bytes: int = 256 << 10
     reads_max: int = 10_000  # maximum number of read barriers in flight
     level: int = 1  # the highest feature level that this node understands
@@ -273,7 +274,12 @@ class Node:
         self._reads = Reads(self._raft, clock, settings.reads_max, self._complete)
         self._handover = Handover(self._raft, clock, wake, self._complete)
         self._compaction = Compaction(
-            CompactionSettings(settings.compact_entries, settings.compact_bytes, settings.compact_rest_ms / 1000),
+            CompactionSettings(
+                settings.compact_entries,
+                settings.compact_bytes,
+                settings.compact_rest_ms / 1000,
+                settings.disk_reserve_bytes,
+            ),
             self._raft,
             application,
             store,
@@ -939,6 +945,16 @@ class Node:
         self.mismatches.on_checksum(index, matches=matches)
         if not matches:
             self._wake()
+
+    def reachable_index(self) -> int:
+        """Return the index up to which this node can bring its state without any other node."""
+        raft = self._raft
+        # The stored commit index can lag after a crash. The only voter commits its whole log once it is elected.
+        is_only_voter = not raft.members and raft.is_voter()
+        index = raft.last_index() if is_only_voter else raft.commit_index()
+        if raft.incoming is not None and not raft.incoming.missing_bytes:
+            return max(index, raft.incoming.meta.index)
+        return index
 
     def capture_state(self) -> StateCapture | str:
         """Capture the current state, or return the reason why that is not possible. Call this between turns."""

@@ -223,6 +223,16 @@ class LogStore(Protocol):
     def set_common(self, level: int, since_wall_ms: int) -> None: ...
     def set_cluster_identity(self, identity: str) -> None: ...
 
+    # -- disk space
+    def free_bytes(self) -> int:
+        """Return the free space on the disk that holds the log and the snapshots."""
+
+    def shrink(self, usual_bytes: int) -> bool:
+        """Queue a step towards releasing the space of a log that was much longer than ``usual_bytes``.
+
+        Call this between transactions, and again after the next one for as long as it returns True.
+        """
+
     # -- durability
     @property
     def dirty(self) -> bool:

@@ -38,6 +38,7 @@ OLDER_SIZE_BYTES_MAX = 1 << 30  # releases up to 0.3.0 reject a larger snapshot
 BLOCK_BYTES = 1 << 20
 GIVE_WAY_S = 0.0005
 
+_FOLDER = "snapshots"
 _PREFIX = struct.Struct("<8sI")  # magic, length of the header
 _MAGIC = b"TENUSNAP"
 _HEADER_BYTES_MAX = 4_096
@@ -103,7 +104,7 @@ class FileSnapshotStore:
 
     def __init__(self, data_dir: Path, identity: StoreIdentity, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         """Create the snapshot directory, or raise StoreError. ``size_bytes_max`` limits written and received files."""
-        self._folder = data_dir / "snapshots"
+        self._folder = data_dir / _FOLDER
         self._identity = identity
         self._size_bytes_max = size_bytes_max
         self.allows_older_nodes: Callable[[], bool] = lambda: False
@@ -141,6 +142,7 @@ class FileSnapshotStore:
                 f"{self._folder}: a snapshot of {size_bytes} bytes is over the limit of {limit}. What to do: finish "
                 "any upgrade of the cluster, or lower the limits on its state"
             )
+        self._check_space(size_bytes)
 
         digest = new_hash(head)
         for block in join_in_blocks(payload):
@@ -220,12 +222,7 @@ class FileSnapshotStore:
             raise SnapshotRefused(f"a snapshot of index {meta.index}, term {meta.term}")
         if not _CHECKSUM.fullmatch(meta.checksum):
             raise SnapshotRefused("a snapshot with a malformed checksum")
-        free_bytes = disk_space(self._folder).free_bytes
-        if free_bytes < meta.size_bytes:
-            raise StoreError(
-                f"{self._folder}: not enough space for a snapshot of {meta.size_bytes} bytes ({free_bytes} bytes "
-                "free). What to do: free some space; the node retries automatically"
-            )
+        self._check_space(meta.size_bytes)
         path, descriptor = self._create_temporary()
         self._receiving = _Receiving(meta, path, descriptor)
 
@@ -302,6 +299,15 @@ class FileSnapshotStore:
         if start + header.payload_bytes + _CHECKSUM_BYTES != meta.size_bytes:
             raise corruption_error(path, "its header and its size disagree")
 
+    def _check_space(self, size_bytes: int) -> None:
+        """Raise StoreError if a file does not fit. Trying would fill the disk, and a log write would stop the node."""
+        free_bytes = disk_space(self._folder).free_bytes
+        if free_bytes < size_bytes:
+            raise StoreError(
+                f"{self._folder}: not enough space for a snapshot of {size_bytes} bytes ({free_bytes} bytes "
+                "free). What to do: free some space; the node retries automatically"
+            )
+
     def _create_temporary(self) -> tuple[Path, int]:
         """Create a temporary file that ``retain`` does not delete, and return its path and descriptor."""
         with self._lock:
@@ -330,6 +336,15 @@ class FileSnapshotStore:
         _delete(path)
         with self._lock:
             self._temporary.discard(path.name)
+
+
+def stored_bytes(data_dir: Path) -> int:
+    """Return the size of a node's snapshot files, including unfinished and obsolete ones."""
+    total_bytes = 0
+    for path in (data_dir / _FOLDER).glob("*"):
+        with contextlib.suppress(OSError):  # Another thread may have renamed or deleted the file.
+            total_bytes += path.stat().st_size
+    return total_bytes
 
 
 def join_in_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:

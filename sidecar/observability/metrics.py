@@ -93,7 +93,8 @@ class Metrics:
             "snapshot_missing_bytes", "bytes of an incoming snapshot still to be received"
         )
         self.disk_free = self._gauge("disk_free_bytes", "free space on the data directory's file system")
-        self.disk_reserve = self._gauge("disk_reserve_bytes", "free space below which this node rejects writes")
+        self.disk_reserve = self._gauge("disk_reserve_bytes", "free space below which this node is not ready")
+        self.disk_needed = self._gauge("disk_needed_bytes", "free space that the next snapshot and the reserve need")
 
     def _register_state(self) -> None:
         self.counts["sessions"] = self._gauge("sessions", "live sessions in the cluster")

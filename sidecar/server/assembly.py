@@ -282,6 +282,7 @@ def node_settings(settings: Settings) -> NodeSettings:
         compact_entries=settings.snapshot_entries,
         compact_bytes=settings.snapshot_bytes,
         compact_rest_ms=SNAPSHOT_REST_MS,
+        disk_reserve_bytes=settings.disk_reserve_bytes,
         level=min(LEVEL, settings.feature_level_max or LEVEL),
         release=VERSION,
     )

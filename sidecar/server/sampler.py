@@ -6,9 +6,11 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
+from sidecar.consensus.compaction import usual_log_bytes
 from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.log_store import SqliteLogStore
+from sidecar.consensus.snapshots import stored_bytes
 from sidecar.core.coordination.records import LATE
 from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.kernel.events import Event, Kind
@@ -58,6 +60,8 @@ class Sampler:
         self._has_other_rules = False  # True while this node's time zone rules differ from the cluster's
         self._low_disk_reason = ""
         runtime.readiness_checks.append(lambda: self._low_disk_reason)
+        self._disk_warnings: list[str] = []
+        runtime.warnings.append(lambda: self._disk_warnings)
         runtime.warnings += [reload.warnings for reload in cert_reloads]
         runtime.proposer.subscribe(self.count, kinds=_JOB_EVENT_KINDS | _REPORT_KINDS)
         self._register_collectors()
@@ -170,6 +174,11 @@ class Sampler:
         space = self._disk()
         runtime = self._runtime
         settings = runtime.settings
+        self._disk_warnings = []
+        if space.free_bytes < self._disk_needed_bytes():
+            self._disk_warnings.append(
+                f"the disk of {settings.node_id} is running out of space for snapshots: free space or enlarge it"
+            )
         if not space.low:
             if self._low_disk_reason:
                 log.info("the disk has enough free space again", free_bytes=space.free_bytes)
@@ -181,6 +190,15 @@ class Sampler:
             )
             if runtime.node.is_leader() and runtime.node.has_other_voters():
                 runtime.node.transfer_leadership(None, self._log_failed_transfer)
+
+    def _disk_needed_bytes(self) -> int:
+        """Return the space for the reserve and the next snapshot, if the state grows by a log of the usual length."""
+        settings = self._runtime.settings
+        last_bytes = self._store.snapshot.size_bytes if self._store.snapshot else 0
+        next_bytes = last_bytes + usual_log_bytes(settings.snapshot_bytes, last_bytes)
+        # A snapshot that is being written has already taken part of its space, which must not raise the alert.
+        taken_bytes = stored_bytes(settings.data_dir) - last_bytes
+        return max(0, next_bytes - taken_bytes) + settings.disk_reserve_bytes
 
     @staticmethod
     def _log_failed_transfer(error: str | None) -> None:
@@ -266,6 +284,7 @@ class Sampler:
         metrics.log_bytes.set(self._store.size_bytes)
         metrics.log_entries.set(len(self._store))
         metrics.disk_free.set(self._disk().free_bytes)
+        metrics.disk_needed.set(self._disk_needed_bytes())
         self._refresh_state()
 
     def _refresh_state(self) -> None:

@@ -1,5 +1,7 @@
 """When the log is compacted, and how much of it is kept."""
 
+import pytest
+
 from sidecar.consensus import compaction
 from tests.consensus.harness import Cluster
 
@@ -15,9 +17,9 @@ def test_compaction_keeps_half_of_the_entry_limit_for_slow_followers():
     assert host.store.snapshot.index - host.raft.first_index() == 20 + 1
 
 
-def cluster_with_snapshot():
+def cluster_with_snapshot(**settings):
     """Return a cluster and its leader, which has just written a snapshot of 100 kB."""
-    cluster = Cluster(1, compact_bytes=4_000)
+    cluster = Cluster(1, compact_bytes=4_000, **settings)
     host = cluster.leader()
     for _ in range(50):
         cluster.propose(RESULT)
@@ -70,3 +72,56 @@ def test_log_limit_follows_a_state_that_has_shrunk():
     del host.application.applied[5:]
     bytes_until_next_snapshot(cluster, host)
     assert bytes_until_next_snapshot(cluster, host) <= 24_000
+
+
+def limit_disk(host, total_bytes):
+    """Make the log and the snapshot share a small disk. Return a list of the requests to shrink the log's file."""
+    store = host.store
+    shrinks = []
+    store.free_bytes = lambda: total_bytes - store.size_bytes - store.snapshot.size_bytes
+    store.shrink = shrinks.append
+    return shrinks
+
+
+@pytest.mark.parametrize("reason", ["quick log", "rest", "comparison", "transfer"])
+def test_snapshot_is_not_postponed_on_a_small_disk(reason):
+    cluster, host = cluster_with_snapshot(compact_rest_ms=1_000_000 if reason == "rest" else 0)
+    host.node._compaction.held = lambda: reason == "comparison"
+    host.raft.transfers = lambda: reason == "transfer"
+    limit_disk(host, 220_000)
+    assert 8_000 <= bytes_until_next_snapshot(cluster, host) <= 12_500
+
+
+def test_follower_that_catches_up_may_use_the_reserve():
+    cluster, host = cluster_with_snapshot(disk_reserve_bytes=60_000)
+    host.raft.transfers = lambda: True
+    limit_disk(host, 300_000)
+    assert 35_000 <= bytes_until_next_snapshot(cluster, host) <= 45_000
+
+
+def test_postponed_snapshot_of_a_growing_state_leaves_twice_the_reserve():
+    cluster, host = cluster_with_snapshot(disk_reserve_bytes=20_000)
+    limit_disk(host, 400_000)
+    snapshot = host.store.snapshot
+    while host.store.snapshot == snapshot:
+        free_bytes = host.store.free_bytes()
+        cluster.propose(RESULT)
+    assert 40_000 <= free_bytes - host.store.snapshot.size_bytes <= 50_000
+
+
+@pytest.mark.parametrize(("total_bytes", "is_short"), [(110_000, True), (400_000, False)])
+def test_log_file_shrinks_after_a_snapshot_only_on_a_small_disk(total_bytes, is_short):
+    cluster, host = cluster_with_snapshot()
+    shrinks = limit_disk(host, total_bytes)
+    bytes_until_next_snapshot(cluster, host)
+    cluster.run(1_000)
+    assert len(shrinks) == is_short
+
+
+def test_log_file_shrinks_at_a_start_on_a_small_disk():
+    cluster, host = cluster_with_snapshot()
+    cluster.crash(host.name)
+    shrinks = limit_disk(host, 200_000)
+    cluster.restart(host.name)
+    cluster.run(1_000)
+    assert len(shrinks) == 1

@@ -501,8 +501,8 @@ def test_short_writes_lose_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def test_free_space_is_measured_and_low_disk_flagged(store: SqliteLogStore, tmp_path: Path) -> None:
-    space = store.disk_space()
-    assert 0 < space.free_bytes <= space.total_bytes
+    space = disk_space(tmp_path)
+    assert 0 < store.free_bytes() <= space.total_bytes
     assert disk_space(tmp_path, reserve_bytes=space.total_bytes + 1).low
     assert not disk_space(tmp_path, reserve_bytes=0).low
     with pytest.raises(StoreError, match="free disk space"):
@@ -756,3 +756,30 @@ def test_read_only_database_is_not_reported_as_full_disk(
     store._connection.execute("PRAGMA query_only=1")
     with pytest.raises(StoreError, match=r"cannot access the disk.*SQLITE_READONLY"):
         fill(store, entries(1, 1))
+
+
+@pytest.mark.parametrize(
+    ("kept", "usual_bytes", "free_bytes", "shrinks"),
+    [
+        (300, 1 << 20, 1 << 30, True),
+        (1_500, 1 << 20, 1 << 30, False),
+        (300, 3 << 20, 1 << 30, False),
+        (300, 1 << 20, 300_000, False),
+    ],
+    ids=["mostly empty", "half used", "usual size", "no space for the copy"],
+)
+def test_shrink_releases_space_and_keeps_the_log(store, tmp_path, kept, usual_bytes, free_bytes, shrinks) -> None:
+    written = entries(1, 3_001, size=1_000)
+    fill(store, written[:-1])
+    store.truncate_to(3_000 - kept)
+    store.sync()
+    store.free_bytes = lambda: free_bytes
+    while store.shrink(usual_bytes):
+        assert store.dirty
+        store.sync()
+    fill(store, written[-1:])
+    assert ((tmp_path / "data" / "log.sqlite3").stat().st_size < 3_000_000) == shrinks
+    assert (sum((tmp_path / "data" / name).stat().st_size for name in FILES) < 400_000) == shrinks
+    reopened = SqliteLogStore(crash_image(tmp_path / "data", tmp_path / "crashed"), IDENTITY)
+    assert everything(reopened) == written[-kept - 1 :]
+    reopened.close()

@@ -369,3 +369,9 @@ def test_a_snapshot_file_is_a_backup_unless_a_byte_has_changed(store: FileSnapsh
     content[-100] ^= 1
     with pytest.raises(StoreError, match="its checksum is wrong"):
         snapshots.decode_backup(path, bytes(content))
+
+
+def test_snapshot_that_cannot_fit_is_not_started(store: FileSnapshotStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.consensus.snapshots.disk_space", lambda _: DiskSpace(len(PAYLOAD), 1 << 40, False))
+    with pytest.raises(StoreError, match="not enough space"):
+        store.write(120, 4, 3, [PAYLOAD])

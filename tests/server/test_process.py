@@ -24,6 +24,7 @@ from tenure.v1 import dedup_pb2, dedup_pb2_grpc, job_pb2, job_pb2_grpc, lease_pb
 
 from sidecar.config.settings import Settings
 from sidecar.consensus.files import DiskSpace
+from sidecar.consensus.ports import SnapshotMeta
 from sidecar.consensus.versions import VoterVersion
 from sidecar.core.commands import Tick
 from sidecar.core.kernel.levels import LEVEL
@@ -680,6 +681,31 @@ async def test_nearly_full_disk_is_unready_but_serves_agents(folder: Path, monke
             await hold(channel)
             free_bytes = 1 << 29
             await eventually(lambda: not sidecar.runtime.ready())
+    finally:
+        await sidecar.stop()
+
+
+async def test_disk_warning_leaves_space_for_a_large_snapshot(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sidecar = Sidecar(settings(folder))
+    await sidecar.start()
+
+    def warns(free_mib: int, files_mib: int) -> bool:
+        with monkeypatch.context() as patch:
+            patch.setattr(sidecar._assembly.store._state, "snapshot", SnapshotMeta(2, 1, 0, "", 800 << 20, ""))
+            patch.setattr("sidecar.server.process.disk_space", lambda *_: DiskSpace(free_mib << 20, 1 << 32, False))
+            patch.setattr("sidecar.server.sampler.stored_bytes", lambda _: files_mib << 20)
+            sidecar._sampler.check_disk()
+            sidecar._sampler.refresh()
+        is_shown = any("space for snapshots" in each for each in sidecar.runtime.vitals_now().warnings)
+        read = sidecar.runtime.metrics.registry.get_sample_value
+        assert (read("tenure_disk_free_bytes") < read("tenure_disk_needed_bytes")) == is_shown
+        return is_shown
+
+    try:
+        # The node needs 800 MiB for the state, 100 for its growth, and 64 in reserve.
+        assert warns(free_mib=963, files_mib=800)
+        assert not warns(free_mib=964, files_mib=800)
+        assert not warns(free_mib=464, files_mib=1_300)  # The next snapshot is being written.
     finally:
         await sidecar.stop()
 

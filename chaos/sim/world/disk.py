@@ -228,6 +228,14 @@ class SimLogStore:
     def set_term(self, term: int, vote: str | None) -> None:
         self._change("term", (term, vote))
 
+    def free_bytes(self) -> int:
+        """Report ample space. A simulated disk fills without warning."""
+        return 1 << 50
+
+    def shrink(self, usual_bytes: int) -> bool:
+        """Return False, because compacted entries take no space here."""
+        return False
+
     def set_commit_index(self, index: int) -> None:
         self._change("commit_index", index, counts=False)
 
