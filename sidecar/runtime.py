@@ -24,6 +24,8 @@ from sidecar.watch import WatchHub
 
 WRITE_SLOW_MS = 300
 CLOCK_OFFSET_MAX_MS = 1_000
+APPLY_WAIT_S = 60.0  # how long a backup waits for the log to be applied; the CLI gives up after twice as long
+APPLY_POLL_S = 0.02
 
 
 @dataclass
@@ -124,13 +126,24 @@ class Runtime:
         )
 
     async def backup(self) -> Iterator[bytes]:
-        """Return a backup of this node's applied state, as the chunks of a file. Raise StoreError on failure."""
+        """Return a backup of all that this node knows to be committed, as the chunks of a file, or raise StoreError."""
+        await self._apply_committed()
         capture = self.node.capture_state()
         if isinstance(capture, str):  # the reason why the state cannot be captured
             raise StoreError(capture)
         identity = StoreIdentity(self.settings.cluster_id, self.settings.node_id)
         arguments = (capture, identity, VERSION, self.clock.wall_ms(), self.node.cluster_identity())
         return await asyncio.get_running_loop().run_in_executor(None, backup.encode_backup, *arguments)
+
+    async def _apply_committed(self) -> None:
+        """Wait until the node has applied the committed entries that it holds now, as it must after a restart."""
+        target = self.node.reachable_index()
+        deadline_s = self.clock.monotonic_s() + APPLY_WAIT_S
+        # The reachable index falls if a received snapshot turns out to be damaged.
+        while (applied := self.node.status().applied_index) < min(target, self.node.reachable_index()):
+            if self.clock.monotonic_s() >= deadline_s:
+                raise StoreError(f"this node is still applying its log (entry {applied} of {target}). Try again later")
+            await asyncio.sleep(APPLY_POLL_S)
 
     async def digest(self) -> str:
         """Return a hash of this node's applied state. The state may be large, so it is hashed in a thread."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import tenure
-from tenure.v1 import job_pb2, job_pb2_grpc
+from tenure.v1 import cluster_pb2, cluster_pb2_grpc, job_pb2, job_pb2_grpc, lease_pb2
 
 from sidecar.dev.ports import free_ports
 from tests.services.work import definition
@@ -151,4 +151,34 @@ async def test_surviving_minority_can_seed_new_cluster(tmp_path: Path) -> None:
         assert "tenure job resolve default/bill" in await command("job", "held", address=f"unix:{again.socket}")
     finally:
         for process in (*old.values(), again):
+            process.kill()
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_local_backup_right_after_a_crash_has_the_committed_log(size: int, tmp_path: Path) -> None:
+    nodes = [one(tmp_path)] if size == 1 else list(three(tmp_path, **PATIENT).values())
+    survivor = nodes[0]
+    batches, batch_size = 40, 100  # This log takes much longer to apply than a call takes to arrive.
+    try:
+        for process in nodes:
+            process.start()
+        await all_ready(nodes)
+        async with survivor.channel() as channel:
+            for batch in range(batches):
+                jobs = [definition(f"j{batch}-{number}") for number in range(batch_size)]
+                applied = job_pb2.ApplyJobsRequest(jobs=jobs, actor="ann", reason="new")
+                await job_pb2_grpc.JobServiceStub(channel).ApplyJobs(applied, timeout=DEADLINE_S)
+        for process in nodes:
+            process.kill()
+        survivor.start()
+        await survivor.listening()
+        async with survivor.channel() as channel:
+            request = cluster_pb2.SaveBackupRequest(consistency=lease_pb2.CONSISTENCY_LOCAL)
+            call = cluster_pb2_grpc.ClusterServiceStub(channel).SaveBackup(request, timeout=DEADLINE_S)
+            (tmp_path / "rest").write_bytes(b"".join([part.data async for part in call]))
+        saved = json.loads(await command("backup", "verify", tmp_path / "rest", "--json"))["jobs"]
+        # One of three nodes may not have stored that the last write is committed.
+        assert saved >= (batches if size == 1 else batches - 1) * batch_size
+    finally:
+        for process in nodes:
             process.kill()
