@@ -3,6 +3,9 @@
 ``python -m tests.core.scenarios 0_4`` runs the tests of tests/core that use ``job_world.World``, and stores the logs
 that reach the highest feature level. Run it once for each release, in a checkout of that release. The tests may change
 afterwards, but the file never does.
+
+test_scenarios.py names each addition of the level that no log uses. Write a test with ``World`` for it, at the shipped
+thresholds, and copy that test into the checkout before you record.
 """
 
 from __future__ import annotations
