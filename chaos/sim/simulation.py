@@ -12,6 +12,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from chaos.sim import thresholds
+from chaos.sim.actors.administrators import Administrator
 from chaos.sim.actors.agents import LEASES, Agent, populate
 from chaos.sim.actors.claimants import Claimant
 from chaos.sim.actors.members import MemberOperator
@@ -22,6 +24,7 @@ from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.faults import Faults
 from chaos.sim.nodes.process import RegisterProcess
 from chaos.sim.nodes.sidecar import CoreProcess
+from chaos.sim.nodes.versions import CURRENT_PACKAGE, load_release
 from chaos.sim.profiles import MILLISECOND, PROFILES, SECOND, Profile, Shape
 from chaos.sim.world.disk import Disk, LogVolume
 from chaos.sim.world.invariants import Violation
@@ -175,8 +178,10 @@ class Simulation:
 
     @contextmanager
     def prepare(self) -> Iterator[None]:
-        """Patch the real client if the run uses it, and stop all simulated event loops when the run ends."""
+        """Set the seed's thresholds, patch the real client if the run uses it, and stop all event loops at the end."""
         with ExitStack() as stack:
+            if self.core:
+                self._lower_thresholds(stack)
             if self.shape.programs:
                 from chaos.sim.actors.programs import patch_client_and_api
                 from chaos.sim.nodes.relays import patch_relay
@@ -189,6 +194,17 @@ class Simulation:
             finally:
                 for loop in self.world.loops:
                     loop.end()
+
+    def _lower_thresholds(self, stack: ExitStack) -> None:
+        """Give all nodes equal thresholds. One that an old release lacks, or keeps elsewhere, stays as shipped."""
+        packages = [CURRENT_PACKAGE]
+        drawn = thresholds.draw(self.world.seed)
+        if self.shape.release:
+            packages.append(load_release(self.shape.release).package)
+            drawn = {name: value for name, value in drawn.items() if thresholds.read(name, packages[1])}
+        self.world.detail("world", f"thresholds: {drawn}")
+        for package in packages:
+            stack.enter_context(thresholds.applied(drawn, package))
 
     def run(self) -> None:
         for host in self.world.hosts.values():
@@ -218,6 +234,7 @@ class Simulation:
         self.checker.jobs = JobChecker(self.world)
         self.population = JobPopulation(self.world, self.checker)
         self.population.start()
+        Administrator(self.world, self.checker).start()
 
     def _heal(self) -> None:
         """End all faults: restart or resume every host, heal the network, and restore normal disk behaviour."""

@@ -117,6 +117,7 @@ LIMITS = {
 # The lowest value is 1, except for these.
 _LOWEST = {
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
+    "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
     "kernel.ordering._CHUNK_KEYS_MAX": 2,  # a chunk is split in halves
 }

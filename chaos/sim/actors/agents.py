@@ -61,7 +61,7 @@ from sidecar.proposer import Failed
 
 LEASES = ("report", "mail", "index")
 _LOCAL_US = (100, 3_000)  # range of the one-way latency between an agent and a sidecar
-_CALL_TIMEOUT_MS = 1_500
+CALL_TIMEOUT_MS = 1_500
 _GRACE_MS = 400
 
 Wait = Callable[[Callable[[Any], None]], None]  # starts an operation and passes its outcome to the callback
@@ -315,7 +315,7 @@ class Agent:
         world = self._world
         sidecar_host = self._sidecar_host
         connection = self._connection
-        timeout_ms = command.wait_ms + _CALL_TIMEOUT_MS
+        timeout_ms = command.wait_ms + CALL_TIMEOUT_MS
         undo: list[Callable[[], None]] = []
         unwanted = False
         over = False
@@ -559,10 +559,10 @@ class Agent:
             elif isinstance(outcome, Rejected) and not is_expired(outcome):
                 self._end_life()
 
-        self._send(sidecar_host, self._make_attach_call(command), _CALL_TIMEOUT_MS, on_response)
+        self._send(sidecar_host, self._make_attach_call(command), CALL_TIMEOUT_MS, on_response)
 
     def _make_attach_call(self, command: AttachSession) -> SidecarCall:
-        return lambda process, done: process.submit(command, None, _CALL_TIMEOUT_MS, done)
+        return lambda process, done: process.submit(command, None, CALL_TIMEOUT_MS, done)
 
     def _attach_command(self) -> AttachSession:
         """Build the command that attaches the session to a new stream.
@@ -706,9 +706,9 @@ class Agent:
 
     def _send_command(self, sidecar_host: Host, command: Command, key: RequestKey | None) -> Wait:
         def sidecar_call(process: CoreProcess, answer: Callable[[Any], None]) -> None:
-            process.submit(command, key, _CALL_TIMEOUT_MS, answer)
+            process.submit(command, key, CALL_TIMEOUT_MS, answer)
 
-        return lambda done: self._send(sidecar_host, sidecar_call, _CALL_TIMEOUT_MS, done)
+        return lambda done: self._send(sidecar_host, sidecar_call, CALL_TIMEOUT_MS, done)
 
     def _send(
         self,

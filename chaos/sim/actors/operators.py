@@ -29,6 +29,7 @@ from sidecar.core.commands import (
     HoldSharedLimit,
     InterruptRun,
     JobDefinition,
+    LeaveLimit,
     OccurrenceResolution,
     RaiseBudget,
     Resolution,
@@ -369,14 +370,14 @@ class Operator(Agent):
             yield self._sleep(world.between(0, 2 * SECOND))
             if world.chance(700):
                 yield from self._clear_one(self._switches[-1])
-            elif command.mode is SwitchMode.DRAIN:
+            elif command.mode is not SwitchMode.KILL:
                 yield from self._escalate(command)
 
-    def _escalate(self, drain: SetSwitch) -> Step:
-        """Replace a drain with a kill of the same scope, as an operator does who cannot wait any longer."""
-        result = yield from self._call(replace(drain, mode=SwitchMode.KILL))
+    def _escalate(self, switch: SetSwitch) -> Step:
+        """Replace a switch with one of the next mode, in the same scope."""
+        result = yield from self._call(replace(switch, mode=SwitchMode(switch.mode + 1)))
         if result is not None and not isinstance(result, Rejected):
-            self._switches.append((drain.tenant, result.switch))
+            self._switches.append((switch.tenant, result.switch))
 
     def _clear(self) -> Step:
         """Clear a random switch that this operator has set. Often the switch has already ended."""
@@ -415,6 +416,8 @@ class Operator(Agent):
                 wait_max_ms=world.between(0, 9_000),
             )  # fmt: skip
             yield from self._call(take, idempotent=True)
+            if world.chance(200):
+                yield from self._call(LeaveLimit(tenant=take.tenant, request=take.request), idempotent=True)
         yield self._sleep(world.between(0, 2 * SECOND))
         yield from self._set_limit(tenant)
 

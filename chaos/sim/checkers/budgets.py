@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets import estimates
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Window
 from sidecar.core.jobs.specification import ApprovalCondition, Decision, Delivery, JobSpec
 from sidecar.core.kernel import results
@@ -24,7 +25,6 @@ from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 
 TEAM = "team"
-RECENT_RUNS = 8
 WINDOW_NAMES = {Window.HOUR: "%Y%m%d%H", Window.DAY: "%Y%m%d", Window.MONTH: "%Y%m"}
 Key = tuple[str, str]
 
@@ -255,9 +255,9 @@ class BudgetChecker:
         last = self._last_attempt(held.start)
         if self._level < 3 or job is None or job.created > held.start.revision:
             return
-        is_recent = len(job.recent) < RECENT_RUNS or held.start.token > next(iter(job.recent))
+        is_recent = len(job.recent) < estimates.RECENT_MAX or held.start.token > next(iter(job.recent))
         if held.start.token in job.recent or (last.succeeded and last.run == run and is_recent):
-            job.recent = dict([*(job.recent | {held.start.token: total}).items()][-RECENT_RUNS:])
+            job.recent = dict([*(job.recent | {held.start.token: total}).items()][-estimates.RECENT_MAX :])
         if last.run == run:
             self._approval_state(held.start).needed -= before - total
 
@@ -466,7 +466,7 @@ class BudgetChecker:
                 self._report(held, default_cost if command.spent is None else command.spent)
             job = self._jobs[event.tenant, event.subject]
             if event.cause == "succeeded" and command.spent is not None:
-                job.recent = dict([*job.recent.items(), (event.token, held.reported)][-RECENT_RUNS:])
+                job.recent = dict([*job.recent.items(), (event.token, held.reported)][-estimates.RECENT_MAX :])
             if event.cause == "not_now" and isinstance(command, c.FailRun):
                 self._approval_state(event).needed = command.needed
         elif event.run not in self._undelivered:

@@ -21,10 +21,12 @@ from chaos.sim.checkers.budgets import BudgetChecker
 from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.limits import LimitChecker
 from chaos.sim.checkers.progress import IN_DOUBT, OccurrenceKey, Progress, ProgressChecker
+from chaos.sim.checkers.sweeps import SweepChecker
 from chaos.sim.checkers.tenants import TenantChecker
 from chaos.sim.checkers.turns import TurnChecker
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
+    ApplyFile,
     ApplyJobs,
     CheckpointRun,
     ClaimRun,
@@ -150,11 +152,11 @@ class JobChecker:
     def __init__(self, world: World, tables: Machine | None = None) -> None:
         """Create the checker.
 
-        The checker reads two things from ``tables`` because commands do not show them: job definitions after a merge,
-        and jobs that paused themselves.
+        The checker reads from ``tables`` only what commands and events do not show: job definitions after a merge,
+        jobs that paused themselves, and sweeps.
         """
         self._world = world
-        self._tables = tables
+        self.tables = tables
         self._checkers = world.checkers
         self.jobs: dict[JobKey, JobModel] = {}
         self.occurrences: dict[OccurrenceKey, OccurrenceModel] = {}
@@ -187,6 +189,7 @@ class JobChecker:
         self.effects = Effects(self)
         self.progress = ProgressChecker(self)
         self.accepted = AcceptedWorkChecker(self)
+        self._sweeps = SweepChecker(world.checkers)
         self._turns = TurnChecker(self)
 
     @property
@@ -212,6 +215,9 @@ class JobChecker:
 
     def on_apply(self, host: str, stamp: Stamp, request: Request, result: Result, events: Sequence[Event]) -> None:
         command = request.command
+        if self.tables is not None:
+            events = self._sweeps.without_late_ends(host, events)
+            events = [*events, *self._sweeps.early_ends(events, self._open, self.tables)]
         self._tenants.on_apply(host, request, result, events, self._is_prompt)
         self._limits.on_apply(host, stamp.cluster_ms, request, result, events)
         self.accepted.begin(command, self._level)
@@ -325,8 +331,10 @@ class JobChecker:
 
     def _spec_of(self, event: Event, command: object) -> JobSpec:
         key = (event.tenant, event.subject)
-        if self._tables is not None and event.reason == BY_CODE:
-            return next(row.spec for row in self._tables.job_revisions(*key) if row.revision == event.sequence)
+        if self.tables is not None and event.reason == BY_CODE:
+            return next(row.spec for row in self.tables.job_revisions(*key) if row.revision == event.sequence)
+        if isinstance(command, ApplyFile):
+            command = command.jobs
         if isinstance(command, RollbackJob):
             return self.jobs[key].specs[command.to_revision or self.jobs[key].revision - 1]
         assert isinstance(command, ApplyJobs), f"{command} has changed a job"
@@ -709,8 +717,8 @@ class JobChecker:
             self.reach(f"switch set: {command.mode.name.lower()}")
         # No operator set this switch: Tenure paused a job that failed too often. No command describes the switch, so
         # read it from the state machine.
-        elif self._tables is not None:
-            row = self._tables.switch(event.tenant, event.subject)
+        elif self.tables is not None:
+            row = self.tables.switch(event.tenant, event.subject)
             assert row is not None and row.actor == "tenure"
             self.in_force[event.subject] = ActiveSwitch(row.tenant, row.job, SwitchMode.PAUSE)
         # A trigger overrides only the pauses that were active when it was made.
@@ -810,7 +818,7 @@ class JobChecker:
 
     def list_unfinished(self) -> list[str]:
         """Describe each occurrence that is still open, except those that wait for the end of a switch or a day."""
-        lines = []
+        lines = [f"{key} is in a sweep" for key in self._sweeps.awaited]
         for key in self._open:
             row = self.occurrences[key]
             may_wait = self.effective(key[:2]) is not None or row.waits_a_day

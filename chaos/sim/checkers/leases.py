@@ -14,6 +14,7 @@ import msgspec
 
 from chaos.sim.checkers.jobs import JobChecker
 from chaos.sim.checkers.linearizability import LinearizabilityChecker
+from chaos.sim.checkers.restarts import RestartChecker
 from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
@@ -85,6 +86,7 @@ class HistoryChecker:
         self.completed_results: dict[str, bytes] = {}
         self.session_safe: dict[str, Callable[[], int]] = {}  # session -> virtual time until which it is relied on
         self.jobs: JobChecker | None = None
+        self.restarts: RestartChecker | None = None
         self.linearizability = LinearizabilityChecker(world) if world.shape.application == "core" else None
 
     def continue_after(self, old: HistoryChecker) -> None:
@@ -92,6 +94,12 @@ class HistoryChecker:
         self._old_revision = old._revision
         self._start_ms = old._world.now_us // 1_000
         self._leases.last_tokens = dict(old._leases.last_tokens)
+
+    def follow_from(self, start: Machine) -> None:
+        """Take the state that the cluster has before its first request."""
+        self.restarts = RestartChecker(self._world, start)
+        if self.jobs is not None:
+            self.jobs.tables = self.restarts.machine
 
     # ---- applied entries
 
@@ -116,6 +124,10 @@ class HistoryChecker:
             self.checkers.violation("storm", host, text)
         for stamp, request, result, events in batch:
             self._check_cluster_time(host, stamp)
+            if self.restarts is not None:
+                self.restarts.on_apply(host, stamp, request, events)
+            if not isinstance(result, Rejected):
+                self._world.reach(f"accepted {type(request.command).__name__}")
             for event in events:
                 self._event(host, event)
             self._leases.check_grants(host, events)

@@ -15,6 +15,7 @@ from chaos.sim.world.world import Host
 from sidecar.consensus.ports import Role
 from sidecar.core.commands import Command, Limits, OpenSession, RequestKey
 from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.machine import Machine
 from sidecar.proposer import Done, Failed, Proposer
@@ -101,6 +102,9 @@ class CoreProcess(NodeProcess):
         change_role = proposer.role_changed
 
         def note_request(stamp: Any, request: Any) -> tuple[Any, Any]:
+            if self._checker.restarts is None:
+                start = machine if version is load_current() else Machine(limits_of(shape))
+                self._checker.follow_from(start)
             result, events = apply_request(stamp, request)
             self._batch.append(version.to_current((stamp, request, result, events)))
             return result, events
@@ -149,6 +153,7 @@ class CoreProcess(NodeProcess):
         *,
         patient: bool = False,
         recall: bool = False,
+        by: Author | None = None,
     ) -> None:
         try:
             request = self._version.from_current(command)
@@ -176,6 +181,8 @@ class CoreProcess(NodeProcess):
         options: dict[str, Any] = {"patient": patient} | (
             {"recall": True} if recall and self._version.level >= 2 else {}
         )
+        if by is not None and self._version.level >= 2:
+            options["by"] = self._version.from_current(by)
         self.proposer.submit(
             request, on_response, timeout_ms=timeout_ms, key=self._version.from_current(key), **options
         )

@@ -57,6 +57,7 @@ class Version:
         def module(name: str) -> Any:
             return importlib.import_module(f"{package}.{name}")
 
+        self.package = package
         self.level = level
         node = module("consensus.node")
         proposer = module("proposer")

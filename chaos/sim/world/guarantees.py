@@ -29,6 +29,7 @@ _CONSENSUS = {
     "sent-before-durable": "a message is sent only after the state that it depends on is durable",
     "stale-read": "a linearizable read reflects everything that was observed before it started",
     "digest": "nodes that have applied the same log have the same state and results",
+    "restart": "a machine that is restored from a snapshot at any entry behaves like one that never stopped",
     "incarnation": "a node's incarnation number increases with each restart",
 }
 _AGENTS = {

@@ -1,0 +1,178 @@
+"""A simulated administrator, who sends the commands that agents, workers and operators do not.
+
+It manages tokens, webhooks, trust and the cluster's limits, and deploys jobs from files and from code. It also reports
+deliveries and late jobs in place of the leader's notifier. Its calls have an author, so they fill the audit log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from chaos.sim import thresholds
+from chaos.sim.actors.agents import CALL_TIMEOUT_MS, Step, Wait
+from chaos.sim.actors.operators import MANUAL, Operator
+from chaos.sim.checkers.leases import HistoryChecker
+from chaos.sim.nodes.sidecar import TENANT, TENANTS, CoreProcess, limits_of
+from chaos.sim.profiles import MILLISECOND, SECOND
+from chaos.sim.world.world import Host, World
+from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
+from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, WebhookTargets
+from sidecar.core.kernel.costs import Unit
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.results import Done, SessionOpened
+
+_TARGETS = ("https://hooks.example/sim", f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}")
+_JOBS = ("deployed1", "deployed2")  # They are never due, and nobody triggers them.
+_REASON = "routine maintenance"
+
+
+class Administrator(Operator):
+    def __init__(self, world: World, checker: HistoryChecker) -> None:
+        super().__init__(world, checker, "admin", [])
+        self._signed: dict[str, Any] = {"actor": self.name, "reason": _REASON}
+        self._token_names = [""]
+
+    def _live(self) -> Step:
+        world = self._world
+        chores = [self._create_tokens, self._revoke_token, self._audit, self._trust_patterns, self._apply_file]
+        chores += [self._define_in_code, self._delete_jobs, self._set_webhooks, self._report_late, self._add_links]
+        # A few chores that recur reach deeper states than all of them once.
+        chores = [*world.rng.sample(chores, 4), self._deliver]
+        self._run(self._lower_limits(), self._life, background=True)
+        yield from self._set_webhooks()
+        while not world.calm:
+            yield self._sleep(world.between(0, SECOND))
+            if ((yield from self._read_state(lambda machine: machine.level)) or 0) >= 5:
+                yield from world.rng.choice(chores)()
+        while not self.finished:
+            yield self._sleep(SECOND)
+
+    def _send_command(self, sidecar_host: Host, command: c.Command, key: c.RequestKey | None) -> Wait:
+        role = self._world.rng.choice((Role.AGENT, Role.ADMIN, Role.ADMIN))
+        by = Author(self.name, role, "sim", type(command).__name__) if hasattr(command, "actor") else None
+
+        def sidecar_call(process: CoreProcess, answer: Callable[[Any], None]) -> None:
+            process.submit(command, key, CALL_TIMEOUT_MS, answer, by=by)
+
+        return lambda done: self._send(sidecar_host, sidecar_call, CALL_TIMEOUT_MS, done)
+
+    def _lower_limits(self) -> Step:
+        """Apply a few of the seed's limits for some seconds. All of them at once would leave the others no work."""
+        world = self._world
+        usual = limits_of(world.shape)
+        drawn = list(thresholds.draw(world.seed, thresholds.LIMITS).items())
+        yield self._sleep(world.between(3 * SECOND, world.shape.duration_us))
+        if drawn and not world.calm:
+            lowered = dict(world.rng.sample(drawn, min(4, len(drawn))))
+            world.note(self.name, f"lowers limits: {lowered}")
+            yield from self._call(c.SetLimits(limits=replace(usual, **lowered)), idempotent=True)
+            yield self._sleep(world.between(2 * SECOND, 5 * SECOND))
+            while not isinstance((yield from self._call(c.SetLimits(limits=usual), idempotent=True)), Done):
+                yield self._sleep(200 * MILLISECOND)
+        self.finished = True
+
+    def _any_scope(self) -> str:
+        return self._world.rng.choice(("", *TENANTS))
+
+    # ---- access
+
+    def _create_tokens(self) -> Step:
+        for _ in range(self._world.between(1, 4)):
+            name = self._new_name("token")
+            creator = self._token_names[-1] if self._world.chance(800) else ""
+            command = c.CreateToken(
+                tenant=TENANT, name=name, digest=name.encode(), role=Role.ADMIN, creator=creator.encode(),
+                expires_after_ms=self._world.between(1_000, 20_000), **self._signed,
+            )  # fmt: skip
+            yield from self._call(command)
+            self._token_names.append(name)
+
+    def _revoke_token(self) -> Step:
+        rows = yield from self._read_state(lambda machine: machine.tokens())
+        if not rows:
+            yield from self._create_tokens()
+            return
+        name = self._world.rng.choice(rows).name
+        yield from self._call(c.RevokeToken(tenant=TENANT, name=name, cascade=self._world.chance(300), **self._signed))
+
+    def _audit(self) -> Step:
+        yield from self._call(c.AuditOperation(tenant=self._any_scope(), **self._signed))
+
+    def _trust_patterns(self) -> Step:
+        pattern = self._world.rng.choice(("*", "plain*", "deployed*"))
+        notify = self._world.rng.choice(("", *_TARGETS))
+        yield from self._call(c.TrustApprovalPattern(tenant=TENANT, name=pattern, notify=notify, **self._signed))
+
+    def _add_links(self) -> Step:
+        rows = yield from self._read_state(lambda machine: list(machine.approvals(TENANTS)))
+        for row in (rows or [])[:1] * self._world.between(1, 3):
+            digest = self._new_name("link").encode()
+            link = c.AddApprovalLink(tenant=row.tenant, approval=row.question.approval, digest=digest, **self._signed)
+            yield from self._call(link)
+
+    # ---- deployments
+
+    def _draw_spec(self) -> JobSpec:
+        return JobSpec(
+            owner="sim", runbook_url="https://runbooks.example/sim", schedule=MANUAL,
+            priority=self._world.between(0, 5), approval=ApprovalPolicy(notify=_TARGETS[0]),
+        )  # fmt: skip
+
+    def _apply_file(self) -> Step:
+        world = self._world
+        jobs = tuple(c.JobDefinition(tenant=TENANT, name=name, spec=self._draw_spec()) for name in _JOBS)
+        # The limit and the budget have a tenant of their own, so that they leave room for those of the operators.
+        own: dict[str, Any] = {"tenant": "files", "name": f"file{world.between(1, 4)}", **self._signed}
+        limit = c.SetSharedLimit(runs_max=world.between(0, 2), **own)
+        budget = c.SetBudget(spec=BudgetSpec(caps=(Cap(Unit.TOKENS, Window.DAY, world.between(1, 99)),)), **own)
+        apply = c.ApplyJobs(jobs=jobs, **self._signed)
+        file = c.ApplyFile(tenant=TENANT, limits=(limit,), budgets=(budget,), jobs=apply, **self._signed)
+        yield from self._call(file if world.chance(700) else apply)
+        yield from self._call(c.TrustApprovalTarget(tenant=TENANT, name=_JOBS[0], notify=_TARGETS[0], **self._signed))
+
+    def _define_in_code(self) -> Step:
+        """Define jobs as a replica does that lives until its session expires."""
+        world = self._world
+        self._ttl_ms = world.between(500, 3_000)
+        opened = yield from self._call(self._open_command(""))
+        for _ in range(world.between(1, 3) if isinstance(opened, SessionOpened) else 0):
+            command = c.DefineJob(
+                tenant=TENANT, name=world.rng.choice(_JOBS), session=opened.session, spec=self._draw_spec(),
+                replaces=world.chance(200),
+            )  # fmt: skip
+            yield from self._call(command)
+
+    def _delete_jobs(self) -> Step:
+        yield from self._define_in_code()
+        for name in _JOBS:
+            blocks = self._world.chance(500)
+            yield from self._call(c.DeleteJob(tenant=TENANT, name=name, blocks_definitions=blocks, **self._signed))
+
+    # ---- notifications
+
+    def _set_webhooks(self) -> Step:
+        hooks = WebhookTargets(*self._world.rng.choices(("", *_TARGETS), (1, 2, 4), k=3))
+        yield from self._call(c.SetWebhooks(tenant=self._any_scope(), hooks=hooks, **self._signed))
+
+    def _report_late(self) -> Step:
+        jobs = yield from self._read_state(
+            lambda machine: [machine.job(TENANT, name) for name in machine.jobs_with_history(TENANT, "", "")]
+        )
+        if job := self._world.rng.choice(jobs or [None]):
+            late = c.ReportLate(tenant=TENANT, name=job.name, met_ms=job.met_ms, by_ms=self._world.true_wall_ms())
+            yield from self._call(late, idempotent=True)
+
+    def _deliver(self) -> Step:
+        world = self._world
+        rows = yield from self._read_state(lambda machine: list(machine.notifications.values()))
+        if not rows:
+            return
+        row = world.rng.choice(rows)
+        trouble = "status 503" if world.chance(400) else ""
+        message = c.RecordMessage(sent=((row.number, row.tries, row.times),), trouble=trouble)
+        delivery = c.RecordDelivery(number=row.number, tries=row.tries, trouble=trouble)
+        yield from self._call(message if world.chance(700) else delivery, idempotent=True)
