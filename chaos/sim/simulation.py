@@ -234,7 +234,8 @@ class Simulation:
         self.checker.jobs = JobChecker(self.world)
         self.population = JobPopulation(self.world, self.checker)
         self.population.start()
-        Administrator(self.world, self.checker).start()
+        self._administrator = Administrator(self.world, self.checker)
+        self._administrator.start()
 
     def _heal(self) -> None:
         """End all faults: restart or resume every host, heal the network, and restore normal disk behaviour."""
@@ -299,6 +300,8 @@ class Simulation:
             world.checkers.violation(
                 "stalled", "world", f"not settled 30 s later: {checker.list_unsettled(wall_ms)[:5]}"
             )
+        if not self._wait_until(30 * SECOND, lambda: self._administrator.finished):
+            world.checkers.violation("stuck", "world", "the lowered limits could not be raised within 30 s")
         population.start_cleanup()
         if not self._wait_until(60 * SECOND, population.is_cleaned_up):
             world.checkers.violation("stuck", "world", "schedules could not be ended within a minute")

@@ -119,6 +119,7 @@ _LOWEST = {
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
+    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 1_000,  # it must hold one call
     "kernel.ordering._CHUNK_KEYS_MAX": 2,  # a chunk is split in halves
 }
 

@@ -65,7 +65,7 @@ class Administrator(Operator):
         world = self._world
         usual = limits_of(world.shape)
         drawn = list(thresholds.draw(world.seed, thresholds.LIMITS).items())
-        yield self._sleep(world.between(3 * SECOND, world.shape.duration_us))
+        yield self._sleep(world.between(world.shape.duration_us // 5, world.shape.duration_us * 4 // 5))
         if drawn and not world.calm:
             lowered = dict(world.rng.sample(drawn, min(4, len(drawn))))
             world.note(self.name, f"lowers limits: {lowered}")
