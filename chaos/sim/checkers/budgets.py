@@ -17,11 +17,13 @@ from chaos.sim.world.invariants import Checkers
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets import estimates
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Window
+from sidecar.core.jobs import occurrence_rows
 from sidecar.core.jobs.specification import ApprovalCondition, Decision, Delivery, JobSpec
 from sidecar.core.kernel import results
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.machine import Machine
 
 TEAM = "team"
@@ -259,7 +261,20 @@ class BudgetChecker:
         if held.start.token in job.recent or (last.succeeded and last.run == run and is_recent):
             job.recent = dict([*(job.recent | {held.start.token: total}).items()][-estimates.RECENT_MAX :])
         if last.run == run:
-            self._approval_state(held.start).needed -= before - total
+            due = self._approval_state(held.start)
+            lowered = due.needed - (before - total)
+            due.needed = lowered.filled_from(due.needed) if self._level >= Feature.EXACT_NEEDS else lowered
+
+    def before_apply(self, command: c.Command, tables: Machine) -> None:
+        """Forget what the history has lost. A correction finds an occurrence's last run in its bounded timeline."""
+        if not isinstance(command, c.SettleRun) or command.run not in self._ended:
+            return
+        start = self._ended[command.run].start
+        row = tables.occurrence(start.tenant, start.subject, start.due_ms, start.sequence)
+        if row is None:
+            self._last_attempt(start).run = ""
+        elif len(row.steps) >= occurrence_rows.TIMELINE_MAX:
+            self._last_attempt(start).run = next((step.run for step in reversed(row.steps) if step.run), "")
 
     def _last_attempt(self, event: Event) -> LastAttempt:
         return self._last.setdefault((event.tenant, event.subject, event.due_ms, event.sequence), LastAttempt())

@@ -125,6 +125,8 @@ class HistoryChecker:
         for stamp, request, result, events in batch:
             self._check_cluster_time(host, stamp)
             if self.restarts is not None:
+                if self.jobs is not None:
+                    self.jobs.budgets.before_apply(request.command, self.restarts.machine)
                 self.restarts.on_apply(host, stamp, request, events)
             if not isinstance(result, Rejected):
                 self._world.reach(f"accepted {type(request.command).__name__}")
