@@ -67,6 +67,8 @@ class Shape:
     second_cluster: bool = False  # if True, a second cluster takes over the addresses of voters at times
     program_kind: str = "careful"  # how those agents behave; see ``actors/deployments.py``
     job_count: int = 0
+    # If True, runs are short, often fail and report costs, and each job has a hasty operator of its own.
+    busy: bool = False
     switch_weight: int = 6
     crash_per_thousand: int = 40  # probability that a worker crashes after each part of a run
     limited_per_thousand: int = 0  # probability that a job needs the shared limit
@@ -600,6 +602,21 @@ PROFILES: dict[str, Profile] = {
         "jobs that take turns for slots, on agents that hand their runs over and report outcomes late",
         replace(_JOBS, job_count=12, faults=(("kill", 10), ("snapshot", 10)), effects=True, deploys=True),
         seconds=(12, 16),
+    ),
+    "jobs-busy": Profile(
+        "short runs and hasty operators on a single node, so that the time goes into the state machine and its twin",
+        replace(
+            _JOBS,
+            agents=0,
+            busy=True,
+            job_count=5,
+            starts_per_second=200,
+            occurrences=500,
+            faults=(("kill", 5), ("snapshot", 20)),
+            gap_us=(SECOND, 4 * SECOND),
+        ),
+        nodes=(1,),
+        seconds=(18, 28),
     ),
     "jobs-cut-off": Profile(
         "the fleet is killed while a sidecar is partitioned, and its agent must stop without being notified",

@@ -115,7 +115,7 @@ LIMITS = {
     "waiters_per_lease_max": 2,
 }
 # The lowest value is 1, except for these.
-_LOWEST = {
+LOWEST = {
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
@@ -133,7 +133,7 @@ def draw(seed: int, highest: Mapping[str, int] = CONSTANTS) -> dict[str, int]:
     drawn = {}
     for name, high in highest.items():
         rng = random.Random(f"{seed}, {name}")
-        low = _LOWEST.get(name, 1)
+        low = LOWEST.get(name, 1)
         if rng.random() < share:
             drawn[name] = rng.choice((low, rng.randint(low, high)))
     return drawn

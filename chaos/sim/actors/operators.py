@@ -145,7 +145,7 @@ class SpecMaker:
             limits=(LIMIT,) if world.chance(world.shape.limited_per_thousand) else (),
             mode=Mode.SHADOW if world.chance(80) else Mode.LIVE,
             canary=Canary(percent=world.between(1, 99), label="cohort", value="new") if world.chance(100) else None,
-            history_count=world.between(1, 12),
+            history_count=1 if world.chance(300) else world.between(2, 12),
             history_age_ms=60_000,
         )
         if world.shape.deploys:
@@ -192,7 +192,7 @@ class Operator(Agent):
             (14, self._edit),
             (4, self._roll_back),
             (4, self._delete),
-            (14, self._trigger),
+            (40 if world.shape.busy else 14, self._trigger),
             (8, self._backfill),
             (8, self._interrupt),
             (10, self._resolve),
@@ -200,7 +200,7 @@ class Operator(Agent):
             (world.shape.switch_weight, self._set_switch),
             (world.shape.switch_weight, self._clear),
             (world.shape.new_job_weight, self._define_another),
-            (0 if world.shape.release == "0.1.0" else 4, self._limit_quotas),
+            (0 if world.shape.release == "0.1.0" or world.shape.busy else 4, self._limit_quotas),
             (world.shape.limited_per_thousand // 20, self._change_limit),
             (20 * world.shape.budgets, self._change_budget),
             (40 * world.shape.budgets, self._decide),
@@ -218,7 +218,7 @@ class Operator(Agent):
             yield from self._call_with_retries(lambda key=key: self._define(key))  # type: ignore[misc]
         total = sum(weight for weight, _ in self._actions)
         while not world.calm:
-            yield self._sleep(world.between(50 * MILLISECOND, 1_200 * MILLISECOND))
+            yield self._sleep(world.between(50 * MILLISECOND, (300 if world.shape.busy else 1_200) * MILLISECOND))
             ticket = world.between(1, total)
             for weight, action in self._actions:
                 ticket -= weight
@@ -354,6 +354,8 @@ class Operator(Agent):
         world = self._world
         tenant, job = self._pick_job()
         scope = ("", "") if world.chance(200) else (tenant, "") if world.chance(400) else (tenant, job)
+        if world.shape.busy and world.chance(900):  # Otherwise so many operators would keep all jobs stopped.
+            scope = (tenant, job)
         command = SetSwitch(
             mode=list(SwitchMode)[world.between(0, 2)], actor=self.name, reason="sim", tenant=scope[0], job=scope[1],
             expires_after_ms=world.between(1_000, 4_000) if world.chance(400) else 0,
@@ -368,10 +370,11 @@ class Operator(Agent):
             if world.chance(300):
                 yield from self._retry((tenant, job))
             yield self._sleep(world.between(0, 2 * SECOND))
-            if world.chance(700):
-                yield from self._clear_one(self._switches[-1])
-            elif command.mode is not SwitchMode.KILL:
+            if command.mode is not SwitchMode.KILL and world.chance(500):
                 yield from self._escalate(command)
+                yield self._sleep(world.between(0, SECOND))
+            if world.shape.busy or world.chance(800):
+                yield from self._clear_one(self._switches[-1])
 
     def _escalate(self, switch: SetSwitch) -> Step:
         """Replace a switch with one of the next mode, in the same scope."""
@@ -574,9 +577,8 @@ class JobPopulation:
         if len(jobs) > 3:
             # Reuse a job name in the second tenant, to test that tenants' jobs with the same name stay separate.
             jobs.append((TENANTS[1], names[0]))
-        self._operators = [
-            Operator(world, checker, f"o{number + 1}", jobs[number::2]) for number in range(min(2, len(jobs)))
-        ]
+        count = len(jobs) if shape.busy else min(2, len(jobs))
+        self._operators = [Operator(world, checker, f"o{number + 1}", jobs[number::count]) for number in range(count)]
         self._workers: list[Worker] = []
         for number in range(shape.workers):
             tenant = TENANTS[number % 3 == 2]

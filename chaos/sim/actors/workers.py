@@ -603,6 +603,8 @@ class Worker(Agent):
         effects = self._job_checker.effects
         if not self._may_act(work) or not effects.open(work.run.run_id):
             return False
+        if world.shape.busy:
+            return (yield from self._write_at_once(work))
         longest_us = (2_500 if work.run.job.startswith("long") else 500) * MILLISECOND
         for part in range(int(work.run.checkpoint or b"0"), PARTS):
             if world.shape.budgets and not (yield from self._pay(work)):
@@ -628,6 +630,13 @@ class Worker(Agent):
             if world.chance(300):
                 yield from self._checkpoint(work, part + 1)
         return True
+
+    def _write_at_once(self, work: Work) -> Step:
+        """Spend something, and then either fail or write all parts."""
+        world = self._world
+        work.spent = Cost(world.between(1, 30), world.between(1, 30))
+        yield self._pause(work, world.between(10 * MILLISECOND, 200 * MILLISECOND))
+        return self._may_act(work) and world.chance(500) and all(self._write(work, part) for part in range(PARTS))
 
     def _pay(self, work: Work) -> Step:
         """Reserve the maximum cost of one part and spend some of it. Return False if the reservation fails."""

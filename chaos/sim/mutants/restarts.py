@@ -10,7 +10,7 @@ from sidecar.core.jobs.occurrence_table import JobIndex, OccurrenceTable
 from sidecar.core.jobs.sweeps import Group, Sweep
 
 
-@register_mutant("jobs-kill", breaks="restart")
+@register_mutant("jobs-busy", breaks="restart")
 def sweep_without_a_mark() -> Patches:
     """Do not recheck a job whose rows go into sweeps, so that a retry stays stuck when a drain replaces a pause."""
     sweeps_for = OccurrenceTable._sweeps_for
@@ -22,7 +22,7 @@ def sweep_without_a_mark() -> Patches:
     yield OccurrenceTable, "_sweeps_for", without_mark
 
 
-@register_mutant("jobs", breaks="restart")
+@register_mutant("jobs-busy", breaks="restart")
 def trim_in_order_of_arrival() -> Patches:
     """Trim the outcomes of a history in the order in which this process first saw them."""
     yield OccurrenceTable, "_outcomes_to_trim", lambda self, index: list(index.counted)
