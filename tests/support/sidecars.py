@@ -67,6 +67,15 @@ class Process:
             **settings,
         }
         self.process: subprocess.Popen[bytes] | None = None
+        self._command: Sequence[str] = SERVE
+
+    def use_mutant(self, name: str) -> None:
+        """Run one of the simulator's mutants from the next start on."""
+        program = (
+            "import runpy\nfrom chaos.sim.mutants import apply_mutant\n"
+            f"with apply_mutant({name!r}): runpy.run_module('sidecar', run_name='__main__')"
+        )
+        self._command = (sys.executable, "-c", program, "serve")
 
     @property
     def address(self) -> str:
@@ -79,7 +88,7 @@ class Process:
             # Tests suspend sidecars, and the kernel sends SIGHUP to a process group that becomes orphaned while one of
             # its members is suspended. In a session of its own, no other test's processes share the sidecar's group.
             self.process = subprocess.Popen(
-                [python if python and word == sys.executable else word for word in tie_to_parent(SERVE)],
+                [python if python and word == sys.executable else word for word in tie_to_parent(self._command)],
                 env={**(environment or base_environment()), **own},
                 stdout=log,
                 stderr=log,
