@@ -26,7 +26,8 @@ PATIENT = {"heartbeat_ms": 200, "election_min_ms": 3_000, "election_max_ms": 5_0
 
 
 async def drain_after_pause(stubs, worker, take_snapshot):
-    await work.apply(stubs, work.definition("job", retry={"initial_ms": 1}, buffer_max=1_000))
+    queueing = {"overlap_policy": job_pb2.OVERLAP_POLICY_BUFFER_ALL, "buffer_max": 1_000}
+    await work.apply(stubs, work.definition("job", retry={"initial_ms": 1}, **queueing))
     for _ in range(260):
         await work.trigger(stubs, "job")
     run = await work.assigned(worker)

@@ -141,6 +141,8 @@ class CoreProcess(NodeProcess):
         self._batch = []
         items = len(decode_batch(payload).items)
         self._checker.on_apply(self._host.name, index, items, batch, self.machine)
+        if self._version is load_current() and self._node.mismatches.index:
+            self._world.checkers.violation("mismatch", self._host.name, self._node.mismatches.describe())
 
     # ---- interface for agents
 

@@ -30,6 +30,7 @@ _CONSENSUS = {
     "stale-read": "a linearizable read reflects everything that was observed before it started",
     "digest": "nodes that have applied the same log have the same state and results",
     "restart": "a machine that is restored from a snapshot at any entry behaves like one that never stopped",
+    "mismatch": "no node stops because a checksum in the log differs from its own",
     "incarnation": "a node's incarnation number increases with each restart",
 }
 _AGENTS = {
