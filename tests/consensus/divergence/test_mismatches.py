@@ -9,12 +9,13 @@ import pytest
 
 from sidecar.consensus.divergence.digests import REPAIRS_MAX
 from sidecar.consensus.divergence.mismatches import VERDICT_TIMEOUT_S
-from sidecar.consensus.messages import ComparisonRequest, StateDigest
+from sidecar.consensus.messages import Action, ComparisonRequest, StateDigest
 from sidecar.core.commands import Request, SetLevel
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Reason, SessionOpened
 from sidecar.proposer import ProposerSettings
-from tests.support.proposing import ProposingCluster, acquire, open_session
+from tests.consensus.test_members import ask
+from tests.support.proposing import ProposingCluster, ProposingHost, acquire, open_session
 
 HOUR_MS = 3_600_000
 TIMEOUT_MS = int(VERDICT_TIMEOUT_S * 1000)
@@ -160,6 +161,21 @@ def test_survivor_with_a_mismatch_can_be_backed_up():
     assert "does not match" in survivor.node.capture_state()
     cluster.isolate(survivor.name)
     cluster.run_until(lambda: not isinstance(survivor.node.capture_state(), str), 2 * TIMEOUT_MS)
+
+
+def test_diverged_learner_is_silent_until_promoted_and_repaired():
+    cluster = start()
+    ask(cluster, Action.ADD, "n4")
+    cluster.names.append("n4")
+    learner = cluster.hosts["n4"] = cluster.proposing["n4"] = ProposingHost(cluster, "n4")
+    cluster.restart("n4", peers=("n1",), bootstrap=False)
+    cluster.run_until(cluster.agree)
+    damage(learner)
+    write(cluster)
+    cluster.run(2 * TIMEOUT_MS, step_ms=50)
+    assert silent(cluster) == ["n4"]
+    ask(cluster, Action.PROMOTE, "n4")
+    cluster.run_until(lambda: is_healthy(cluster))
 
 
 def test_lost_request_is_sent_again():
