@@ -158,7 +158,7 @@ async def test_surviving_minority_can_seed_new_cluster(tmp_path: Path) -> None:
 async def test_local_backup_right_after_a_crash_has_the_committed_log(size: int, tmp_path: Path) -> None:
     nodes = [one(tmp_path)] if size == 1 else list(three(tmp_path, **PATIENT).values())
     survivor = nodes[0]
-    batches, batch_size = 40, 100  # This log takes much longer to apply than a call takes to arrive.
+    batches, batch_size = 95, 100  # This log takes much longer to apply than a call takes to arrive.
     try:
         for process in nodes:
             process.start()
