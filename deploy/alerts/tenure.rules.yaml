@@ -212,6 +212,7 @@ groups:
 
       - alert: TenureDiskNearlyFull
         expr: tenure_disk_free_bytes < tenure_disk_needed_bytes or tenure_disk_free_bytes < 2 * tenure_disk_reserve_bytes
+        for: 30s  # Free space dips for a moment while one snapshot replaces another.
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left: free space or enlarge it"

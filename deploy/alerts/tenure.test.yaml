@@ -167,7 +167,7 @@ tests:
         eval_time: 0m
         exp_samples: []
       - expr: count(ALERTS{alertname="TenureDiskNearlyFull", alertstate="firing"})
-        eval_time: 1m
+        eval_time: 2m
         exp_samples:
           - {labels: '{}', value: 1}
 
