@@ -47,6 +47,7 @@ from typing import Any
 
 import msgspec
 
+from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.extensions.budgets.budgets import Budget
@@ -90,6 +91,7 @@ class Line:
 class Scenario:
     def __init__(self) -> None:
         self.machine = Machine()
+        self.twins = Twins(self.machine)
         self.ids: dict[str, str] = {}
 
     # ---- names ----------------------------------------------------------------------------------------------------
@@ -112,6 +114,7 @@ class Scenario:
             return self.restore()
         if line.verb == "backup":
             self.machine.mark_restored(Restored("ann", "restored", line.number("token")))
+            self.twins = Twins(self.machine)
             return []
         tenant = line.text("tenant", "t")
         key = self.key(line.text("key"), tenant)
@@ -120,7 +123,9 @@ class Scenario:
         command = getattr(self, f"read_{line.verb}")(line, tenant)
         assert not line.options, f"unknown options: {line.options}"
         request = c.Request(command=command, key=key, not_after_ms=not_after_ms)
-        result, events = self.machine.apply(c.Stamp(line.at_ms, self.wall_ms), request)
+        stamp = c.Stamp(line.at_ms, self.wall_ms)
+        result, events = self.machine.apply(stamp, request)
+        self.twins.follow(stamp, request, result, events)
         if isinstance(result, results.SessionOpened):
             self.ids.setdefault(line.words[0], result.session)
         return [self.names(row) for row in (render(result), *map(render_event, events))]
@@ -137,6 +142,7 @@ class Scenario:
         """Check that a restore derives the same state as the earlier lines did."""
         check_derived(self.machine)
         self.machine = restored(self.machine)
+        self.twins = Twins(self.machine)
         return []
 
     # ---- commands -------------------------------------------------------------------------------------------------
@@ -799,7 +805,7 @@ def kind_of(value: Any) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", type(value).__name__).lower()
 
 
-def play(script: str, *, restore_always: bool = False) -> str:
+def play(script: str, *, restore_always: bool = False, with_twins: bool = False) -> str:
     """The script again, with what really happens. With ``restore_always``, every line meets a restored machine."""
     out: list[str] = []
     scenario = Scenario()
@@ -809,6 +815,8 @@ def play(script: str, *, restore_always: bool = False) -> str:
         if line.startswith("@"):
             if restore_always:
                 scenario.restore()
+            if with_twins:
+                scenario.twins.restart()
             out.append(line)
             out.extend(f"    {row}" for row in scenario.run(line))
         elif not line.startswith("    "):

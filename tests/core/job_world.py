@@ -1,12 +1,13 @@
 """A state machine with one job and one worker, for directed tests."""
 
+from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.jobs.restored import Restored
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.machine import Machine
-from tests.core.derived import check_derived, restored
+from tests.core.invariants import check_occurrences
 
 DAY_MS = 86_400_000
 EPOCH_MS = 1_800_000_000_000  # the wall time at cluster time 0
@@ -14,7 +15,9 @@ WHO = {"actor": "ann", "reason": "test"}
 
 
 class World:
-    """A cluster with one job and one worker. Every command is also applied to a copy made from a snapshot."""
+    """A cluster with one job and one worker. Every command is also applied to a twin made from a snapshot."""
+
+    followed = None
 
     def __init__(self, limits=None, level=3, **spec):
         self.machine = Machine()
@@ -45,10 +48,14 @@ class World:
         self.now_ms += 1
         stamp = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms)
         request = c.Request(command=command, by=by)
-        copy = restored(self.machine)
-        result, _ = self.machine.apply(stamp, request)
-        assert copy.apply(stamp, request)[0] == result and copy.digest() == self.machine.digest()
-        check_derived(self.machine)
+        if self.followed != (self.machine, self.machine.digest()):  # The state has changed outside this method.
+            self.twins = Twins(self.machine, twins_max=1)
+            self.twins.restart()
+        result, events = self.machine.apply(stamp, request)
+        self.twins.follow(stamp, request, result, events)
+        self.twins.restart()
+        self.followed = (self.machine, self.machine.digest())
+        check_occurrences(self.machine)
         return result
 
     def wait(self, ms):

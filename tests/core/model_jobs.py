@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from chaos.sim.checkers.jobs import OPEN, JobChecker, serves
+from chaos.sim.checkers.twin import Twins
 from chaos.sim.profiles import Shape
 from chaos.sim.world.world import World
 from sidecar.core import commands as c
@@ -22,7 +23,7 @@ from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel import results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
-from tests.core.derived import check_derived, restored
+from tests.core.invariants import check_occurrences
 
 JobKey = tuple[str, str]
 Key = tuple[str, str, int, int]
@@ -52,7 +53,7 @@ class Judge:
 
     def __post_init__(self) -> None:
         self.machine = Machine(self.limits)
-        self.shadow = Machine(self.limits)
+        self.twins = Twins(self.machine)
         world = World(0, Shape(starts_per_second=self.limits.starts_per_second_max))
         self.checker = JobChecker(world, self.machine)
         self.violations = world.checkers.violations
@@ -65,8 +66,7 @@ class Judge:
         self.command = request.command
         unknown = self.unknown_due_times(request.command)
         result, events = self.machine.apply(stamp, request)
-        again, events_again = self.shadow.apply(stamp, request)
-        assert (result, list(events)) == (again, list(events_again))
+        self.twins.follow(stamp, request, result, events)
         self.now_ms = self.machine.stamp.cluster_ms
         if stamp.wall_ms < self.wall_ms:
             self.spans.clear()
@@ -83,9 +83,8 @@ class Judge:
         return result
 
     def restore(self) -> None:
-        check_derived(self.machine)
-        self.shadow = restored(self.shadow)
-        assert self.shadow.digest() == self.machine.digest()
+        check_occurrences(self.machine)
+        self.twins.restart()
 
     def heed(self, request: c.Request, events: Sequence[Event]) -> c.Request:
         """Returns the request for the checker. A repeat that no event could tell from its original becomes a tick."""

@@ -31,7 +31,7 @@ def test_golden_scenario_matches_recorded_output(path: Path) -> None:
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_golden_scenario_is_unchanged_by_restores(path: Path) -> None:
     script = path.read_text()
-    assert play(script, restore_always=True) == play(script)
+    assert play(script, restore_always=True) == play(script, with_twins=True)
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)

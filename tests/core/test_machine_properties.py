@@ -12,11 +12,12 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.kernel import results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
-from tests.core.derived import check_derived, restored
+from tests.core.derived import check_derived
 from tests.core.model import Model, Outcome
 
 TENANT = "t"
@@ -58,7 +59,7 @@ class AgainstModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.machine = Machine()
-        self.shadow = Machine()
+        self.twins = Twins(self.machine, twins_max=1)
         self.model = Model()
         self.now_ms = 1_000
         self.log: list[tuple[c.Stamp, c.Request, results.Result]] = []
@@ -82,8 +83,7 @@ class AgainstModel(RuleBasedStateMachine):
             request = c.Request(command=command, key=c.RequestKey(TENANT, "", f"r{len(self.log)}"))
         self.model.advance(self.now_ms)
         result, events = self.machine.apply(stamp, request)
-        again, events_again = self.shadow.apply(stamp, request)
-        assert (result, list(events)) == (again, list(events_again))
+        self.twins.follow(stamp, request, result, events)
         self.log.append((stamp, request, result))
         self.events.extend(events)
         return result
@@ -368,15 +368,18 @@ class AgainstModel(RuleBasedStateMachine):
             return
         self.model.advance(self.now_ms)
         now = c.Stamp(self.now_ms, 0)
-        self.events.extend(self.machine.apply(now, c.Request(command=c.Tick()))[1])
+        tick = c.Request(command=c.Tick())
+        result, events = self.machine.apply(now, tick)
+        self.twins.follow(now, tick, result, events)
+        self.events.extend(events)
         digest = self.machine.digest()
         assert self.machine.apply(now, request) == (before, [])
         assert self.machine.digest() == digest
-        self.shadow.apply(now, request)
+        self.twins.follow(now, request, before, [])
 
     @rule()
-    def restore_the_shadow(self) -> None:
-        self.shadow = restored(self.shadow)
+    def restore_the_twin(self) -> None:
+        self.twins.restart()
 
     # ---- what always holds ------------------------------------------------------------------------------------------
 
@@ -418,8 +421,8 @@ class AgainstModel(RuleBasedStateMachine):
         assert next_ms is None or next_ms > self.machine.stamp.cluster_ms
 
     @invariant()
-    def the_shadow_is_the_same(self) -> None:
-        assert self.machine.digest() == self.shadow.digest()
+    def the_twin_is_the_same(self) -> None:
+        self.twins.compare()
         check_derived(self.machine)
 
     @invariant()
@@ -497,7 +500,7 @@ def test_contended_random_walk_matches_model(seed: int) -> None:
         ),
         lambda: machine.resolve(passing(chance), chance.choice("kl"), 1, chance.choice(list(c.Resolution)), b"r"),
         lambda: machine.repeat_a_request(chance.randrange(len(machine.log))),
-        machine.restore_the_shadow,
+        machine.restore_the_twin,
         lambda: machine.kill_or_clear(passing(chance), chance.random() < 0.5, chance.randrange(6)),
     ]
     for _ in range(WALK_STEPS):
@@ -508,7 +511,7 @@ def test_contended_random_walk_matches_model(seed: int) -> None:
         chance.choice(steps)()
         machine.the_state_is_what_the_model_says()
         machine.the_past_is_over()
-        machine.the_shadow_is_the_same()
+        machine.the_twin_is_the_same()
         machine.events_tell_it_all()
     machine.teardown()
 
@@ -527,12 +530,12 @@ def test_lease_kills_match_model(seed: int) -> None:
         lambda: machine.transfer(passing(chance), "x", chance.randrange(60), chance.randrange(60)),
         lambda: machine.kill_or_clear(0, chance.random() < 0.5, chance.randrange(6)),
         lambda: machine.kill_or_clear_lease(chance.choice("xz")),
-        machine.restore_the_shadow,
+        machine.restore_the_twin,
     ]
     for _ in range(WALK_STEPS):
         chance.choice(steps)()
         machine.the_state_is_what_the_model_says()
-        machine.the_shadow_is_the_same()
+        machine.the_twin_is_the_same()
     machine.teardown()
 
 

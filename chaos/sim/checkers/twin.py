@@ -156,6 +156,8 @@ class Twins:
             for twin in self._twins:
                 _Walk(machine.level).compare("parts", machine._parts, twin._parts)
                 _expect_equal("the digest", digest, twin.digest())
+                if not machine._context.part(SharedLimits).table:  # A limit's leftover timer costs only a tick.
+                    _expect_equal("the next deadline", machine.next_deadline_ms(), twin.next_deadline_ms())
 
     @contextmanager
     def _checking(self, when: str) -> Iterator[None]:
@@ -203,9 +205,12 @@ class _Walk:
             value = getattr(live, name)
             if id(value) in self._seen:  # Most attributes refer to other parts.
                 continue
+            other = getattr(twin, name)
+            if value is other or (not value and value == other):  # Most others are constants, or empty.
+                continue
             label = f"{type(live).__name__}.{name}"
             if label not in NOT_COMPARED and self._level >= COMPARED_SINCE.get(label, 0):
-                self.compare(label, value, getattr(twin, name))
+                self.compare(label, value, other)
 
     def _compare_values(self, label: str, live: Sequence[Any], twin: Sequence[Any]) -> None:
         if len(live) != len(twin) or all(map(_is_plain, set(map(type, live)))):
@@ -215,11 +220,10 @@ class _Walk:
             self.compare(f"{label}[]", *pair)
 
     def _compare_dicts(self, label: str, live: dict[Any, Any], twin: dict[Any, Any]) -> None:
-        if not live and not twin:
-            return
-        keys = [key for key in live if label not in KEEP_EMPTY or live[key]]
-        twin_keys = [key for key in twin if label not in KEEP_EMPTY or twin[key]]
-        _expect_equal(f"the keys of {label}", set(keys) - set(twin_keys), set(twin_keys) - set(keys))
+        keys = list(filter(live.get, live) if label in KEEP_EMPTY else live)
+        twin_keys = list(filter(twin.get, twin) if label in KEEP_EMPTY else twin)
+        if keys != twin_keys:
+            _expect_equal(f"the keys of {label}", set(keys) - set(twin_keys), set(twin_keys) - set(keys))
         if self._level < ORDERED_BEFORE.get(label, 0):
             for key, value in live.items():
                 twin[key] = twin.pop(key, type(value)())

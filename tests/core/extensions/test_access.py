@@ -207,6 +207,14 @@ def test_expired_tokens_free_capacity() -> None:
     check_derived(life.machine)
 
 
+def test_entry_larger_than_audit_log_replaces_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.core.extensions.access.audit.ALL_PARTITIONS_MAX", 0)
+    life = Life()
+    life.do(make("one"), OPERATOR)
+    revoke(life, "one")
+    assert [row.call for row in life.changes()] == ["RevokeToken"]
+
+
 def create_chain(life: Life, *names: str, creator: str = "") -> None:
     for name in names:
         assert isinstance(life.do(make(name, creator=creator.encode())), results.Done)
