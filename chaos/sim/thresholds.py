@@ -77,7 +77,7 @@ CONSTANTS = {
     "jobs.repeats.SPANS_MAX": 3,
     "jobs.runs.assignment.POLLED_GROUPS_MAX": 2,
     "jobs.runs.assignment._SLACK": 3,
-    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 2_000,
+    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 3_000,
     "jobs.runs.ends.DISTURBED_MAX": 3,
     "jobs.runs.ends.DISTURBED_TOTAL_MAX": 4,
     "jobs.runs.ends.RESTARTS_MAX": 3,
@@ -119,7 +119,7 @@ LOWEST = {
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
-    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 1_000,  # it must hold one call
+    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 1_500,  # it must hold one call
     "kernel.ordering._CHUNK_KEYS_MAX": 2,  # a chunk is split in halves
 }
 

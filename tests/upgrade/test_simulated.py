@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from chaos import __main__ as chaos
-from chaos.sim import releases
+from chaos.sim import releases, thresholds
 from chaos.sim.nodes.versions import CURRENT_PACKAGE, SHARED, load_current, load_release
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
@@ -55,6 +55,20 @@ def test_values_convert_between_releases() -> None:
     assert old.to_current(converted) == command
     with pytest.raises(LookupError):
         old.from_current(DeliverRun(tenant="t", session="s", run="r", token=1))
+
+
+@pytest.mark.sim
+def test_old_release_gets_the_same_thresholds() -> None:
+    packages = (CURRENT_PACKAGE, load_release(PROFILES["upgrade"].shape.release).package)
+    name = "jobs.occurrence_rows.TIMELINE_MAX"
+    seed = next(seed for seed in range(100) if name in thresholds.draw(seed))
+    seen: list[int | None] = []
+
+    def look() -> None:
+        seen.extend(thresholds.read(name, package) for package in packages)
+
+    simulate("upgrade", seed, script=lambda world: world.after(1, look), longest_us=2)
+    assert seen == [thresholds.draw(seed)[name]] * 2
 
 
 def test_a_profile_runs_the_latest_release() -> None:

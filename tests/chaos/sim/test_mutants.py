@@ -21,6 +21,12 @@ def test_mutant_is_caught() -> None:
     assert hunt.main(["let-two-hold-one-lease", "--jobs", "1"]) == hunt.EXIT_CAUGHT
 
 
+@pytest.mark.sim
+@pytest.mark.parametrize("name", ["sweep-without-a-mark", "trim-in-order-of-arrival"])
+def test_restart_bug_is_caught_by_general_actors(name: str) -> None:
+    assert hunt.hunt(name).kind == "restart"
+
+
 def test_mutants_are_numerous_and_described() -> None:
     assert len(MUTANTS) >= 35
     for mutant in MUTANTS.values():

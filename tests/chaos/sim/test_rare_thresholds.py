@@ -1,0 +1,159 @@
+"""What the core does at the thresholds that seeds seldom cross. test_thresholds.py checks that these tests do."""
+
+from sidecar.core import commands as c
+from sidecar.core.coordination import records, steps
+from sidecar.core.extensions.access import tokens
+from sidecar.core.extensions.approvals import approvals
+from sidecar.core.extensions.budgets import budgets, estimates
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
+from sidecar.core.extensions.notifications import budget_alerts, webhooks
+from sidecar.core.jobs import occurrences, tombstones
+from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Schedule, ScheduleKind
+from sidecar.core.kernel.costs import Cost, Unit
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.results import Reason
+from tests.core.budget_world import BudgetWorld
+from tests.core.job_world import EPOCH_MS, WHO, World
+
+PAGER = f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}"
+
+
+def test_request_forgets_few_records(monkeypatch):
+    monkeypatch.setattr(records, "FORGOTTEN_PER_REQUEST_MAX", 2)
+    world = World(level=LEVEL)
+    for key in "abc":
+        about = {"tenant": "t", "key": key, "session": world.session}
+        world.do(c.CompleteRecord(**about, attempt=world.do(c.BeginRecord(**about, retention_ms=1_000)).attempt))
+    world.now_ms += 2_000
+    world.trigger()
+    assert world.machine.counts()["records"] == 1
+
+
+def test_effect_keeps_latest_doubts():
+    world = World(level=LEVEL)
+    world.trigger()
+    for _ in range(records.PAST_DOUBTS_MAX + 1):
+        world.effect("mail", in_doubt=True)
+        world.settle("mail")
+    assert len(world.machine.record("t", world.key("mail")).effect.past_doubts) == records.PAST_DOUBTS_MAX
+
+
+def test_loss_names_first_steps():
+    world = World(level=LEVEL)
+    world.trigger()
+    for name in "abcdefg":
+        world.do(c.SaveStep(**world.holder, key=name, name=name, not_stored="full"))
+    (loss,) = world.machine.collect_state()[steps.LOSSES]
+    assert (loss.count, loss.names) == (7, tuple("abcdef"))
+
+
+def test_tokens_are_bounded_before_quotas(monkeypatch):
+    monkeypatch.setattr(tokens, "TOKENS_MAX", 1)
+    world = World(level=2)
+    for name in "ab":
+        token = {"name": name, "digest": name.encode(), "role": Role.AGENT, "expires_after_ms": 60_000}
+        result = world.do(c.CreateToken(tenant="t", **token, **WHO))
+    assert result.reason is Reason.TOKENS_FULL
+
+
+def test_new_link_evicts_oldest(monkeypatch):
+    monkeypatch.setattr(approvals, "LINKS_MAX", 2)
+    world = World(level=LEVEL, approval=ApprovalPolicy())
+    world.trigger()
+    for digest in (b"a", b"b", b"c"):
+        world.do(c.AddApprovalLink(tenant="t", approval=world.row.question.approval, digest=digest, **WHO))
+    assert [digest for digest, _ in world.row.question.links] == [b"b", b"c"]
+
+
+def test_budgets_are_bounded(monkeypatch):
+    monkeypatch.setattr(budgets, "BUDGETS_MAX", 2)
+    world = World(level=LEVEL)
+    spec = BudgetSpec(caps=(Cap(Unit.TOKENS, Window.DAY, 1),))
+    for name in "abc":
+        result = world.do(c.SetBudget(tenant="t", name=name, spec=spec, **WHO))
+    assert result.reason is Reason.BUDGETS_FULL
+
+
+def test_estimate_forgets_old_runs(monkeypatch):
+    monkeypatch.setattr(estimates, "RECENT_MAX", 2)
+    world = BudgetWorld(Cost(1_000, 0), level=LEVEL)
+    for amount in (90, 10, 20):
+        world.trigger()
+        world.succeed(Cost(amount, 0))
+    world.trigger()
+    assert world.share.granted == Cost(15, 0)
+
+
+def test_budget_alerts_latest_spenders(monkeypatch):
+    monkeypatch.setattr(budget_alerts, "SPENDERS_MAX", 1)
+    world = BudgetWorld(Cost(100, 0), level=LEVEL)
+    world.serve(world.session, jobs=("*",))
+    for name in "ab":
+        world.define(name, on_missed=f"https://hooks.example/{name}")
+        end_next_run(world, name, c.CompleteRun, spent=Cost(45, 0))
+    assert [row.target for row in world.machine.notifications.values()] == ["https://hooks.example/b"]
+
+
+def test_full_outbox_spares_few_resolutions(monkeypatch):
+    monkeypatch.setattr(webhooks, "NOTIFICATIONS_MAX", 2)
+    monkeypatch.setattr(webhooks, "SPARED_MAX", 1)
+    world = World(level=LEVEL, on_failure=PAGER)
+    world.serve(world.session, jobs=("*",))
+    end_next_run(world, "j", c.FailRun, error="no", retryable=False)
+    end_next_run(world, "j", c.CompleteRun)
+    for name in "ab":
+        world.define(name, on_failure=PAGER)
+        end_next_run(world, name, c.FailRun, error="no", retryable=False)
+    assert [row.job for row in world.machine.notifications.values()] == ["a", "b"]
+
+
+def test_run_of_deleted_job_expires():
+    world = World(level=LEVEL)
+    world.trigger()
+    world.delete()
+    world.complete()
+    world.wait(occurrences.ORPHAN_AGE_MS - 10)
+    assert world.row is not None
+    world.wait(10)
+    assert world.row is None
+
+
+def test_triggers_hide_overtaking_occurrence(monkeypatch):
+    monkeypatch.setattr(occurrences, "OVERTAKING_SEARCH_MAX", 1)
+    world = World(level=LEVEL, timeout_ms=15_000, schedule=Schedule(kind=ScheduleKind.INTERVAL, interval_ms=10_000))
+    for due_ms in (EPOCH_MS + 10_000, EPOCH_MS + 20_000):
+        world.now_ms = due_ms - EPOCH_MS
+        job = world.machine.job("t", "j")
+        span = {"settled_ms": job.settled_ms, "through_ms": due_ms, "next_due_ms": due_ms + 10_000}
+        settlement = c.Settlement(tenant="t", name="j", revision=1, due=(c.Due(due_ms=due_ms),), **span)
+        world.do(c.SettleDue(settlements=(settlement,)))
+    world.trigger()
+    world.wait(6_000)
+    (run,) = world.machine.runs("t", "", 0, 2)
+    world.do(c.AcknowledgeInterrupt(tenant="t", session=run.session, run=run.run, token=run.token))
+    assert not world.machine.occurrence("t", "j", run.due_ms, 0).ended_ms
+
+
+def test_tombstone_blocks_latest_definitions(monkeypatch):
+    monkeypatch.setattr(tombstones, "DEFINITIONS_MAX", 1)
+    world = World(level=LEVEL)
+
+    def define(owner):
+        spec = JobSpec(owner=owner, runbook_url="https://a.example", schedule=Schedule(kind=ScheduleKind.MANUAL))
+        world.do(c.DefineJob(tenant="t", name="coded", session=world.join(), spec=spec))
+        return world.machine.job("t", "coded")
+
+    define("old")
+    job = define("new")
+    span = {"settled_ms": job.settled_ms, "through_ms": job.settled_ms, "next_due_ms": 0}
+    world.do(c.SettleDue(settlements=(c.Settlement(tenant="t", name="coded", revision=job.revision, **span),)))
+    world.do(c.DeleteJob(tenant="t", name="coded", blocks_definitions=True, **WHO))
+    assert define("new") is None
+    assert define("old") is not None
+
+
+def end_next_run(world, job, command, **how):
+    world.do(c.TriggerJob(tenant="t", name=job, **WHO))
+    (run,) = world.machine.runs("t", "", 0, 2)
+    world.do(command(tenant="t", session=run.session, run=run.run, token=run.token, **how))
