@@ -91,7 +91,7 @@ CONSTANTS = {
     "kernel.event_history._TRIM_EVENTS": 20,
     "kernel.ordering._CHUNK_KEYS_MAX": 6,
     "kernel.ordering._RUN_KEYS_MAX": 4,
-    "kernel.snapshot._PART_ROWS": 50,
+    "kernel.snapshot._PART_ROWS": 200,
     "kernel.snapshot._SHARED_BYTES_MIN": 10,
     "machine.PAUSE_ERROR_MAX": 10,
 }
@@ -121,6 +121,7 @@ LOWEST = {
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
     "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 1_500,  # it must hold one call
     "kernel.ordering._CHUNK_KEYS_MAX": 2,  # a chunk is split in halves
+    "kernel.snapshot._PART_ROWS": 50,  # single rows take the same path, and make a run a fifth slower
 }
 
 

@@ -22,7 +22,7 @@ def count_deployments() -> Patches:
     yield ends, "_count_disturbed", lambda row: row
 
 
-@register_mutant("jobs-agents", breaks="attempts")
+@register_mutant("jobs-busy", breaks="attempts")
 def count_not_now_as_a_failure() -> Patches:
     """Count a deferred attempt against the job's limit on attempts."""
     yield ends, "_count_deferral", lambda row: row

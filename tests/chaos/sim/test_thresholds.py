@@ -144,7 +144,7 @@ NAMED = {
     ],
     "core/testdata/attempts.txt": ["jobs.occurrence_rows.TIMELINE_MAX", "jobs.occurrence_rows.TIMELINE_TEXT_MAX"],
     "core/testdata/budgets.txt": ["extensions.budgets.budgets.REVISIONS_MAX"],
-    "core/testdata/dedup.txt": ["kernel.snapshot._PART_ROWS", "kernel.snapshot._SHARED_BYTES_MIN"],
+    "core/testdata/dedup.txt": ["kernel.snapshot._SHARED_BYTES_MIN"],
     "core/testdata/definitions.txt": ["jobs.definitions.REMEMBERED_MAX", "machine.PAUSE_ERROR_MAX", "switches_max"],
     "core/testdata/disturbed.txt": [
         "jobs.runs.ends.DISTURBED_MAX",
