@@ -17,6 +17,7 @@ from typing import NamedTuple
 from chaos.sim import releases
 
 FILE = Path(__file__).parent / "testdata" / "released_names.toml"
+EXPORTS = "_api.exports"  # the private module that lists the package's names since release 0.5.0
 
 
 class Names(NamedTuple):
@@ -32,6 +33,7 @@ def extract_names(release: str) -> Names:
     """Return the names in a release's source. This needs the git history."""
     trees = parse_release(release)
     modules = {module: sorted(list_public_names(tree)) for module, tree in trees.items()}
+    modules[""] = sorted({*modules[""], *modules.pop(EXPORTS, ())})
     return Names(modules, find_exported_methods(trees))
 
 
@@ -41,7 +43,8 @@ def parse_release(release: str) -> dict[str, ast.Module]:
     found = {}
     for path in sorted(package.rglob("*.py")):
         parts = [part for part in path.relative_to(package).with_suffix("").parts if part != "__init__"]
-        if not any(part.startswith("_") and part not in ("__main__", "_exports") for part in parts):  # private
+        is_private = any(part.startswith("_") and part not in ("__main__", "_exports") for part in parts)
+        if not is_private or ".".join(parts) == EXPORTS:
             found[".".join(parts)] = ast.parse(path.read_text())
     return found
 
@@ -84,7 +87,7 @@ def find_exported_methods(trees: dict[str, ast.Module]) -> dict[str, list[str]]:
 
     exported = [
         (node.module.removeprefix("tenure."), alias.name)
-        for package in ("", "exports", "_exports", "testing", "postgres", "redis")
+        for package in ("", "exports", "_exports", EXPORTS, "testing", "postgres", "redis")
         for node in (trees[package].body if package in trees else ())
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("tenure.")
         for alias in node.names
