@@ -193,11 +193,11 @@ groups:
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureStandsStill"
 
       - alert: TenureStateDiffers
-        expr: tenure_state_differs == 1
+        expr: tenure_state_differs == 1 or time() - (tenure_state_differed_timestamp_seconds > 0) < 1800
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "the state of {{ $labels.instance }} is not that of the others"
+          summary: "the state of {{ $labels.instance }} differs from that of the others, or did recently"
           next: "tenure status"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureStateDiffers"
 

@@ -156,6 +156,20 @@ tests:
           - {labels: '{alertname="TenureOverloaded"}', value: 1}
           - {labels: '{alertname="TenureCertificateEnds"}', value: 1}
 
+  - name: a difference that was repaired between two scrapes alerts for a while
+    interval: 1m
+    input_series:
+      - {series: 'tenure_state_differed_timestamp_seconds{instance="n1"}', values: 0 60x40}
+      - {series: 'tenure_state_differed_timestamp_seconds{instance="n2"}', values: 0x41}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TenureStateDiffers", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{}', value: 1}
+      - expr: count(ALERTS{alertname="TenureStateDiffers"})
+        eval_time: 35m
+        exp_samples: []
+
   - name: the disk alert fires far above the reserve if the next snapshot is large
     interval: 1m
     input_series:

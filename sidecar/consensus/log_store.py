@@ -112,6 +112,7 @@ class _State(msgspec.Struct, kw_only=True):
     common: tuple[int, int] = (0, 0)
     origin: Origin | None = None
     cluster_identity: str = ""  # a copy of the identity in the replicated state; empty below feature level 3
+    matched_index: int = 0
 
 
 class _Unloaded(msgspec.Struct, frozen=True):
@@ -493,6 +494,10 @@ class SqliteLogStore:
         return self._state.commit_index
 
     @property
+    def matched_index(self) -> int:
+        return self._state.matched_index
+
+    @property
     def snapshot(self) -> SnapshotMeta | None:
         return self._state.snapshot
 
@@ -603,6 +608,10 @@ class SqliteLogStore:
 
     def set_commit_index(self, index: int) -> None:
         self._state.commit_index = index
+        self._changed = True
+
+    def set_matched_index(self, index: int) -> None:
+        self._state.matched_index = index
         self._changed = True
 
     def set_snapshot(self, meta: SnapshotMeta) -> None:

@@ -185,11 +185,12 @@ class HandOverRejected(msgspec.Struct, frozen=True, array_like=True, tag=17):
     reason: str
 
 
-class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=18):
+class StateDigest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=18):
     """The digest of the sender's state right after it applied entry ``index``."""
 
     index: Count
     digest: Digest
+    abstains: bool = False  # the digest must not help to outvote another one
 
 
 class StateRequest(msgspec.Struct, frozen=True, array_like=True, tag=19):

@@ -80,6 +80,9 @@ class Metrics:
             "raft_turn_seconds", "duration of a turn of the Raft loop, including the disk sync", FAST_SECONDS
         )
         self.state_differs = self._gauge("state_differs", "1 while this node's state differs from the majority's")
+        self.state_differed = self._gauge(
+            "state_differed_timestamp_seconds", "when this node last found a checksum mismatch or was repaired, or 0"
+        )
         self.ready = self._gauge("ready", "1 while this node is ready to serve requests")
 
     def _register_log(self) -> None:

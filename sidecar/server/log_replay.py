@@ -22,12 +22,13 @@ def check_replay(settings: Settings, node: Node, machine: Machine) -> None:
     if not index:
         return
     if settings.accept_mismatch != index:
+        other = f" (accept_mismatch names entry {settings.accept_mismatch})" if settings.accept_mismatch else ""
         raise StoreError(
-            f"{settings.data_dir}: the checksum of entry {index} does not match: the log now gives other results than "
-            "before this restart, so continuing may lose acknowledged writes. This is a bug in Tenure or a hardware "
-            "fault. The log and the snapshots were not changed. What to do: keep a copy of the directory, then start "
-            f"once with --accept-mismatch {index} (TENURE_ACCEPT_MISMATCH={index}). As after a restore, that ends all "
-            "sessions, holds unfinished work for review and pauses all jobs"
+            f"{settings.data_dir}: the checksum of entry {index} does not match{other}: the log now gives other "
+            "results than before this restart, so continuing may lose acknowledged writes. This is a bug in Tenure or "
+            "a hardware fault. The log and the snapshots were not changed. What to do: copy the directory, wait for "
+            f"the longest session TTL, then start once with --accept-mismatch {index} (TENURE_ACCEPT_MISMATCH={index})."
+            " As after a restore, that ends all sessions, holds unfinished work for review and pauses all jobs"
         )
     reason = f"writes from entry {index} on may be lost: review 'tenure job held', then resume"
     machine.mark_restored(Restored("tenure serve --accept-mismatch", reason), keep_identity=True)

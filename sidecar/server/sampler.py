@@ -279,6 +279,7 @@ class Sampler:
         contact_ms = status.leader_contact_ms
         metrics.leader_contact.set(contact_ms / 1000 if contact_ms >= 0 else -1)
         metrics.state_differs.set(bool(status.differs))
+        metrics.state_differed.set(runtime.node.mismatches.last_wall_ms / 1000)
         not_ready_reason = runtime.ready()
         metrics.ready.set(not not_ready_reason)
         metrics.log_bytes.set(self._store.size_bytes)

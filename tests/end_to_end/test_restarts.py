@@ -172,6 +172,7 @@ async def test_follower_with_a_bug_is_repaired(tmp_path):
         node.start()
         await check_nothing_is_lost(node)
         assert has_logged(node, "does not match") and has_logged(node, "was replaced")
+        assert re.search(r"^tenure_state_differed_timestamp_seconds [1-9]", node.get("metrics")[1], re.MULTILINE)
 
 
 async def test_follower_that_no_snapshot_repairs_answers_nothing(tmp_path):
@@ -188,3 +189,11 @@ async def test_follower_that_no_snapshot_repairs_answers_nothing(tmp_path):
         for other in nodes:
             if other is not node:
                 await check_nothing_is_lost(other)
+
+        # The repairs made the leader take a snapshot, so it diverges at its restart too.
+        others = (each for each in nodes if each is not node)
+        leader, correct = sorted(others, key=lambda each: each.get("readyz")[1]["role"] != "leader")
+        leader.kill()
+        leader.start()
+        await eventually(lambda: has_logged(correct, "no majority agrees"), 90)
+        assert not has_logged(correct, "was replaced")

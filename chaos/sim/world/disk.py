@@ -78,6 +78,7 @@ class LogVolume:
         self.files: dict[str, bytes] = {}
         # the feature level that all voters support, and the wall time (ms) since which they have supported it
         self.common = (0, 0)
+        self.matched_index = 0
         self.cluster_identity = ""
         self.lost: list[LogImage] = []  # the contents of this host's earlier disks, which were wiped
 
@@ -195,6 +196,10 @@ class SimLogStore:
         return self._volume.common
 
     @property
+    def matched_index(self) -> int:
+        return self._volume.matched_index
+
+    @property
     def cluster_identity(self) -> str:
         return self._volume.cluster_identity
 
@@ -251,6 +256,9 @@ class SimLogStore:
         Losing this value in a crash would affect only timing, so such a loss is not simulated.
         """
         self._volume.common = (level, since_wall_ms)
+
+    def set_matched_index(self, index: int) -> None:
+        self._volume.matched_index = index
 
     def set_cluster_identity(self, identity: str) -> None:
         """Store the cluster's identity, and make it durable immediately. A missing identity is never a mismatch."""

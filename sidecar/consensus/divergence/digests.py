@@ -9,6 +9,8 @@ or *requested* by a node whose checksum of outcomes differs from the log's (mism
   log is not affected, so no acknowledged entry is lost.
 * A diverged leader first transfers leadership to a node with the correct digest.
 * If no digest has a majority, the correct state is unknown. Every node reports the problem, and none repairs itself.
+* A node whose checksums matched only before its restart *abstains*: its digest counts only if all voters agree. Two
+  nodes that restart into one bug would otherwise replace the only state that has the acknowledged writes.
 
 A diverged node sends no responses to clients and is not ready until its state has the correct digest. The results are
 kept only in memory. A node that restarts during a repair detects the divergence again at the next checksum or
@@ -56,19 +58,24 @@ class _Comparison:
         self.terms = (0, 0)  # terms of the entry and of the entry before it
         self.captured: Captured | None = None
         self.digests: dict[str, str] = {}  # digest reported by each voter
+        self.abstains: dict[str, bool] = {}
         self.is_replayed = False  # this node was catching up, so its peers may have been repaired since
 
     def majority_digest(self, voters: int) -> str | None:
         """Return the digest that a majority of all voters reported, or None."""
-        digest, count = Counter(self.digests.values()).most_common(1)[0]
-        return digest if count * 2 > voters else None
+        all_agree = len(self.digests) == voters and self.is_unanimous()
+        votes = Counter(digest for node, digest in self.digests.items() if all_agree or not self.abstains[node])
+        return next((digest for digest, count in votes.items() if count * 2 > voters), None)
 
     def is_unanimous(self) -> bool:
         """Return True if all digests received so far are equal."""
         return len(set(self.digests.values())) <= 1
 
     def format_digests(self) -> str:
-        return ", ".join(f"{node} {digest}" for node, digest in sorted(self.digests.items()))
+        return ", ".join(
+            f"{node} {digest}{' (changed by a restart)' if self.abstains[node] else ''}"
+            for node, digest in sorted(self.digests.items())
+        )
 
 
 class Digests:
@@ -166,6 +173,7 @@ class Digests:
             raise result
         assert isinstance(result, str)
         comparison.digests[self._own] = result
+        comparison.abstains[self._own] = self._mismatches.is_caused_by_restart()
         for peer in self._raft.members:
             self._send_digest(peer, comparison)
         self._evaluate(comparison)
@@ -176,7 +184,8 @@ class Digests:
     def _send_digest(self, peer: str, comparison: _Comparison) -> None:
         digest = comparison.digests.get(self._own)
         if digest is not None:
-            self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, StateDigest(comparison.index, digest)))
+            message = StateDigest(comparison.index, digest, comparison.abstains[self._own])
+            self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, message))
 
     def on_connected(self, peer: str) -> None:
         """Resend this node's digests to a peer that may have missed them while it was disconnected."""
@@ -187,6 +196,7 @@ class Digests:
         comparison = self._find_comparison(message.index) if peer in self._raft.members else None
         if comparison is not None:
             comparison.digests[peer] = message.digest
+            comparison.abstains[peer] = message.abstains
             self._evaluate(comparison)
 
     # ---- evaluating a comparison -----------------------------------------------------------------------------------
@@ -250,13 +260,13 @@ class Digests:
             self._forget_wrong()
             # Without a majority, this node's state may be the correct one, so allow other nodes to copy it.
             self._raft.state_is_wrong = False
+            advice = "start all voters, and stop none"
             if reported == self._voters:
                 self._mismatches.on_no_majority(comparison.index)
+                advice = "restart no node, and choose the correct state as 'State differs' in the runbook describes"
             self._report(
-                f"the nodes' states differ (found at entry {comparison.index}) and no majority agrees, so they cannot "
-                "be repaired automatically. What to do: make the node with the correct state the leader, then start "
-                "one other node with an empty data directory and without bootstrap. It copies that state, so that the "
-                "two form a majority",
+                f"the nodes' states differ (found at entry {comparison.index}) and no majority agrees, so each still "
+                f"answers from its own. What to do: {advice}",
                 comparison,
             )
 

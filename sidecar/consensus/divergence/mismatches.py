@@ -27,7 +27,7 @@ logger = logging.getLogger("tenure.consensus")
 VERDICT_TIMEOUT_S = 10.0
 REQUEST_RETRY_S = 1.0
 # A repair can take less than a second, so the status keeps a warning for this long.
-WARNING_S = 86_400.0
+WARNING_MS = 86_400_000
 
 
 @dataclass
@@ -47,8 +47,9 @@ class Mismatches:
         self._clock = clock
         self._own = raft.settings.node_id
         self._mismatch: _Mismatch | None = None
+        self._matched_before_start = raft.store.matched_index
         self._warning = ""
-        self._warning_until_s = 0.0
+        self.last_wall_ms = 0  # when this node last reported a mismatch or was repaired
         # On a leader: the term and the lowest possible index of its last comparison, and the nodes that asked for it.
         self._started = (0, 0)
         self._requesters: set[str] = set()
@@ -58,6 +59,10 @@ class Mismatches:
         """The entry at which the mismatch was found, or 0 if there is none."""
         return self._mismatch.index if self._mismatch else 0
 
+    def is_caused_by_restart(self) -> bool:
+        """Return True if there is a mismatch at an entry whose checksum matched before this process started."""
+        return 0 < self.index <= self._matched_before_start
+
     def describe(self) -> str:
         if self._mismatch is None:
             return ""
@@ -66,17 +71,23 @@ class Mismatches:
         elif self._raft.awaits_verdict:
             consequence = "This node does not answer until the nodes have compared their states"
         else:
-            consequence = "No majority has decided, so this node answers again. What to do: start all voters"
+            consequence = "No majority has decided, so this node answers again. See 'State differs' in the runbook"
         return f"the state differs between nodes: the checksum of entry {self.index} does not match. {consequence}"
 
     def warnings(self) -> list[str]:
-        return [self._warning] if self._clock.monotonic_s() < self._warning_until_s else []
+        return [self._warning] if self._warning and self._clock.wall_ms() < self.last_wall_ms + WARNING_MS else []
+
+    def _warn(self, fact: str) -> None:
+        self.last_wall_ms = self._clock.wall_ms()
+        self._warning = f"{fact}, so writes from that time may be lost. See 'State differs' in the runbook"
 
     # ---- checksums and verdicts ------------------------------------------------------------------------------------
 
     def on_checksum(self, index: int, *, matches: bool) -> None:
         """Note whether the checksum of entry ``index`` matches. The entry that carries it is being applied."""
         raft = self._raft
+        if matches and index > raft.store.matched_index:
+            raft.store.set_matched_index(index)
         if self._mismatch is None:
             if not matches:
                 self._start(index)
@@ -108,6 +119,7 @@ class Mismatches:
             self._mismatch.waited_s = VERDICT_TIMEOUT_S
 
     def on_repaired(self, index: int) -> None:
+        self._warn(f"the state of {self._own} differed from the majority's at entry {index} and was replaced")
         if self._mismatch is not None:
             self._start(index + 1, is_reported=True)
 
@@ -147,11 +159,7 @@ class Mismatches:
     def _report(self, mismatch: _Mismatch) -> None:
         mismatch.is_reported = True
         logger.critical("%s", self.describe())
-        self._warning_until_s = self._clock.monotonic_s() + WARNING_S
-        self._warning = (
-            f"{self._own} found that the checksum of entry {mismatch.index} does not match, so writes from that time "
-            "may be lost. See 'State differs' in the runbook"
-        )
+        self._warn(f"{self._own} found that the checksum of entry {mismatch.index} does not match")
 
     def _request(self, mismatch: _Mismatch, leader: str, index: int) -> None:
         mismatch.requested_s = self._clock.monotonic_s()

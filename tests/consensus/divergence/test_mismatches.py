@@ -133,7 +133,7 @@ def test_without_a_majority_nodes_alert_and_continue():
     cluster.run(2_000, step_ms=50)
     for _ in range(60):
         assert isinstance(cluster.await_call(submit(follower), 100), SessionOpened)
-        assert follower.node.status().differs and leader.node.status().differs
+        assert all("start all voters" in host.node.status().differs for host in (follower, leader))
         cluster.run(1_000, step_ms=50)
     assert len(cluster.bodies(ComparisonRequest)) == 3  # at once, after 20 s, and after 40 s more
 
@@ -150,6 +150,30 @@ def test_three_different_states_continue_without_waiting():
     cluster.run(500)
     assert not silent(cluster)
     assert all("no majority agrees" in host.node.status().differs for host in cluster.running())
+
+
+def restart_into_a_bug(cluster, hosts):
+    for host in hosts:
+        cluster.restart(host.name)
+        damage(host)
+
+
+def test_two_restarted_nodes_do_not_outvote_the_third():
+    cluster = start()
+    write(cluster)
+    correct, other = cluster.follow()
+    restart_into_a_bug(cluster, [cluster.lead(), other])
+    cluster.run(6 * TIMEOUT_MS, step_ms=50)
+    assert correct.raft.replacements == 0
+    assert all("no majority agrees" in host.node.status().differs for host in cluster.running())
+
+
+def test_cluster_that_restarts_into_one_bug_warns_and_continues():
+    cluster = start()
+    write(cluster)
+    restart_into_a_bug(cluster, cluster.running())
+    cluster.run_until(lambda: is_healthy(cluster))
+    assert all(host.node.mismatches.warnings() for host in cluster.running())
 
 
 def test_survivor_with_a_mismatch_can_be_backed_up():
