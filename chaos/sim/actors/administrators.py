@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from chaos.sim import thresholds
+from chaos.sim import releases, thresholds
 from chaos.sim.actors.agents import CALL_TIMEOUT_MS, Step, Wait
 from chaos.sim.actors.operators import MANUAL, Operator
 from chaos.sim.checkers.leases import HistoryChecker
@@ -23,6 +23,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, WebhookTargets
 from sidecar.core.kernel.costs import Unit
 from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.levels import LEVEL, as_of_level
 from sidecar.core.kernel.results import Done, SessionOpened
 
 _TARGETS = ("https://hooks.example/sim", f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}")
@@ -69,7 +70,9 @@ class Administrator(Operator):
         if drawn and not world.calm:
             lowered = dict(world.rng.sample(drawn, min(4, len(drawn))))
             world.note(self.name, f"lowers limits: {lowered}")
-            yield from self._call(c.SetLimits(limits=replace(usual, **lowered)), idempotent=True)
+            # Like a real leader, send no field that a node's release lacks.
+            level = releases.level_of(world.shape.release) if world.shape.release else LEVEL
+            yield from self._call(c.SetLimits(limits=as_of_level(level, replace(usual, **lowered))), idempotent=True)
             yield self._sleep(world.between(2 * SECOND, 5 * SECOND))
             while not isinstance((yield from self._call(c.SetLimits(limits=usual), idempotent=True)), Done):
                 yield self._sleep(200 * MILLISECOND)
