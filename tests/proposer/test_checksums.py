@@ -1,4 +1,4 @@
-"""What the checksum of outcomes covers. Logs contain it, so never change a recorded value."""
+"""The coverage of the checksum of outcomes. Logs contain it, so never change a recorded value."""
 
 from __future__ import annotations
 

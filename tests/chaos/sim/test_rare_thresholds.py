@@ -1,4 +1,4 @@
-"""What the core does at the thresholds that seeds seldom cross. test_thresholds.py checks that these tests do."""
+"""The behaviour of the core at thresholds that seeds seldom cross. test_thresholds.py checks that these tests do."""
 
 from sidecar.core import commands as c
 from sidecar.core.coordination import records, steps

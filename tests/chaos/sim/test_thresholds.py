@@ -254,7 +254,7 @@ def test_named_test_crosses_its_thresholds(test: str) -> None:
 @pytest.mark.sim
 def test_seeds_cross_all_other_thresholds() -> None:
     left = {*thresholds.CONSTANTS, *Limits.__struct_fields__}.difference(*NAMED.values())
-    for seed in range(40):  # any change of the core deals the seeds anew
+    for seed in range(40):  # any change of the core changes what each seed does
         drawn = left & {*thresholds.draw(seed), *thresholds.draw(seed, thresholds.LIMITS)}
         if drawn:
             with record() as recordings:

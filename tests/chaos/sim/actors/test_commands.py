@@ -16,7 +16,7 @@ OTHER_PROFILES = ("restore", "effects", "jobs-limits", "jobs-deploys")
 def test_every_command_is_sent_and_accepted() -> None:
     missing = {f"accepted {kind.__name__}" for kind in get_args(get_type_hints(Request)["command"])}
     assert len(missing) > 60
-    for seed in range(30):  # any change of the core deals the seeds anew
+    for seed in range(30):  # any change of the core changes what each seed does
         for profile in ("jobs-budgets", OTHER_PROFILES[seed % len(OTHER_PROFILES)]):
             missing -= simulate(profile, seed).reached.keys()
             if not missing:
