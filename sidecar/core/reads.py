@@ -13,6 +13,7 @@ from sidecar.core.coordination.leases import Holder, Lease, Leases
 from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions
+from sidecar.core.coordination.stalls import Stall, Stalls
 from sidecar.core.coordination.steps import Loss, Steps, StoredStep
 from sidecar.core.coordination.switches import Switch, Switches
 from sidecar.core.coordination.tenants import Quotas, Tenants, Usage
@@ -659,6 +660,11 @@ class Reads:
 
     def tokens(self) -> list[Token]:
         return list(self._tokens.table.values())
+
+    @property
+    def stalls(self) -> Mapping[str, tuple[Stall, ...]]:
+        """The stalls of each session that has any."""
+        return self._context.part(Stalls).table
 
     def audit_rows(self, partition: Partition) -> int:
         """Return the size of a partition of the audit log."""

@@ -17,6 +17,7 @@ from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, SessionCallbacks, Sessions
+from sidecar.core.coordination.stalls import Stalls
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.switches import Switch, SwitchCallbacks, Switches
 from sidecar.core.coordination.tenants import Tenants
@@ -80,7 +81,7 @@ def with_callbacks(kind: Callable[[Context, Wiring], Part]) -> PartFactory:
 # All parts, in order of construction, which is also the order in which their hooks and listeners are called.
 PARTS: tuple[PartFactory, ...] = (
     # coordination
-    Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Leases, Records, Steps,
+    Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Stalls, Leases, Records, Steps,
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
     with_callbacks(Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Workers, RunEnds, RunStarts,

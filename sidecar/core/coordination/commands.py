@@ -114,6 +114,44 @@ class CloseSession(Command, frozen=True, tag=14):
     session: SessionId
 
 
+class StallCause(IntEnum):
+    MISSED_HEARTBEAT = 1
+    BLOCKED_LOOP = 2
+    IGNORED_STOP = 3
+
+
+class ReportedStall(msgspec.Struct, frozen=True, array_like=True):
+    cause: StallCause
+    lease: str = ""  # empty if the stall concerns the session's jobs
+    job: str = ""
+    detail: str = ""
+    duration_ms: int = 0
+
+
+class ReportStalls(Command, frozen=True, tag=115):
+    LEVEL = Feature.STALLS
+
+    tenant: Tenant
+    session: SessionId
+    stalls: tuple[ReportedStall, ...] = ()
+
+    def problem(self) -> str | None:
+        if len(self.stalls) > bounds.STALLS_MAX:
+            return f"stalls must be at most {bounds.STALLS_MAX}"
+        texts = (
+            ("lease", 0, bounds.NAME_BYTES_MAX),
+            ("job", 0, bounds.JOB_NAME_BYTES_MAX),
+            ("detail", 0, bounds.STALL_DETAIL_BYTES_MAX),
+        )
+        numbers = (("duration_ms", 0, bounds.STEP_DURATION_MAX_MS),)
+        for each in self.stalls:
+            if found := bounds.texts_problem(each, "stalls.", texts) or bounds.numbers_problem(
+                each, "stalls.", numbers
+            ):
+                return found
+        return None
+
+
 class SetUnreachableNodes(Command, frozen=True, tag=15):
     """Set the nodes that the leader has lost contact with.
 

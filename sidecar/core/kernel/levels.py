@@ -122,6 +122,7 @@ class Feature(IntEnum):
     ORDERED_TRIMS = 6
     PROMPT_STARTS = 6
     ZONE_UPDATES = 6
+    STALLS = 6
 
 
 T = TypeVar("T", bound=msgspec.Struct)

@@ -18,7 +18,14 @@ from sidecar.proposer import Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
-from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome, problem, rejection, session_gone
+from sidecar.services.calls.errors import (
+    ApiError,
+    Problem,
+    error_from_outcome,
+    problem,
+    rejection,
+    session_gone,
+)
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, respond_to_outcome
 from sidecar.services.sessions.pushes import Notifications
@@ -82,6 +89,22 @@ class Sessions(Resource):
     def close_session(self, request: session_pb2.CloseSessionRequest, caller: Caller, answer: Answer) -> None:
         command = commands.CloseSession(tenant=caller.tenant, session=caller.session_of(request.session_id))
         self._change(command, request, caller, answer, lambda _: session_pb2.CloseSessionResponse())
+
+    def report_stalls(self, request: session_pb2.ReportStallsRequest, caller: Caller, answer: Answer) -> None:
+        check.number(len(request.stalls), "stalls", 0, field_bounds.STALLS_MAX)
+        stalls = tuple(
+            commands.ReportedStall(
+                commands.StallCause(check.enum(each, "cause")),
+                each.lease and check.lease_name(each.lease, "lease"),
+                each.job and check.job_name(each.job, "job"),
+                check.text(each.detail, "detail", field_bounds.STALL_DETAIL_BYTES_MAX),
+                check.number(each.duration_ms, "duration_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
+            )
+            for each in request.stalls
+        )
+        session = caller.session_of(request.session_id)
+        command = commands.ReportStalls(tenant=caller.tenant, session=session, stalls=stalls)
+        self._change(command, request, caller, answer, lambda _: session_pb2.ReportStallsResponse())
 
     def get_session(self, request: session_pb2.GetSessionRequest, caller: Caller, answer: Answer) -> None:
         session = caller.session_of(request.session_id)

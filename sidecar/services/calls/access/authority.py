@@ -52,6 +52,7 @@ GUARDED: Mapping[str, str] = {
         Attach: session_id
         RenewSession: session_id
         CloseSession: session_id
+        ReportStalls: session_id
         AcquireLease: session_id
         BeginRecord: session_id
         CompleteRecord: session_id
@@ -78,7 +79,7 @@ GUARDED: Mapping[str, str] = {
         Attach: open
         Operation: acquire_lease release_lease transfer_lease check_lease get_lease begin_record complete_record
             fail_record get_record close_session serve_jobs checkpoint_run complete_run fail_run acknowledge_interrupt
-            apply_jobs trigger_job get_job extend_share save_step get_step report_calls
+            apply_jobs trigger_job get_job extend_share save_step get_step report_calls report_stalls
     """,
     "Only a fleet limit trusts tenants (services/limits.py).": "SetLimit: trusted_tenants",
     "An access token gets at most its creator's role (services/access.py).": "CreateToken: role",

@@ -44,6 +44,9 @@ _TABLE: Mapping[Visibility, str] = {
         ResolveOccurrenceRequest result error
         ResolveRecordRequest result error
         Run payload checkpoint
+        SickReplica error
+        Stall detail
+        Term error
     """,
     Visibility.WEBHOOK: """
         ApprovalPolicy notify
@@ -87,6 +90,11 @@ _TABLE: Mapping[Visibility, str] = {
         DoubtKind function
         DueTime utc local clock_change
         EffectList text advice
+        Election explanation
+        ElectionSpec owner runbook_url
+        Replica session_id agent host
+        SickReplica tenant explanation handler job
+        Stall lease job
         Event tenant subject session_id actor identity run_id
         FeatureLevel release actor reason
         Fence lease_name

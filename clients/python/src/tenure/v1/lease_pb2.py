@@ -13,9 +13,10 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import election_pb2 as tenure_dot_v1_dot_election__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/lease.proto\x12\ttenure.v1\"_\n\x08ReadInfo\x12\x14\n\x0clinearizable\x18\x01 \x01(\x08\x12\x15\n\rapplied_index\x18\x02 \x01(\x03\x12\x14\n\x0cstaleness_ms\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\"\xbe\x01\n\x0bLeaseHolder\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x03\x12\x12\n\ngranted_ms\x18\x03 \x01(\x03\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x05 \x01(\x03\x12\x10\n\x08metadata\x18\x06 \x01(\t\x12\r\n\x05\x61gent\x18\x07 \x01(\t\x12\x0c\n\x04host\x18\x08 \x01(\t\x12\x11\n\tkilled_by\x18\t \x01(\t\x12\x0b\n\x03pid\x18\n \x01(\x05\"\x85\x01\n\x0bLeaseWaiter\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\x10\n\x08priority\x18\x02 \x01(\x05\x12\x11\n\tqueued_ms\x18\x03 \x01(\x03\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61gent\x18\x05 \x01(\t\x12\x0c\n\x04host\x18\x06 \x01(\t\x12\x0b\n\x03pid\x18\x07 \x01(\x05\"\xf7\x01\n\x05Lease\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x03 \x01(\x05\x12\'\n\x07holders\x18\x04 \x03(\x0b\x32\x16.tenure.v1.LeaseHolder\x12\'\n\x07waiters\x18\x05 \x03(\x0b\x32\x16.tenure.v1.LeaseWaiter\x12\x18\n\x10\x64\x65layed_until_ms\x18\x06 \x01(\x03\x12\x14\n\x0cholder_count\x18\x07 \x01(\x05\x12\x14\n\x0cwaiter_count\x18\x08 \x01(\x05\x12\x11\n\tswitch_id\x18\t \x01(\t\x12\x13\n\x0bswitch_mode\x18\n \x01(\t\"\xdc\x01\n\x13\x41\x63quireLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x15\n\x08\x63\x61pacity\x18\x05 \x01(\x05H\x00\x88\x01\x01\x12\x14\n\x07wait_ms\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08priority\x18\x07 \x01(\x05\x12\x15\n\rlock_delay_ms\x18\x08 \x01(\x03\x12\x10\n\x08metadata\x18\t \x01(\tB\x0b\n\t_capacityB\n\n\x08_wait_ms\"s\n\x14\x41\x63quireLeaseResponse\x12\r\n\x05token\x18\x01 \x01(\x03\x12\x14\n\x0c\x61lready_held\x18\x02 \x01(\x08\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x05 \x01(\x03\"\x89\x01\n\x13ReleaseLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\"(\n\x14ReleaseLeaseResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xa1\x01\n\x14TransferLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x03\x12\x15\n\rto_session_id\x18\x06 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x07 \x01(\t\x12\x0e\n\x06reason\x18\x08 \x01(\t\"8\n\x15TransferLeaseResponse\x12\r\n\x05token\x18\x01 \x01(\x03\x12\x10\n\x08revision\x18\x02 \x01(\x03\"@\n\x11\x43heckLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\x03\"\xb8\x01\n\x12\x43heckLeaseResponse\x12$\n\x05state\x18\x01 \x01(\x0e\x32\x15.tenure.v1.TokenState\x12\x15\n\rcurrent_token\x18\x02 \x01(\x03\x12\x19\n\x11holder_session_id\x18\x03 \x01(\t\x12\x14\n\x0cremaining_ms\x18\x04 \x01(\x03\x12!\n\x04read\x18\x05 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x11\n\tkilled_by\x18\x06 \x01(\t\"\\\n\x0fGetLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\"V\n\x10GetLeaseResponse\x12\x1f\n\x05lease\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Lease\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x87\x01\n\x11ListLeasesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12+\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x16.tenure.v1.Consistency\"r\n\x12ListLeasesResponse\x12 \n\x06leases\x18\x01 \x03(\x0b\x32\x10.tenure.v1.Lease\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"3\n\x13ObserveLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"I\n\x14ObserveLeaseResponse\x12\x1f\n\x05lease\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Lease\x12\x10\n\x08revision\x18\x02 \x01(\x03*_\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x02*r\n\nTokenState\x12\x1b\n\x17TOKEN_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13TOKEN_STATE_CURRENT\x10\x01\x12\x15\n\x11TOKEN_STATE_STALE\x10\x02\x12\x17\n\x13TOKEN_STATE_UNKNOWN\x10\x03\x32\xb2\x04\n\x0cLeaseService\x12O\n\x0c\x41\x63quireLease\x12\x1e.tenure.v1.AcquireLeaseRequest\x1a\x1f.tenure.v1.AcquireLeaseResponse\x12O\n\x0cReleaseLease\x12\x1e.tenure.v1.ReleaseLeaseRequest\x1a\x1f.tenure.v1.ReleaseLeaseResponse\x12R\n\rTransferLease\x12\x1f.tenure.v1.TransferLeaseRequest\x1a .tenure.v1.TransferLeaseResponse\x12I\n\nCheckLease\x12\x1c.tenure.v1.CheckLeaseRequest\x1a\x1d.tenure.v1.CheckLeaseResponse\x12\x43\n\x08GetLease\x12\x1a.tenure.v1.GetLeaseRequest\x1a\x1b.tenure.v1.GetLeaseResponse\x12I\n\nListLeases\x12\x1c.tenure.v1.ListLeasesRequest\x1a\x1d.tenure.v1.ListLeasesResponse\x12Q\n\x0cObserveLease\x12\x1e.tenure.v1.ObserveLeaseRequest\x1a\x1f.tenure.v1.ObserveLeaseResponse0\x01\x42g\n\ttenure.v1B\nLeaseProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/lease.proto\x12\ttenure.v1\x1a\x18tenure/v1/election.proto\"_\n\x08ReadInfo\x12\x14\n\x0clinearizable\x18\x01 \x01(\x08\x12\x15\n\rapplied_index\x18\x02 \x01(\x03\x12\x14\n\x0cstaleness_ms\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\"\xbe\x01\n\x0bLeaseHolder\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x03\x12\x12\n\ngranted_ms\x18\x03 \x01(\x03\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x05 \x01(\x03\x12\x10\n\x08metadata\x18\x06 \x01(\t\x12\r\n\x05\x61gent\x18\x07 \x01(\t\x12\x0c\n\x04host\x18\x08 \x01(\t\x12\x11\n\tkilled_by\x18\t \x01(\t\x12\x0b\n\x03pid\x18\n \x01(\x05\"\x85\x01\n\x0bLeaseWaiter\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\x10\n\x08priority\x18\x02 \x01(\x05\x12\x11\n\tqueued_ms\x18\x03 \x01(\x03\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61gent\x18\x05 \x01(\t\x12\x0c\n\x04host\x18\x06 \x01(\t\x12\x0b\n\x03pid\x18\x07 \x01(\x05\"\x9e\x02\n\x05Lease\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x03 \x01(\x05\x12\'\n\x07holders\x18\x04 \x03(\x0b\x32\x16.tenure.v1.LeaseHolder\x12\'\n\x07waiters\x18\x05 \x03(\x0b\x32\x16.tenure.v1.LeaseWaiter\x12\x18\n\x10\x64\x65layed_until_ms\x18\x06 \x01(\x03\x12\x14\n\x0cholder_count\x18\x07 \x01(\x05\x12\x14\n\x0cwaiter_count\x18\x08 \x01(\x05\x12\x11\n\tswitch_id\x18\t \x01(\t\x12\x13\n\x0bswitch_mode\x18\n \x01(\t\x12%\n\x08\x65lection\x18\x0b \x01(\x0b\x32\x13.tenure.v1.Election\"\x9b\x02\n\x13\x41\x63quireLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x15\n\x08\x63\x61pacity\x18\x05 \x01(\x05H\x00\x88\x01\x01\x12\x14\n\x07wait_ms\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08priority\x18\x07 \x01(\x05\x12\x15\n\rlock_delay_ms\x18\x08 \x01(\x03\x12\x10\n\x08metadata\x18\t \x01(\t\x12)\n\x08\x65lection\x18\n \x01(\x0b\x32\x17.tenure.v1.ElectionSpec\x12\x12\n\nsteps_down\x18\x0b \x01(\x08\x42\x0b\n\t_capacityB\n\n\x08_wait_ms\"s\n\x14\x41\x63quireLeaseResponse\x12\r\n\x05token\x18\x01 \x01(\x03\x12\x14\n\x0c\x61lready_held\x18\x02 \x01(\x08\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x05 \x01(\x03\"\xb9\x01\n\x13ReleaseLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x1f\n\x03\x65nd\x18\x08 \x01(\x0e\x32\x12.tenure.v1.TermEnd\x12\r\n\x05\x65rror\x18\t \x01(\t\"(\n\x14ReleaseLeaseResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xba\x01\n\x14TransferLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x03\x12\x15\n\rto_session_id\x18\x06 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x07 \x01(\t\x12\x0e\n\x06reason\x18\x08 \x01(\t\x12\x17\n\x0fstop_timeout_ms\x18\t \x01(\x03\"P\n\x15TransferLeaseResponse\x12\r\n\x05token\x18\x01 \x01(\x03\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x16\n\x0eholder_stopped\x18\x03 \x01(\x08\"h\n\x15RetireElectionRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nrequest_id\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\x18\n\x16RetireElectionResponse\"@\n\x11\x43heckLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\x03\"\xb8\x01\n\x12\x43heckLeaseResponse\x12$\n\x05state\x18\x01 \x01(\x0e\x32\x15.tenure.v1.TokenState\x12\x15\n\rcurrent_token\x18\x02 \x01(\x03\x12\x19\n\x11holder_session_id\x18\x03 \x01(\t\x12\x14\n\x0cremaining_ms\x18\x04 \x01(\x03\x12!\n\x04read\x18\x05 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x11\n\tkilled_by\x18\x06 \x01(\t\"\\\n\x0fGetLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\"V\n\x10GetLeaseResponse\x12\x1f\n\x05lease\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Lease\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x87\x01\n\x11ListLeasesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12+\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x16.tenure.v1.Consistency\"r\n\x12ListLeasesResponse\x12 \n\x06leases\x18\x01 \x03(\x0b\x32\x10.tenure.v1.Lease\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"3\n\x13ObserveLeaseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"I\n\x14ObserveLeaseResponse\x12\x1f\n\x05lease\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Lease\x12\x10\n\x08revision\x18\x02 \x01(\x03*_\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x02*r\n\nTokenState\x12\x1b\n\x17TOKEN_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13TOKEN_STATE_CURRENT\x10\x01\x12\x15\n\x11TOKEN_STATE_STALE\x10\x02\x12\x17\n\x13TOKEN_STATE_UNKNOWN\x10\x03\x32\xb2\x04\n\x0cLeaseService\x12O\n\x0c\x41\x63quireLease\x12\x1e.tenure.v1.AcquireLeaseRequest\x1a\x1f.tenure.v1.AcquireLeaseResponse\x12O\n\x0cReleaseLease\x12\x1e.tenure.v1.ReleaseLeaseRequest\x1a\x1f.tenure.v1.ReleaseLeaseResponse\x12R\n\rTransferLease\x12\x1f.tenure.v1.TransferLeaseRequest\x1a .tenure.v1.TransferLeaseResponse\x12I\n\nCheckLease\x12\x1c.tenure.v1.CheckLeaseRequest\x1a\x1d.tenure.v1.CheckLeaseResponse\x12\x43\n\x08GetLease\x12\x1a.tenure.v1.GetLeaseRequest\x1a\x1b.tenure.v1.GetLeaseResponse\x12I\n\nListLeases\x12\x1c.tenure.v1.ListLeasesRequest\x1a\x1d.tenure.v1.ListLeasesResponse\x12Q\n\x0cObserveLease\x12\x1e.tenure.v1.ObserveLeaseRequest\x1a\x1f.tenure.v1.ObserveLeaseResponse0\x01\x42g\n\ttenure.v1B\nLeaseProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,46 +24,50 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.lease_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\nLeaseProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_CONSISTENCY']._serialized_start=2273
-  _globals['_CONSISTENCY']._serialized_end=2368
-  _globals['_TOKENSTATE']._serialized_start=2370
-  _globals['_TOKENSTATE']._serialized_end=2484
-  _globals['_READINFO']._serialized_start=36
-  _globals['_READINFO']._serialized_end=131
-  _globals['_LEASEHOLDER']._serialized_start=134
-  _globals['_LEASEHOLDER']._serialized_end=324
-  _globals['_LEASEWAITER']._serialized_start=327
-  _globals['_LEASEWAITER']._serialized_end=460
-  _globals['_LEASE']._serialized_start=463
-  _globals['_LEASE']._serialized_end=710
-  _globals['_ACQUIRELEASEREQUEST']._serialized_start=713
-  _globals['_ACQUIRELEASEREQUEST']._serialized_end=933
-  _globals['_ACQUIRELEASERESPONSE']._serialized_start=935
-  _globals['_ACQUIRELEASERESPONSE']._serialized_end=1050
-  _globals['_RELEASELEASEREQUEST']._serialized_start=1053
-  _globals['_RELEASELEASEREQUEST']._serialized_end=1190
-  _globals['_RELEASELEASERESPONSE']._serialized_start=1192
-  _globals['_RELEASELEASERESPONSE']._serialized_end=1232
-  _globals['_TRANSFERLEASEREQUEST']._serialized_start=1235
-  _globals['_TRANSFERLEASEREQUEST']._serialized_end=1396
-  _globals['_TRANSFERLEASERESPONSE']._serialized_start=1398
-  _globals['_TRANSFERLEASERESPONSE']._serialized_end=1454
-  _globals['_CHECKLEASEREQUEST']._serialized_start=1456
-  _globals['_CHECKLEASEREQUEST']._serialized_end=1520
-  _globals['_CHECKLEASERESPONSE']._serialized_start=1523
-  _globals['_CHECKLEASERESPONSE']._serialized_end=1707
-  _globals['_GETLEASEREQUEST']._serialized_start=1709
-  _globals['_GETLEASEREQUEST']._serialized_end=1801
-  _globals['_GETLEASERESPONSE']._serialized_start=1803
-  _globals['_GETLEASERESPONSE']._serialized_end=1889
-  _globals['_LISTLEASESREQUEST']._serialized_start=1892
-  _globals['_LISTLEASESREQUEST']._serialized_end=2027
-  _globals['_LISTLEASESRESPONSE']._serialized_start=2029
-  _globals['_LISTLEASESRESPONSE']._serialized_end=2143
-  _globals['_OBSERVELEASEREQUEST']._serialized_start=2145
-  _globals['_OBSERVELEASEREQUEST']._serialized_end=2196
-  _globals['_OBSERVELEASERESPONSE']._serialized_start=2198
-  _globals['_OBSERVELEASERESPONSE']._serialized_end=2271
-  _globals['_LEASESERVICE']._serialized_start=2487
-  _globals['_LEASESERVICE']._serialized_end=3049
+  _globals['_CONSISTENCY']._serialized_start=2630
+  _globals['_CONSISTENCY']._serialized_end=2725
+  _globals['_TOKENSTATE']._serialized_start=2727
+  _globals['_TOKENSTATE']._serialized_end=2841
+  _globals['_READINFO']._serialized_start=62
+  _globals['_READINFO']._serialized_end=157
+  _globals['_LEASEHOLDER']._serialized_start=160
+  _globals['_LEASEHOLDER']._serialized_end=350
+  _globals['_LEASEWAITER']._serialized_start=353
+  _globals['_LEASEWAITER']._serialized_end=486
+  _globals['_LEASE']._serialized_start=489
+  _globals['_LEASE']._serialized_end=775
+  _globals['_ACQUIRELEASEREQUEST']._serialized_start=778
+  _globals['_ACQUIRELEASEREQUEST']._serialized_end=1061
+  _globals['_ACQUIRELEASERESPONSE']._serialized_start=1063
+  _globals['_ACQUIRELEASERESPONSE']._serialized_end=1178
+  _globals['_RELEASELEASEREQUEST']._serialized_start=1181
+  _globals['_RELEASELEASEREQUEST']._serialized_end=1366
+  _globals['_RELEASELEASERESPONSE']._serialized_start=1368
+  _globals['_RELEASELEASERESPONSE']._serialized_end=1408
+  _globals['_TRANSFERLEASEREQUEST']._serialized_start=1411
+  _globals['_TRANSFERLEASEREQUEST']._serialized_end=1597
+  _globals['_TRANSFERLEASERESPONSE']._serialized_start=1599
+  _globals['_TRANSFERLEASERESPONSE']._serialized_end=1679
+  _globals['_RETIREELECTIONREQUEST']._serialized_start=1681
+  _globals['_RETIREELECTIONREQUEST']._serialized_end=1785
+  _globals['_RETIREELECTIONRESPONSE']._serialized_start=1787
+  _globals['_RETIREELECTIONRESPONSE']._serialized_end=1811
+  _globals['_CHECKLEASEREQUEST']._serialized_start=1813
+  _globals['_CHECKLEASEREQUEST']._serialized_end=1877
+  _globals['_CHECKLEASERESPONSE']._serialized_start=1880
+  _globals['_CHECKLEASERESPONSE']._serialized_end=2064
+  _globals['_GETLEASEREQUEST']._serialized_start=2066
+  _globals['_GETLEASEREQUEST']._serialized_end=2158
+  _globals['_GETLEASERESPONSE']._serialized_start=2160
+  _globals['_GETLEASERESPONSE']._serialized_end=2246
+  _globals['_LISTLEASESREQUEST']._serialized_start=2249
+  _globals['_LISTLEASESREQUEST']._serialized_end=2384
+  _globals['_LISTLEASESRESPONSE']._serialized_start=2386
+  _globals['_LISTLEASESRESPONSE']._serialized_end=2500
+  _globals['_OBSERVELEASEREQUEST']._serialized_start=2502
+  _globals['_OBSERVELEASEREQUEST']._serialized_end=2553
+  _globals['_OBSERVELEASERESPONSE']._serialized_start=2555
+  _globals['_OBSERVELEASERESPONSE']._serialized_end=2628
+  _globals['_LEASESERVICE']._serialized_start=2844
+  _globals['_LEASESERVICE']._serialized_end=3406
 # @@protoc_insertion_point(module_scope)

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from tenure.v1 import election_pb2 as _election_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -202,6 +203,7 @@ class Lease(_message.Message):
     WAITER_COUNT_FIELD_NUMBER: _builtins.int
     SWITCH_ID_FIELD_NUMBER: _builtins.int
     SWITCH_MODE_FIELD_NUMBER: _builtins.int
+    ELECTION_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     capacity: _builtins.int
@@ -216,14 +218,18 @@ class Lease(_message.Message):
     waiter_count: _builtins.int
     switch_id: _builtins.str
     """The strongest active switch of the fleet, the tenant or the lease's name, and its mode: pause, drain or kill.
-    Nothing is granted during a kill. The cluster does not enforce the other modes. ObserveLease sends no
-    message if only a switch has changed.
+    Nothing is granted during a kill. The cluster enforces the other modes only for an election. ObserveLease sends
+    no message if only a switch has changed.
     """
     switch_mode: _builtins.str
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseHolder]: ...
     @_builtins.property
     def waiters(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseWaiter]: ...
+    @_builtins.property
+    def election(self) -> _election_pb2.Election:
+        """Unset for a plain lease."""
+
     def __init__(
         self,
         *,
@@ -237,10 +243,11 @@ class Lease(_message.Message):
         waiter_count: _builtins.int = ...,
         switch_id: _builtins.str = ...,
         switch_mode: _builtins.str = ...,
+        election: _election_pb2.Election | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["election", b"election"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "delayed_until_ms", b"delayed_until_ms", "holder_count", b"holder_count", "holders", b"holders", "name", b"name", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "waiter_count", b"waiter_count", "waiters", b"waiters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "delayed_until_ms", b"delayed_until_ms", "election", b"election", "holder_count", b"holder_count", "holders", b"holders", "name", b"name", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "waiter_count", b"waiter_count", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -259,6 +266,8 @@ class AcquireLeaseRequest(_message.Message):
     PRIORITY_FIELD_NUMBER: _builtins.int
     LOCK_DELAY_MS_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
+    ELECTION_FIELD_NUMBER: _builtins.int
+    STEPS_DOWN_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     session_id: _builtins.str
@@ -288,6 +297,16 @@ class AcquireLeaseRequest(_message.Message):
     """
     metadata: _builtins.str
     """Free text that is shown to operators, at most 1,024 bytes of UTF-8."""
+    steps_down: _builtins.bool
+    """Set if the client stops its work and releases the lease when it receives a StepDown push."""
+    @_builtins.property
+    def election(self) -> _election_pb2.ElectionSpec:
+        """Declares an election, also if the session already holds the lease. The lease stays a plain one if its capacity is
+        not 1, or if the cluster has too many elections.
+
+        This field and the next have no effect below feature level 6, and sidecars before 0.6.0 reject them.
+        """
+
     def __init__(
         self,
         *,
@@ -300,10 +319,12 @@ class AcquireLeaseRequest(_message.Message):
         priority: _builtins.int = ...,
         lock_delay_ms: _builtins.int = ...,
         metadata: _builtins.str = ...,
+        election: _election_pb2.ElectionSpec | None = ...,
+        steps_down: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_wait_ms", b"_wait_ms", "capacity", b"capacity", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_wait_ms", b"_wait_ms", "capacity", b"capacity", "election", b"election", "wait_ms", b"wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_wait_ms", b"_wait_ms", "capacity", b"capacity", "lock_delay_ms", b"lock_delay_ms", "metadata", b"metadata", "name", b"name", "priority", b"priority", "request_id", b"request_id", "session_id", b"session_id", "tenant", b"tenant", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_wait_ms", b"_wait_ms", "capacity", b"capacity", "election", b"election", "lock_delay_ms", b"lock_delay_ms", "metadata", b"metadata", "name", b"name", "priority", b"priority", "request_id", b"request_id", "session_id", b"session_id", "steps_down", b"steps_down", "tenant", b"tenant", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__capacity: _TypeAlias = _typing.Literal["capacity"]  # noqa: Y015
     _WhichOneofArgType__capacity: _TypeAlias = _typing.Literal["_capacity", b"_capacity"]  # noqa: Y015
@@ -368,6 +389,8 @@ class ReleaseLeaseRequest(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     session_id: _builtins.str
@@ -376,6 +399,11 @@ class ReleaseLeaseRequest(_message.Message):
     token: _builtins.int
     actor: _builtins.str
     reason: _builtins.str
+    end: _election_pb2.TermEnd.ValueType
+    """For the holder of an election: why its term ended, and at most 1,024 bytes of its error. Sidecars before 0.6.0
+    reject both fields.
+    """
+    error: _builtins.str
     def __init__(
         self,
         *,
@@ -386,10 +414,12 @@ class ReleaseLeaseRequest(_message.Message):
         token: _builtins.int = ...,
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
+        end: _election_pb2.TermEnd.ValueType = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "end", b"end", "error", b"error", "name", b"name", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -426,6 +456,7 @@ class TransferLeaseRequest(_message.Message):
     TO_SESSION_ID_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    STOP_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     session_id: _builtins.str
@@ -435,6 +466,10 @@ class TransferLeaseRequest(_message.Message):
     to_session_id: _builtins.str
     actor: _builtins.str
     reason: _builtins.str
+    stop_timeout_ms: _builtins.int
+    """If the holder has set `steps_down`, ask it to stop, and transfer when it releases the lease or after this long. The
+    call returns then. At most 3,600,000. Sidecars before 0.6.0 reject this field.
+    """
     def __init__(
         self,
         *,
@@ -446,10 +481,11 @@ class TransferLeaseRequest(_message.Message):
         to_session_id: _builtins.str = ...,
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
+        stop_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id", "tenant", b"tenant", "to_session_id", b"to_session_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id", "stop_timeout_ms", b"stop_timeout_ms", "tenant", b"tenant", "to_session_id", b"to_session_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -461,22 +497,72 @@ class TransferLeaseResponse(_message.Message):
 
     TOKEN_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    HOLDER_STOPPED_FIELD_NUMBER: _builtins.int
     token: _builtins.int
     """The new holder's fencing token."""
     revision: _builtins.int
+    holder_stopped: _builtins.bool
+    """True if the old holder had stopped before the transfer. Otherwise both may work at once for a while."""
     def __init__(
         self,
         *,
         token: _builtins.int = ...,
         revision: _builtins.int = ...,
+        holder_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder_stopped", b"holder_stopped", "revision", b"revision", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TransferLeaseResponse: _TypeAlias = TransferLeaseResponse  # noqa: Y015
+
+@_typing.final
+class RetireElectionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    name: _builtins.str
+    request_id: _builtins.str
+    actor: _builtins.str
+    reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        name: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetireElectionRequest: _TypeAlias = RetireElectionRequest  # noqa: Y015
+
+@_typing.final
+class RetireElectionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetireElectionResponse: _TypeAlias = RetireElectionResponse  # noqa: Y015
 
 @_typing.final
 class CheckLeaseRequest(_message.Message):

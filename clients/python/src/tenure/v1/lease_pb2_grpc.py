@@ -72,7 +72,8 @@ class LeaseServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransferLease(self, request, context):
-        """Transfers a lease to another session atomically, with no gap or overlap. The new holder gets a new fencing token.
+        """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
+        be working, unless it has stopped first (see `stop_timeout_ms`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -92,7 +93,7 @@ class LeaseServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListLeases(self, request, context):
-        """Lists the leases that are in use, or that are stopped by a switch of their own.
+        """Lists the leases that are in use, are elections, or are stopped by a switch of their own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -100,7 +101,7 @@ class LeaseServiceServicer:
 
     def ObserveLease(self, request, context):
         """Streams the current state of a lease, and then each change. Changes in quick succession may be merged into one
-        message.
+        message. The stream ends with UNAVAILABLE if the node can no longer confirm that its state is current.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,15 +44,17 @@ class LeaseServiceStub:
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.ReleaseLeaseRequest, _lease_pb2.ReleaseLeaseResponse]
     """Releases a lease. Requires the grant's fencing token, so a delayed release never frees a later holder's lease."""
     TransferLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.TransferLeaseRequest, _lease_pb2.TransferLeaseResponse]
-    """Transfers a lease to another session atomically, with no gap or overlap. The new holder gets a new fencing token."""
+    """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
+    be working, unless it has stopped first (see `stop_timeout_ms`).
+    """
     CheckLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.CheckLeaseRequest, _lease_pb2.CheckLeaseResponse]
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]
     ListLeases: _grpc.UnaryUnaryMultiCallable[_lease_pb2.ListLeasesRequest, _lease_pb2.ListLeasesResponse]
-    """Lists the leases that are in use, or that are stopped by a switch of their own."""
+    """Lists the leases that are in use, are elections, or are stopped by a switch of their own."""
     ObserveLease: _grpc.UnaryStreamMultiCallable[_lease_pb2.ObserveLeaseRequest, _lease_pb2.ObserveLeaseResponse]
     """Streams the current state of a lease, and then each change. Changes in quick succession may be merged into one
-    message.
+    message. The stream ends with UNAVAILABLE if the node can no longer confirm that its state is current.
     """
 
 @_typing.type_check_only
@@ -71,15 +73,17 @@ class LeaseServiceAsyncStub(LeaseServiceStub):
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.ReleaseLeaseRequest, _lease_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
     """Releases a lease. Requires the grant's fencing token, so a delayed release never frees a later holder's lease."""
     TransferLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.TransferLeaseRequest, _lease_pb2.TransferLeaseResponse]  # type: ignore[assignment]
-    """Transfers a lease to another session atomically, with no gap or overlap. The new holder gets a new fencing token."""
+    """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
+    be working, unless it has stopped first (see `stop_timeout_ms`).
+    """
     CheckLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.CheckLeaseRequest, _lease_pb2.CheckLeaseResponse]  # type: ignore[assignment]
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]  # type: ignore[assignment]
     ListLeases: _aio.UnaryUnaryMultiCallable[_lease_pb2.ListLeasesRequest, _lease_pb2.ListLeasesResponse]  # type: ignore[assignment]
-    """Lists the leases that are in use, or that are stopped by a switch of their own."""
+    """Lists the leases that are in use, are elections, or are stopped by a switch of their own."""
     ObserveLease: _aio.UnaryStreamMultiCallable[_lease_pb2.ObserveLeaseRequest, _lease_pb2.ObserveLeaseResponse]  # type: ignore[assignment]
     """Streams the current state of a lease, and then each change. Changes in quick succession may be merged into one
-    message.
+    message. The stream ends with UNAVAILABLE if the node can no longer confirm that its state is current.
     """
 
 class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -113,7 +117,9 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.TransferLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.TransferLeaseResponse, _abc.Awaitable[_lease_pb2.TransferLeaseResponse]]:
-        """Transfers a lease to another session atomically, with no gap or overlap. The new holder gets a new fencing token."""
+        """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
+        be working, unless it has stopped first (see `stop_timeout_ms`).
+        """
 
     @_abc_1.abstractmethod
     def CheckLease(
@@ -136,7 +142,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.ListLeasesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.ListLeasesResponse, _abc.Awaitable[_lease_pb2.ListLeasesResponse]]:
-        """Lists the leases that are in use, or that are stopped by a switch of their own."""
+        """Lists the leases that are in use, are elections, or are stopped by a switch of their own."""
 
     @_abc_1.abstractmethod
     def ObserveLease(
@@ -145,7 +151,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_lease_pb2.ObserveLeaseResponse], _abc.AsyncIterator[_lease_pb2.ObserveLeaseResponse]]:
         """Streams the current state of a lease, and then each change. Changes in quick succession may be merged into one
-        message.
+        message. The stream ends with UNAVAILABLE if the node can no longer confirm that its state is current.
         """
 
 def add_LeaseServiceServicer_to_server(servicer: LeaseServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

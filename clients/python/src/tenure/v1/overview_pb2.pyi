@@ -12,6 +12,7 @@ from tenure.v1 import approval_pb2 as _approval_pb2
 from tenure.v1 import audit_pb2 as _audit_pb2
 from tenure.v1 import budget_pb2 as _budget_pb2
 from tenure.v1 import cluster_pb2 as _cluster_pb2
+from tenure.v1 import election_pb2 as _election_pb2
 from tenure.v1 import job_pb2 as _job_pb2
 from tenure.v1 import lease_pb2 as _lease_pb2
 from tenure.v1 import limit_pb2 as _limit_pb2
@@ -139,6 +140,10 @@ class _AttentionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attenti
     ATTENTION_KIND_BLOCKED: _AttentionKind.ValueType  # 6
     """Jobs that cannot start, or are overdue."""
     ATTENTION_KIND_APPROVALS: _AttentionKind.ValueType  # 7
+    ATTENTION_KIND_ELECTIONS: _AttentionKind.ValueType  # 8
+    """Elections without a leader, with a stalled one, or with failing terms."""
+    ATTENTION_KIND_REPLICAS: _AttentionKind.ValueType  # 9
+    """Replicas that keep failing or are stuck."""
 
 class AttentionKind(_AttentionKind, metaclass=_AttentionKindEnumTypeWrapper): ...
 
@@ -154,6 +159,10 @@ ATTENTION_KIND_BUDGETS: AttentionKind.ValueType  # 5
 ATTENTION_KIND_BLOCKED: AttentionKind.ValueType  # 6
 """Jobs that cannot start, or are overdue."""
 ATTENTION_KIND_APPROVALS: AttentionKind.ValueType  # 7
+ATTENTION_KIND_ELECTIONS: AttentionKind.ValueType  # 8
+"""Elections without a leader, with a stalled one, or with failing terms."""
+ATTENTION_KIND_REPLICAS: AttentionKind.ValueType  # 9
+"""Replicas that keep failing or are stuck."""
 Global___AttentionKind: _TypeAlias = AttentionKind  # noqa: Y015
 
 @_typing.final
@@ -792,6 +801,8 @@ class GetOverviewResponse(_message.Message):
     ATTENTION_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     MORE_LEASES_FIELD_NUMBER: _builtins.int
+    TROUBLED_ELECTIONS_FIELD_NUMBER: _builtins.int
+    SICK_REPLICAS_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
     jobs_total: _builtins.int
     next_page_token: _builtins.str
@@ -886,6 +897,14 @@ class GetOverviewResponse(_message.Message):
         Each lists at most 3 holders and 3 waiters.
         """
 
+    @_builtins.property
+    def troubled_elections(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
+        """At most 50 elections that have a problem, the alerting ones first. Each lists at most 3 holders and 3 waiters."""
+
+    @_builtins.property
+    def sick_replicas(self) -> _containers.RepeatedCompositeFieldContainer[_election_pb2.SickReplica]:
+        """At most 50 replicas, those that have been sick longest first."""
+
     def __init__(
         self,
         *,
@@ -920,10 +939,12 @@ class GetOverviewResponse(_message.Message):
         attention: _abc.Iterable[Global___Attention] | None = ...,
         leases: _abc.Iterable[_lease_pb2.Lease] | None = ...,
         more_leases: _builtins.bool = ...,
+        troubled_elections: _abc.Iterable[_lease_pb2.Lease] | None = ...,
+        sick_replicas: _abc.Iterable[_election_pb2.SickReplica] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from tenure.v1 import budget_pb2 as _budget_pb2
 from tenure.v1 import dedup_pb2 as _dedup_pb2
+from tenure.v1 import election_pb2 as _election_pb2
 from tenure.v1 import error_pb2 as _error_pb2
 from tenure.v1 import job_pb2 as _job_pb2
 from tenure.v1 import lease_pb2 as _lease_pb2
@@ -349,6 +350,52 @@ class CloseSessionResponse(_message.Message):
 Global___CloseSessionResponse: _TypeAlias = CloseSessionResponse  # noqa: Y015
 
 @_typing.final
+class ReportStallsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    STALLS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    session_id: _builtins.str
+    request_id: _builtins.str
+    @_builtins.property
+    def stalls(self) -> _containers.RepeatedCompositeFieldContainer[_election_pb2.Stall]:
+        """At most 32. An empty list means that the replica has recovered."""
+
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        session_id: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        stalls: _abc.Iterable[_election_pb2.Stall] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "session_id", b"session_id", "stalls", b"stalls", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportStallsRequest: _TypeAlias = ReportStallsRequest  # noqa: Y015
+
+@_typing.final
+class ReportStallsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportStallsResponse: _TypeAlias = ReportStallsResponse  # noqa: Y015
+
+@_typing.final
 class GetSessionRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -567,6 +614,7 @@ class Operation(_message.Message):
     FAIL_RECORD_FIELD_NUMBER: _builtins.int
     GET_RECORD_FIELD_NUMBER: _builtins.int
     CLOSE_SESSION_FIELD_NUMBER: _builtins.int
+    REPORT_STALLS_FIELD_NUMBER: _builtins.int
     SERVE_JOBS_FIELD_NUMBER: _builtins.int
     CHECKPOINT_RUN_FIELD_NUMBER: _builtins.int
     COMPLETE_RUN_FIELD_NUMBER: _builtins.int
@@ -613,6 +661,8 @@ class Operation(_message.Message):
     @_builtins.property
     def close_session(self) -> Global___CloseSessionRequest: ...
     @_builtins.property
+    def report_stalls(self) -> Global___ReportStallsRequest: ...
+    @_builtins.property
     def serve_jobs(self) -> _job_pb2.ServeJobsRequest: ...
     @_builtins.property
     def checkpoint_run(self) -> _job_pb2.CheckpointRunRequest: ...
@@ -651,6 +701,7 @@ class Operation(_message.Message):
         fail_record: _dedup_pb2.FailRecordRequest | None = ...,
         get_record: _dedup_pb2.GetRecordRequest | None = ...,
         close_session: Global___CloseSessionRequest | None = ...,
+        report_stalls: Global___ReportStallsRequest | None = ...,
         serve_jobs: _job_pb2.ServeJobsRequest | None = ...,
         checkpoint_run: _job_pb2.CheckpointRunRequest | None = ...,
         complete_run: _job_pb2.CompleteRunRequest | None = ...,
@@ -664,11 +715,11 @@ class Operation(_message.Message):
         get_step: _job_pb2.GetStepRequest | None = ...,
         report_calls: _job_pb2.ReportCallsRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -854,6 +905,7 @@ class OperationResult(_message.Message):
     FAIL_RECORD_FIELD_NUMBER: _builtins.int
     GET_RECORD_FIELD_NUMBER: _builtins.int
     CLOSE_SESSION_FIELD_NUMBER: _builtins.int
+    REPORT_STALLS_FIELD_NUMBER: _builtins.int
     SERVE_JOBS_FIELD_NUMBER: _builtins.int
     CHECKPOINT_RUN_FIELD_NUMBER: _builtins.int
     COMPLETE_RUN_FIELD_NUMBER: _builtins.int
@@ -889,6 +941,8 @@ class OperationResult(_message.Message):
     def get_record(self) -> _dedup_pb2.GetRecordResponse: ...
     @_builtins.property
     def close_session(self) -> Global___CloseSessionResponse: ...
+    @_builtins.property
+    def report_stalls(self) -> Global___ReportStallsResponse: ...
     @_builtins.property
     def serve_jobs(self) -> _job_pb2.ServeJobsResponse: ...
     @_builtins.property
@@ -928,6 +982,7 @@ class OperationResult(_message.Message):
         fail_record: _dedup_pb2.FailRecordResponse | None = ...,
         get_record: _dedup_pb2.GetRecordResponse | None = ...,
         close_session: Global___CloseSessionResponse | None = ...,
+        report_stalls: Global___ReportStallsResponse | None = ...,
         serve_jobs: _job_pb2.ServeJobsResponse | None = ...,
         checkpoint_run: _job_pb2.CheckpointRunResponse | None = ...,
         complete_run: _job_pb2.CompleteRunResponse | None = ...,
@@ -941,11 +996,11 @@ class OperationResult(_message.Message):
         get_step: _job_pb2.GetStepResponse | None = ...,
         report_calls: _job_pb2.ReportCallsResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
@@ -968,6 +1023,7 @@ class Push(_message.Message):
     RUN_LOST_FIELD_NUMBER: _builtins.int
     SWITCHES_FIELD_NUMBER: _builtins.int
     SHARE_CHANGED_FIELD_NUMBER: _builtins.int
+    STEP_DOWN_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def granted(self) -> Global___LeaseGranted: ...
     @_builtins.property
@@ -990,6 +1046,8 @@ class Push(_message.Message):
     def switches(self) -> Global___SwitchesChanged: ...
     @_builtins.property
     def share_changed(self) -> Global___ShareChanged: ...
+    @_builtins.property
+    def step_down(self) -> Global___StepDown: ...
     def __init__(
         self,
         *,
@@ -1004,16 +1062,43 @@ class Push(_message.Message):
         run_lost: Global___RunLost | None = ...,
         switches: Global___SwitchesChanged | None = ...,
         share_changed: Global___ShareChanged | None = ...,
+        step_down: Global___StepDown | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "switches", b"switches"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "step_down", b"step_down", "switches", b"switches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "switches", b"switches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "step_down", b"step_down", "switches", b"switches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["granted", "jeopardy", "safe", "lease_lost", "session_lost", "draining", "run_assigned", "run_interrupted", "run_lost", "switches", "share_changed"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["granted", "jeopardy", "safe", "lease_lost", "session_lost", "draining", "run_assigned", "run_interrupted", "run_lost", "switches", "share_changed", "step_down"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Push: _TypeAlias = Push  # noqa: Y015
+
+@_typing.final
+class StepDown(_message.Message):
+    """The lease is being transferred. Stop its work, and then release it. The fencing token stays valid meanwhile. The
+    message is repeated after each attach.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    token: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        token: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StepDown: _TypeAlias = StepDown  # noqa: Y015
 
 @_typing.final
 class RunAssigned(_message.Message):

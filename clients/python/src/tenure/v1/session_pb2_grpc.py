@@ -31,6 +31,10 @@ class SessionServiceStub:
                 '/tenure.v1.SessionService/CloseSession',
                 request_serializer=tenure_dot_v1_dot_session__pb2.CloseSessionRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_session__pb2.CloseSessionResponse.FromString)
+        self.ReportStalls = channel.unary_unary(
+                '/tenure.v1.SessionService/ReportStalls',
+                request_serializer=tenure_dot_v1_dot_session__pb2.ReportStallsRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_session__pb2.ReportStallsResponse.FromString)
         self.GetSession = channel.unary_unary(
                 '/tenure.v1.SessionService/GetSession',
                 request_serializer=tenure_dot_v1_dot_session__pb2.GetSessionRequest.SerializeToString,
@@ -71,6 +75,13 @@ class SessionServiceServicer:
     def CloseSession(self, request, context):
         """Ends a session. Releases the session's leases and removes the session from all queues. Each dedup record that the
         session still has in progress follows its OwnerLossPolicy.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportStalls(self, request, context):
+        """Replaces the list of the session's stalls, which operators see. It needs feature level 6.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,6 +132,11 @@ def add_SessionServiceServicer_to_server(servicer, server):
                     servicer.CloseSession,
                     request_deserializer=tenure_dot_v1_dot_session__pb2.CloseSessionRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_session__pb2.CloseSessionResponse.SerializeToString,
+            ),
+            'ReportStalls': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportStalls,
+                    request_deserializer=tenure_dot_v1_dot_session__pb2.ReportStallsRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_session__pb2.ReportStallsResponse.SerializeToString,
             ),
             'GetSession': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSession,
@@ -220,6 +236,32 @@ class SessionService:
             '/tenure.v1.SessionService/CloseSession',
             tenure_dot_v1_dot_session__pb2.CloseSessionRequest.SerializeToString,
             tenure_dot_v1_dot_session__pb2.CloseSessionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def ReportStalls(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.SessionService/ReportStalls',
+            tenure_dot_v1_dot_session__pb2.ReportStallsRequest.SerializeToString,
+            tenure_dot_v1_dot_session__pb2.ReportStallsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,8 @@ class SessionServiceStub:
     """Ends a session. Releases the session's leases and removes the session from all queues. Each dedup record that the
     session still has in progress follows its OwnerLossPolicy.
     """
+    ReportStalls: _grpc.UnaryUnaryMultiCallable[_session_pb2.ReportStallsRequest, _session_pb2.ReportStallsResponse]
+    """Replaces the list of the session's stalls, which operators see. It needs feature level 6."""
     GetSession: _grpc.UnaryUnaryMultiCallable[_session_pb2.GetSessionRequest, _session_pb2.GetSessionResponse]
     ListSessions: _grpc.UnaryUnaryMultiCallable[_session_pb2.ListSessionsRequest, _session_pb2.ListSessionsResponse]
     Connect: _grpc.StreamStreamMultiCallable[_session_pb2.ConnectRequest, _session_pb2.ConnectResponse]
@@ -85,6 +87,8 @@ class SessionServiceAsyncStub(SessionServiceStub):
     """Ends a session. Releases the session's leases and removes the session from all queues. Each dedup record that the
     session still has in progress follows its OwnerLossPolicy.
     """
+    ReportStalls: _aio.UnaryUnaryMultiCallable[_session_pb2.ReportStallsRequest, _session_pb2.ReportStallsResponse]  # type: ignore[assignment]
+    """Replaces the list of the session's stalls, which operators see. It needs feature level 6."""
     GetSession: _aio.UnaryUnaryMultiCallable[_session_pb2.GetSessionRequest, _session_pb2.GetSessionResponse]  # type: ignore[assignment]
     ListSessions: _aio.UnaryUnaryMultiCallable[_session_pb2.ListSessionsRequest, _session_pb2.ListSessionsResponse]  # type: ignore[assignment]
     Connect: _aio.StreamStreamMultiCallable[_session_pb2.ConnectRequest, _session_pb2.ConnectResponse]  # type: ignore[assignment]
@@ -136,6 +140,14 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         """Ends a session. Releases the session's leases and removes the session from all queues. Each dedup record that the
         session still has in progress follows its OwnerLossPolicy.
         """
+
+    @_abc_1.abstractmethod
+    def ReportStalls(
+        self,
+        request: _session_pb2.ReportStallsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_session_pb2.ReportStallsResponse, _abc.Awaitable[_session_pb2.ReportStallsResponse]]:
+        """Replaces the list of the session's stalls, which operators see. It needs feature level 6."""
 
     @_abc_1.abstractmethod
     def GetSession(

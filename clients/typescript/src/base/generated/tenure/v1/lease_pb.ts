@@ -4,13 +4,15 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
+import type { Election, ElectionSpec, TermEnd } from "./election_pb.js";
+import { file_tenure_v1_election } from "./election_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file tenure/v1/lease.proto.
  */
 export const file_tenure_v1_lease: GenFile = /*@__PURE__*/
-  fileDesc("ChV0ZW51cmUvdjEvbGVhc2UucHJvdG8SCXRlbnVyZS52MSJfCghSZWFkSW5mbxIUCgxsaW5lYXJpemFibGUYASABKAgSFQoNYXBwbGllZF9pbmRleBgCIAEoAxIUCgxzdGFsZW5lc3NfbXMYAyABKAMSEAoIcmV2aXNpb24YBCABKAMivgEKC0xlYXNlSG9sZGVyEhIKCnNlc3Npb25faWQYASABKAkSDQoFdG9rZW4YAiABKAMSEgoKZ3JhbnRlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxIUCgxyZW1haW5pbmdfbXMYBSABKAMSEAoIbWV0YWRhdGEYBiABKAkSDQoFYWdlbnQYByABKAkSDAoEaG9zdBgIIAEoCRIRCglraWxsZWRfYnkYCSABKAkSCwoDcGlkGAogASgFIoUBCgtMZWFzZVdhaXRlchISCgpzZXNzaW9uX2lkGAEgASgJEhAKCHByaW9yaXR5GAIgASgFEhEKCXF1ZXVlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxINCgVhZ2VudBgFIAEoCRIMCgRob3N0GAYgASgJEgsKA3BpZBgHIAEoBSL3AQoFTGVhc2USDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEAoIY2FwYWNpdHkYAyABKAUSJwoHaG9sZGVycxgEIAMoCzIWLnRlbnVyZS52MS5MZWFzZUhvbGRlchInCgd3YWl0ZXJzGAUgAygLMhYudGVudXJlLnYxLkxlYXNlV2FpdGVyEhgKEGRlbGF5ZWRfdW50aWxfbXMYBiABKAMSFAoMaG9sZGVyX2NvdW50GAcgASgFEhQKDHdhaXRlcl9jb3VudBgIIAEoBRIRCglzd2l0Y2hfaWQYCSABKAkSEwoLc3dpdGNoX21vZGUYCiABKAki3AEKE0FjcXVpcmVMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEhUKCGNhcGFjaXR5GAUgASgFSACIAQESFAoHd2FpdF9tcxgGIAEoA0gBiAEBEhAKCHByaW9yaXR5GAcgASgFEhUKDWxvY2tfZGVsYXlfbXMYCCABKAMSEAoIbWV0YWRhdGEYCSABKAlCCwoJX2NhcGFjaXR5QgoKCF93YWl0X21zInMKFEFjcXVpcmVMZWFzZVJlc3BvbnNlEg0KBXRva2VuGAEgASgDEhQKDGFscmVhZHlfaGVsZBgCIAEoCBIOCgZ0dGxfbXMYAyABKAMSEAoIcmV2aXNpb24YBCABKAMSFAoMcmVtYWluaW5nX21zGAUgASgDIokBChNSZWxlYXNlTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxINCgVhY3RvchgGIAEoCRIOCgZyZWFzb24YByABKAkiKAoUUmVsZWFzZUxlYXNlUmVzcG9uc2USEAoIcmV2aXNpb24YASABKAMioQEKFFRyYW5zZmVyTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxIVCg10b19zZXNzaW9uX2lkGAYgASgJEg0KBWFjdG9yGAcgASgJEg4KBnJlYXNvbhgIIAEoCSI4ChVUcmFuc2ZlckxlYXNlUmVzcG9uc2USDQoFdG9rZW4YASABKAMSEAoIcmV2aXNpb24YAiABKAMiQAoRQ2hlY2tMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSDQoFdG9rZW4YAyABKAMiuAEKEkNoZWNrTGVhc2VSZXNwb25zZRIkCgVzdGF0ZRgBIAEoDjIVLnRlbnVyZS52MS5Ub2tlblN0YXRlEhUKDWN1cnJlbnRfdG9rZW4YAiABKAMSGQoRaG9sZGVyX3Nlc3Npb25faWQYAyABKAkSFAoMcmVtYWluaW5nX21zGAQgASgDEiEKBHJlYWQYBSABKAsyEy50ZW51cmUudjEuUmVhZEluZm8SEQoJa2lsbGVkX2J5GAYgASgJIlwKD0dldExlYXNlUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRIrCgtjb25zaXN0ZW5jeRgDIAEoDjIWLnRlbnVyZS52MS5Db25zaXN0ZW5jeSJWChBHZXRMZWFzZVJlc3BvbnNlEh8KBWxlYXNlGAEgASgLMhAudGVudXJlLnYxLkxlYXNlEiEKBHJlYWQYAiABKAsyEy50ZW51cmUudjEuUmVhZEluZm8ihwEKEUxpc3RMZWFzZXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIOCgZwcmVmaXgYAiABKAkSEQoJcGFnZV9zaXplGAMgASgFEhIKCnBhZ2VfdG9rZW4YBCABKAkSKwoLY29uc2lzdGVuY3kYBSABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kicgoSTGlzdExlYXNlc1Jlc3BvbnNlEiAKBmxlYXNlcxgBIAMoCzIQLnRlbnVyZS52MS5MZWFzZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIQoEcmVhZBgDIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyIzChNPYnNlcnZlTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJIkkKFE9ic2VydmVMZWFzZVJlc3BvbnNlEh8KBWxlYXNlGAEgASgLMhAudGVudXJlLnYxLkxlYXNlEhAKCHJldmlzaW9uGAIgASgDKl8KC0NvbnNpc3RlbmN5EhsKF0NPTlNJU1RFTkNZX1VOU1BFQ0lGSUVEEAASHAoYQ09OU0lTVEVOQ1lfTElORUFSSVpBQkxFEAESFQoRQ09OU0lTVEVOQ1lfTE9DQUwQAipyCgpUb2tlblN0YXRlEhsKF1RPS0VOX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTVE9LRU5fU1RBVEVfQ1VSUkVOVBABEhUKEVRPS0VOX1NUQVRFX1NUQUxFEAISFwoTVE9LRU5fU1RBVEVfVU5LTk9XThADMrIECgxMZWFzZVNlcnZpY2USTwoMQWNxdWlyZUxlYXNlEh4udGVudXJlLnYxLkFjcXVpcmVMZWFzZVJlcXVlc3QaHy50ZW51cmUudjEuQWNxdWlyZUxlYXNlUmVzcG9uc2USTwoMUmVsZWFzZUxlYXNlEh4udGVudXJlLnYxLlJlbGVhc2VMZWFzZVJlcXVlc3QaHy50ZW51cmUudjEuUmVsZWFzZUxlYXNlUmVzcG9uc2USUgoNVHJhbnNmZXJMZWFzZRIfLnRlbnVyZS52MS5UcmFuc2ZlckxlYXNlUmVxdWVzdBogLnRlbnVyZS52MS5UcmFuc2ZlckxlYXNlUmVzcG9uc2USSQoKQ2hlY2tMZWFzZRIcLnRlbnVyZS52MS5DaGVja0xlYXNlUmVxdWVzdBodLnRlbnVyZS52MS5DaGVja0xlYXNlUmVzcG9uc2USQwoIR2V0TGVhc2USGi50ZW51cmUudjEuR2V0TGVhc2VSZXF1ZXN0GhsudGVudXJlLnYxLkdldExlYXNlUmVzcG9uc2USSQoKTGlzdExlYXNlcxIcLnRlbnVyZS52MS5MaXN0TGVhc2VzUmVxdWVzdBodLnRlbnVyZS52MS5MaXN0TGVhc2VzUmVzcG9uc2USUQoMT2JzZXJ2ZUxlYXNlEh4udGVudXJlLnYxLk9ic2VydmVMZWFzZVJlcXVlc3QaHy50ZW51cmUudjEuT2JzZXJ2ZUxlYXNlUmVzcG9uc2UwAUJnCgl0ZW51cmUudjFCCkxlYXNlUHJvdG9QAVoSdGVudXJlL3YxO3RlbnVyZXYxqgIJVGVudXJlLlYxygIJVGVudXJlXFYx4gISVGVudXJlXFYxXE1ldGFkYXRh6gIKVGVudXJlOjpWMWIGcHJvdG8z");
+  fileDesc("ChV0ZW51cmUvdjEvbGVhc2UucHJvdG8SCXRlbnVyZS52MSJfCghSZWFkSW5mbxIUCgxsaW5lYXJpemFibGUYASABKAgSFQoNYXBwbGllZF9pbmRleBgCIAEoAxIUCgxzdGFsZW5lc3NfbXMYAyABKAMSEAoIcmV2aXNpb24YBCABKAMivgEKC0xlYXNlSG9sZGVyEhIKCnNlc3Npb25faWQYASABKAkSDQoFdG9rZW4YAiABKAMSEgoKZ3JhbnRlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxIUCgxyZW1haW5pbmdfbXMYBSABKAMSEAoIbWV0YWRhdGEYBiABKAkSDQoFYWdlbnQYByABKAkSDAoEaG9zdBgIIAEoCRIRCglraWxsZWRfYnkYCSABKAkSCwoDcGlkGAogASgFIoUBCgtMZWFzZVdhaXRlchISCgpzZXNzaW9uX2lkGAEgASgJEhAKCHByaW9yaXR5GAIgASgFEhEKCXF1ZXVlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxINCgVhZ2VudBgFIAEoCRIMCgRob3N0GAYgASgJEgsKA3BpZBgHIAEoBSKeAgoFTGVhc2USDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEAoIY2FwYWNpdHkYAyABKAUSJwoHaG9sZGVycxgEIAMoCzIWLnRlbnVyZS52MS5MZWFzZUhvbGRlchInCgd3YWl0ZXJzGAUgAygLMhYudGVudXJlLnYxLkxlYXNlV2FpdGVyEhgKEGRlbGF5ZWRfdW50aWxfbXMYBiABKAMSFAoMaG9sZGVyX2NvdW50GAcgASgFEhQKDHdhaXRlcl9jb3VudBgIIAEoBRIRCglzd2l0Y2hfaWQYCSABKAkSEwoLc3dpdGNoX21vZGUYCiABKAkSJQoIZWxlY3Rpb24YCyABKAsyEy50ZW51cmUudjEuRWxlY3Rpb24imwIKE0FjcXVpcmVMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEhUKCGNhcGFjaXR5GAUgASgFSACIAQESFAoHd2FpdF9tcxgGIAEoA0gBiAEBEhAKCHByaW9yaXR5GAcgASgFEhUKDWxvY2tfZGVsYXlfbXMYCCABKAMSEAoIbWV0YWRhdGEYCSABKAkSKQoIZWxlY3Rpb24YCiABKAsyFy50ZW51cmUudjEuRWxlY3Rpb25TcGVjEhIKCnN0ZXBzX2Rvd24YCyABKAhCCwoJX2NhcGFjaXR5QgoKCF93YWl0X21zInMKFEFjcXVpcmVMZWFzZVJlc3BvbnNlEg0KBXRva2VuGAEgASgDEhQKDGFscmVhZHlfaGVsZBgCIAEoCBIOCgZ0dGxfbXMYAyABKAMSEAoIcmV2aXNpb24YBCABKAMSFAoMcmVtYWluaW5nX21zGAUgASgDIrkBChNSZWxlYXNlTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxINCgVhY3RvchgGIAEoCRIOCgZyZWFzb24YByABKAkSHwoDZW5kGAggASgOMhIudGVudXJlLnYxLlRlcm1FbmQSDQoFZXJyb3IYCSABKAkiKAoUUmVsZWFzZUxlYXNlUmVzcG9uc2USEAoIcmV2aXNpb24YASABKAMiugEKFFRyYW5zZmVyTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxIVCg10b19zZXNzaW9uX2lkGAYgASgJEg0KBWFjdG9yGAcgASgJEg4KBnJlYXNvbhgIIAEoCRIXCg9zdG9wX3RpbWVvdXRfbXMYCSABKAMiUAoVVHJhbnNmZXJMZWFzZVJlc3BvbnNlEg0KBXRva2VuGAEgASgDEhAKCHJldmlzaW9uGAIgASgDEhYKDmhvbGRlcl9zdG9wcGVkGAMgASgIImgKFVJldGlyZUVsZWN0aW9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRISCgpyZXF1ZXN0X2lkGAMgASgJEg0KBWFjdG9yGAQgASgJEg4KBnJlYXNvbhgFIAEoCSIYChZSZXRpcmVFbGVjdGlvblJlc3BvbnNlIkAKEUNoZWNrTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEg0KBXRva2VuGAMgASgDIrgBChJDaGVja0xlYXNlUmVzcG9uc2USJAoFc3RhdGUYASABKA4yFS50ZW51cmUudjEuVG9rZW5TdGF0ZRIVCg1jdXJyZW50X3Rva2VuGAIgASgDEhkKEWhvbGRlcl9zZXNzaW9uX2lkGAMgASgJEhQKDHJlbWFpbmluZ19tcxgEIAEoAxIhCgRyZWFkGAUgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvEhEKCWtpbGxlZF9ieRgGIAEoCSJcCg9HZXRMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSKwoLY29uc2lzdGVuY3kYAyABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiVgoQR2V0TGVhc2VSZXNwb25zZRIfCgVsZWFzZRgBIAEoCzIQLnRlbnVyZS52MS5MZWFzZRIhCgRyZWFkGAIgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIocBChFMaXN0TGVhc2VzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDgoGcHJlZml4GAIgASgJEhEKCXBhZ2Vfc2l6ZRgDIAEoBRISCgpwYWdlX3Rva2VuGAQgASgJEisKC2NvbnNpc3RlbmN5GAUgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5InIKEkxpc3RMZWFzZXNSZXNwb25zZRIgCgZsZWFzZXMYASADKAsyEC50ZW51cmUudjEuTGVhc2USFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJEiEKBHJlYWQYAyABKAsyEy50ZW51cmUudjEuUmVhZEluZm8iMwoTT2JzZXJ2ZUxlYXNlUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCSJJChRPYnNlcnZlTGVhc2VSZXNwb25zZRIfCgVsZWFzZRgBIAEoCzIQLnRlbnVyZS52MS5MZWFzZRIQCghyZXZpc2lvbhgCIAEoAypfCgtDb25zaXN0ZW5jeRIbChdDT05TSVNURU5DWV9VTlNQRUNJRklFRBAAEhwKGENPTlNJU1RFTkNZX0xJTkVBUklaQUJMRRABEhUKEUNPTlNJU1RFTkNZX0xPQ0FMEAIqcgoKVG9rZW5TdGF0ZRIbChdUT0tFTl9TVEFURV9VTlNQRUNJRklFRBAAEhcKE1RPS0VOX1NUQVRFX0NVUlJFTlQQARIVChFUT0tFTl9TVEFURV9TVEFMRRACEhcKE1RPS0VOX1NUQVRFX1VOS05PV04QAzKyBAoMTGVhc2VTZXJ2aWNlEk8KDEFjcXVpcmVMZWFzZRIeLnRlbnVyZS52MS5BY3F1aXJlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLkFjcXVpcmVMZWFzZVJlc3BvbnNlEk8KDFJlbGVhc2VMZWFzZRIeLnRlbnVyZS52MS5SZWxlYXNlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLlJlbGVhc2VMZWFzZVJlc3BvbnNlElIKDVRyYW5zZmVyTGVhc2USHy50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlcXVlc3QaIC50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlc3BvbnNlEkkKCkNoZWNrTGVhc2USHC50ZW51cmUudjEuQ2hlY2tMZWFzZVJlcXVlc3QaHS50ZW51cmUudjEuQ2hlY2tMZWFzZVJlc3BvbnNlEkMKCEdldExlYXNlEhoudGVudXJlLnYxLkdldExlYXNlUmVxdWVzdBobLnRlbnVyZS52MS5HZXRMZWFzZVJlc3BvbnNlEkkKCkxpc3RMZWFzZXMSHC50ZW51cmUudjEuTGlzdExlYXNlc1JlcXVlc3QaHS50ZW51cmUudjEuTGlzdExlYXNlc1Jlc3BvbnNlElEKDE9ic2VydmVMZWFzZRIeLnRlbnVyZS52MS5PYnNlcnZlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLk9ic2VydmVMZWFzZVJlc3BvbnNlMAFCZwoJdGVudXJlLnYxQgpMZWFzZVByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_election]);
 
 /**
  * @generated from message tenure.v1.ReadInfo
@@ -224,8 +226,8 @@ export type Lease = Message<"tenure.v1.Lease"> & {
 
   /**
    * The strongest active switch of the fleet, the tenant or the lease's name, and its mode: pause, drain or kill.
-   * Nothing is granted during a kill. The cluster does not enforce the other modes. ObserveLease sends no
-   * message if only a switch has changed.
+   * Nothing is granted during a kill. The cluster enforces the other modes only for an election. ObserveLease sends
+   * no message if only a switch has changed.
    *
    * @generated from field: string switch_id = 9;
    */
@@ -235,6 +237,13 @@ export type Lease = Message<"tenure.v1.Lease"> & {
    * @generated from field: string switch_mode = 10;
    */
   switchMode: string;
+
+  /**
+   * Unset for a plain lease.
+   *
+   * @generated from field: tenure.v1.Election election = 11;
+   */
+  election?: Election | undefined;
 };
 
 /**
@@ -314,6 +323,23 @@ export type AcquireLeaseRequest = Message<"tenure.v1.AcquireLeaseRequest"> & {
    * @generated from field: string metadata = 9;
    */
   metadata: string;
+
+  /**
+   * Declares an election, also if the session already holds the lease. The lease stays a plain one if its capacity is
+   * not 1, or if the cluster has too many elections.
+   *
+   * This field and the next have no effect below feature level 6, and sidecars before 0.6.0 reject them.
+   *
+   * @generated from field: tenure.v1.ElectionSpec election = 10;
+   */
+  election?: ElectionSpec | undefined;
+
+  /**
+   * Set if the client stops its work and releases the lease when it receives a StepDown push.
+   *
+   * @generated from field: bool steps_down = 11;
+   */
+  stepsDown: boolean;
 };
 
 /**
@@ -411,6 +437,19 @@ export type ReleaseLeaseRequest = Message<"tenure.v1.ReleaseLeaseRequest"> & {
    * @generated from field: string reason = 7;
    */
   reason: string;
+
+  /**
+   * For the holder of an election: why its term ended, and at most 1,024 bytes of its error. Sidecars before 0.6.0
+   * reject both fields.
+   *
+   * @generated from field: tenure.v1.TermEnd end = 8;
+   */
+  end: TermEnd;
+
+  /**
+   * @generated from field: string error = 9;
+   */
+  error: string;
 };
 
 /**
@@ -482,6 +521,14 @@ export type TransferLeaseRequest = Message<"tenure.v1.TransferLeaseRequest"> & {
    * @generated from field: string reason = 8;
    */
   reason: string;
+
+  /**
+   * If the holder has set `steps_down`, ask it to stop, and transfer when it releases the lease or after this long. The
+   * call returns then. At most 3,600,000. Sidecars before 0.6.0 reject this field.
+   *
+   * @generated from field: int64 stop_timeout_ms = 9;
+   */
+  stopTimeoutMs: bigint;
 };
 
 /**
@@ -506,6 +553,13 @@ export type TransferLeaseResponse = Message<"tenure.v1.TransferLeaseResponse"> &
    * @generated from field: int64 revision = 2;
    */
   revision: bigint;
+
+  /**
+   * True if the old holder had stopped before the transfer. Otherwise both may work at once for a while.
+   *
+   * @generated from field: bool holder_stopped = 3;
+   */
+  holderStopped: boolean;
 };
 
 /**
@@ -514,6 +568,56 @@ export type TransferLeaseResponse = Message<"tenure.v1.TransferLeaseResponse"> &
  */
 export const TransferLeaseResponseSchema: GenMessage<TransferLeaseResponse> = /*@__PURE__*/
   messageDesc(file_tenure_v1_lease, 9);
+
+/**
+ * @generated from message tenure.v1.RetireElectionRequest
+ */
+export type RetireElectionRequest = Message<"tenure.v1.RetireElectionRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: string name = 2;
+   */
+  name: string;
+
+  /**
+   * @generated from field: string request_id = 3;
+   */
+  requestId: string;
+
+  /**
+   * @generated from field: string actor = 4;
+   */
+  actor: string;
+
+  /**
+   * @generated from field: string reason = 5;
+   */
+  reason: string;
+};
+
+/**
+ * Describes the message tenure.v1.RetireElectionRequest.
+ * Use `create(RetireElectionRequestSchema)` to create a new message.
+ */
+export const RetireElectionRequestSchema: GenMessage<RetireElectionRequest> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_lease, 10);
+
+/**
+ * @generated from message tenure.v1.RetireElectionResponse
+ */
+export type RetireElectionResponse = Message<"tenure.v1.RetireElectionResponse"> & {
+};
+
+/**
+ * Describes the message tenure.v1.RetireElectionResponse.
+ * Use `create(RetireElectionResponseSchema)` to create a new message.
+ */
+export const RetireElectionResponseSchema: GenMessage<RetireElectionResponse> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_lease, 11);
 
 /**
  * @generated from message tenure.v1.CheckLeaseRequest
@@ -540,7 +644,7 @@ export type CheckLeaseRequest = Message<"tenure.v1.CheckLeaseRequest"> & {
  * Use `create(CheckLeaseRequestSchema)` to create a new message.
  */
 export const CheckLeaseRequestSchema: GenMessage<CheckLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 10);
+  messageDesc(file_tenure_v1_lease, 12);
 
 /**
  * @generated from message tenure.v1.CheckLeaseResponse
@@ -587,7 +691,7 @@ export type CheckLeaseResponse = Message<"tenure.v1.CheckLeaseResponse"> & {
  * Use `create(CheckLeaseResponseSchema)` to create a new message.
  */
 export const CheckLeaseResponseSchema: GenMessage<CheckLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 11);
+  messageDesc(file_tenure_v1_lease, 13);
 
 /**
  * @generated from message tenure.v1.GetLeaseRequest
@@ -614,7 +718,7 @@ export type GetLeaseRequest = Message<"tenure.v1.GetLeaseRequest"> & {
  * Use `create(GetLeaseRequestSchema)` to create a new message.
  */
 export const GetLeaseRequestSchema: GenMessage<GetLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 12);
+  messageDesc(file_tenure_v1_lease, 14);
 
 /**
  * @generated from message tenure.v1.GetLeaseResponse
@@ -638,7 +742,7 @@ export type GetLeaseResponse = Message<"tenure.v1.GetLeaseResponse"> & {
  * Use `create(GetLeaseResponseSchema)` to create a new message.
  */
 export const GetLeaseResponseSchema: GenMessage<GetLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 13);
+  messageDesc(file_tenure_v1_lease, 15);
 
 /**
  * @generated from message tenure.v1.ListLeasesRequest
@@ -679,7 +783,7 @@ export type ListLeasesRequest = Message<"tenure.v1.ListLeasesRequest"> & {
  * Use `create(ListLeasesRequestSchema)` to create a new message.
  */
 export const ListLeasesRequestSchema: GenMessage<ListLeasesRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 14);
+  messageDesc(file_tenure_v1_lease, 16);
 
 /**
  * @generated from message tenure.v1.ListLeasesResponse
@@ -706,7 +810,7 @@ export type ListLeasesResponse = Message<"tenure.v1.ListLeasesResponse"> & {
  * Use `create(ListLeasesResponseSchema)` to create a new message.
  */
 export const ListLeasesResponseSchema: GenMessage<ListLeasesResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 15);
+  messageDesc(file_tenure_v1_lease, 17);
 
 /**
  * @generated from message tenure.v1.ObserveLeaseRequest
@@ -728,7 +832,7 @@ export type ObserveLeaseRequest = Message<"tenure.v1.ObserveLeaseRequest"> & {
  * Use `create(ObserveLeaseRequestSchema)` to create a new message.
  */
 export const ObserveLeaseRequestSchema: GenMessage<ObserveLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 16);
+  messageDesc(file_tenure_v1_lease, 18);
 
 /**
  * @generated from message tenure.v1.ObserveLeaseResponse
@@ -750,7 +854,7 @@ export type ObserveLeaseResponse = Message<"tenure.v1.ObserveLeaseResponse"> & {
  * Use `create(ObserveLeaseResponseSchema)` to create a new message.
  */
 export const ObserveLeaseResponseSchema: GenMessage<ObserveLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 17);
+  messageDesc(file_tenure_v1_lease, 19);
 
 /**
  * @generated from enum tenure.v1.Consistency
@@ -848,7 +952,8 @@ export const LeaseService: GenService<{
     output: typeof ReleaseLeaseResponseSchema;
   },
   /**
-   * Transfers a lease to another session atomically, with no gap or overlap. The new holder gets a new fencing token.
+   * Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
+   * be working, unless it has stopped first (see `stop_timeout_ms`).
    *
    * @generated from rpc tenure.v1.LeaseService.TransferLease
    */
@@ -876,7 +981,7 @@ export const LeaseService: GenService<{
     output: typeof GetLeaseResponseSchema;
   },
   /**
-   * Lists the leases that are in use, or that are stopped by a switch of their own.
+   * Lists the leases that are in use, are elections, or are stopped by a switch of their own.
    *
    * @generated from rpc tenure.v1.LeaseService.ListLeases
    */
@@ -887,7 +992,7 @@ export const LeaseService: GenService<{
   },
   /**
    * Streams the current state of a lease, and then each change. Changes in quick succession may be merged into one
-   * message.
+   * message. The stream ends with UNAVAILABLE if the node can no longer confirm that its state is current.
    *
    * @generated from rpc tenure.v1.LeaseService.ObserveLease
    */

@@ -8,6 +8,8 @@ import type { ExtendShareRequest, ExtendShareResponse } from "./budget_pb.js";
 import { file_tenure_v1_budget } from "./budget_pb.js";
 import type { BeginRecordRequest, BeginRecordResponse, CompleteRecordRequest, CompleteRecordResponse, FailRecordRequest, FailRecordResponse, GetRecordRequest, GetRecordResponse } from "./dedup_pb.js";
 import { file_tenure_v1_dedup } from "./dedup_pb.js";
+import type { Stall } from "./election_pb.js";
+import { file_tenure_v1_election } from "./election_pb.js";
 import type { OperationError } from "./error_pb.js";
 import { file_tenure_v1_error } from "./error_pb.js";
 import type { AcknowledgeInterruptRequest, AcknowledgeInterruptResponse, ApplyJobsRequest, ApplyJobsResponse, CheckpointRunRequest, CheckpointRunResponse, CompleteRunRequest, CompleteRunResponse, FailRunRequest, FailRunResponse, GetJobRequest, GetJobResponse, GetStepRequest, GetStepResponse, ReportCallsRequest, ReportCallsResponse, Run, SaveStepRequest, SaveStepResponse, ServeJobsRequest, ServeJobsResponse, Share, TriggerJobRequest, TriggerJobResponse } from "./job_pb.js";
@@ -22,7 +24,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/session.proto.
  */
 export const file_tenure_v1_session: GenFile = /*@__PURE__*/
-  fileDesc("Chd0ZW51cmUvdjEvc2Vzc2lvbi5wcm90bxIJdGVudXJlLnYxIpoBCglBZ2VudEluZm8SDQoFYWdlbnQYASABKAkSDwoHdmVyc2lvbhgCIAEoCRIMCgRob3N0GAMgASgJEjAKBmxhYmVscxgEIAMoCzIgLnRlbnVyZS52MS5BZ2VudEluZm8uTGFiZWxzRW50cnkaLQoLTGFiZWxzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASLgAQoHU2Vzc2lvbhISCgpzZXNzaW9uX2lkGAEgASgJEg4KBnRlbmFudBgCIAEoCRIiCgRpbmZvGAMgASgLMhQudGVudXJlLnYxLkFnZW50SW5mbxIOCgZ0dGxfbXMYBCABKAMSGwoTZGlzY29ubmVjdF9ncmFjZV9tcxgFIAEoAxIRCglvcGVuZWRfbXMYBiABKAMSEwoLZGVhZGxpbmVfbXMYByABKAMSFAoMcmVtYWluaW5nX21zGAggASgDEg8KB25vZGVfaWQYCSABKAkSEQoJY29ubmVjdGVkGAogASgIIrYBChJPcGVuU2Vzc2lvblJlcXVlc3QSDgoGdGVuYW50GAEgASgJEhIKCnJlcXVlc3RfaWQYAiABKAkSIgoEaW5mbxgDIAEoCzIULnRlbnVyZS52MS5BZ2VudEluZm8SEwoGdHRsX21zGAQgASgDSACIAQESIAoTZGlzY29ubmVjdF9ncmFjZV9tcxgFIAEoA0gBiAEBQgkKB190dGxfbXNCFgoUX2Rpc2Nvbm5lY3RfZ3JhY2VfbXMiOgoTT3BlblNlc3Npb25SZXNwb25zZRIjCgdzZXNzaW9uGAEgASgLMhIudGVudXJlLnYxLlNlc3Npb24iOQoTUmVuZXdTZXNzaW9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEgoKc2Vzc2lvbl9pZBgCIAEoCSKhAgoUUmVuZXdTZXNzaW9uUmVzcG9uc2USDgoGdHRsX21zGAEgASgDEjMKEGludGVycnVwdGVkX3J1bnMYAiADKAsyGS50ZW51cmUudjEuUnVuSW50ZXJydXB0ZWQSJQoJbG9zdF9ydW5zGAMgAygLMhIudGVudXJlLnYxLlJ1bkxvc3QSKQoLbG9zdF9sZWFzZXMYBCADKAsyFC50ZW51cmUudjEuTGVhc2VMb3N0Ei8KDmdyYW50ZWRfbGVhc2VzGAUgAygLMhcudGVudXJlLnYxLkxlYXNlR3JhbnRlZBIQCgh0b2xkX2FsbBgGIAEoCBIvCg5jaGFuZ2VkX3NoYXJlcxgHIAMoCzIXLnRlbnVyZS52MS5TaGFyZUNoYW5nZWQiTQoTQ2xvc2VTZXNzaW9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEgoKc2Vzc2lvbl9pZBgCIAEoCRISCgpyZXF1ZXN0X2lkGAMgASgJIhYKFENsb3NlU2Vzc2lvblJlc3BvbnNlImQKEUdldFNlc3Npb25SZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRISCgpzZXNzaW9uX2lkGAIgASgJEisKC2NvbnNpc3RlbmN5GAMgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5IlwKEkdldFNlc3Npb25SZXNwb25zZRIjCgdzZXNzaW9uGAEgASgLMhIudGVudXJlLnYxLlNlc3Npb24SIQoEcmVhZBgCIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyJ5ChNMaXN0U2Vzc2lvbnNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIRCglwYWdlX3NpemUYAiABKAUSEgoKcGFnZV90b2tlbhgDIAEoCRIrCgtjb25zaXN0ZW5jeRgEIAEoDjIWLnRlbnVyZS52MS5Db25zaXN0ZW5jeSJ4ChRMaXN0U2Vzc2lvbnNSZXNwb25zZRIkCghzZXNzaW9ucxgBIAMoCzISLnRlbnVyZS52MS5TZXNzaW9uEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCRIhCgRyZWFkGAMgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIrcBCg5Db25uZWN0UmVxdWVzdBIhCgZhdHRhY2gYASABKAsyES50ZW51cmUudjEuQXR0YWNoEigKCm9wZXJhdGlvbnMYAiADKAsyFC50ZW51cmUudjEuT3BlcmF0aW9uEigKCmtlZXBfYWxpdmUYAyABKAsyFC50ZW51cmUudjEuS2VlcEFsaXZlEhcKD2Fja25vd2xlZGdlZF9pZBgEIAEoAxIVCg1jYW5jZWxsZWRfaWRzGAUgAygDIoABCgZBdHRhY2gSDgoGdGVuYW50GAEgASgJEhIKCnNlc3Npb25faWQYAiABKAkSKwoEb3BlbhgDIAEoCzIdLnRlbnVyZS52MS5PcGVuU2Vzc2lvblJlcXVlc3QSEgoKZ2VuZXJhdGlvbhgEIAEoAxIRCglzb2NrZXRfaWQYBSABKAki2wkKCU9wZXJhdGlvbhIKCgJpZBgBIAEoAxISCgp0aW1lb3V0X21zGAIgASgDEjcKDWFjcXVpcmVfbGVhc2UYCiABKAsyHi50ZW51cmUudjEuQWNxdWlyZUxlYXNlUmVxdWVzdEgAEjcKDXJlbGVhc2VfbGVhc2UYCyABKAsyHi50ZW51cmUudjEuUmVsZWFzZUxlYXNlUmVxdWVzdEgAEjkKDnRyYW5zZmVyX2xlYXNlGAwgASgLMh8udGVudXJlLnYxLlRyYW5zZmVyTGVhc2VSZXF1ZXN0SAASMwoLY2hlY2tfbGVhc2UYDSABKAsyHC50ZW51cmUudjEuQ2hlY2tMZWFzZVJlcXVlc3RIABIvCglnZXRfbGVhc2UYDiABKAsyGi50ZW51cmUudjEuR2V0TGVhc2VSZXF1ZXN0SAASNQoMYmVnaW5fcmVjb3JkGBQgASgLMh0udGVudXJlLnYxLkJlZ2luUmVjb3JkUmVxdWVzdEgAEjsKD2NvbXBsZXRlX3JlY29yZBgVIAEoCzIgLnRlbnVyZS52MS5Db21wbGV0ZVJlY29yZFJlcXVlc3RIABIzCgtmYWlsX3JlY29yZBgWIAEoCzIcLnRlbnVyZS52MS5GYWlsUmVjb3JkUmVxdWVzdEgAEjEKCmdldF9yZWNvcmQYFyABKAsyGy50ZW51cmUudjEuR2V0UmVjb3JkUmVxdWVzdEgAEjcKDWNsb3NlX3Nlc3Npb24YHiABKAsyHi50ZW51cmUudjEuQ2xvc2VTZXNzaW9uUmVxdWVzdEgAEjEKCnNlcnZlX2pvYnMYKCABKAsyGy50ZW51cmUudjEuU2VydmVKb2JzUmVxdWVzdEgAEjkKDmNoZWNrcG9pbnRfcnVuGCkgASgLMh8udGVudXJlLnYxLkNoZWNrcG9pbnRSdW5SZXF1ZXN0SAASNQoMY29tcGxldGVfcnVuGCogASgLMh0udGVudXJlLnYxLkNvbXBsZXRlUnVuUmVxdWVzdEgAEi0KCGZhaWxfcnVuGCsgASgLMhkudGVudXJlLnYxLkZhaWxSdW5SZXF1ZXN0SAASRwoVYWNrbm93bGVkZ2VfaW50ZXJydXB0GCwgASgLMiYudGVudXJlLnYxLkFja25vd2xlZGdlSW50ZXJydXB0UmVxdWVzdEgAEjEKCmFwcGx5X2pvYnMYLSABKAsyGy50ZW51cmUudjEuQXBwbHlKb2JzUmVxdWVzdEgAEjMKC3RyaWdnZXJfam9iGC4gASgLMhwudGVudXJlLnYxLlRyaWdnZXJKb2JSZXF1ZXN0SAASKwoHZ2V0X2pvYhgvIAEoCzIYLnRlbnVyZS52MS5HZXRKb2JSZXF1ZXN0SAASNQoMZXh0ZW5kX3NoYXJlGDAgASgLMh0udGVudXJlLnYxLkV4dGVuZFNoYXJlUmVxdWVzdEgAEi8KCXNhdmVfc3RlcBgxIAEoCzIaLnRlbnVyZS52MS5TYXZlU3RlcFJlcXVlc3RIABItCghnZXRfc3RlcBgyIAEoCzIZLnRlbnVyZS52MS5HZXRTdGVwUmVxdWVzdEgAEjUKDHJlcG9ydF9jYWxscxgzIAEoCzIdLnRlbnVyZS52MS5SZXBvcnRDYWxsc1JlcXVlc3RIAEIGCgRib2R5IhcKCUtlZXBBbGl2ZRIKCgJpZBgBIAEoAyK4AQoPQ29ubmVjdFJlc3BvbnNlEiUKCGF0dGFjaGVkGAEgASgLMhMudGVudXJlLnYxLkF0dGFjaGVkEisKB3Jlc3VsdHMYAiADKAsyGi50ZW51cmUudjEuT3BlcmF0aW9uUmVzdWx0EjAKD2tlZXBfYWxpdmVfYWNrcxgDIAMoCzIXLnRlbnVyZS52MS5LZWVwQWxpdmVBY2sSHwoGcHVzaGVzGAQgAygLMg8udGVudXJlLnYxLlB1c2giwQIKCEF0dGFjaGVkEiMKB3Nlc3Npb24YASABKAsyEi50ZW51cmUudjEuU2Vzc2lvbhIPCgdub2RlX2lkGAIgASgJEg8KB3Jlc3VtZWQYAyABKAgSJQoEaGVsZBgEIAMoCzIXLnRlbnVyZS52MS5MZWFzZUdyYW50ZWQSFQoNaGVsZF9jb21wbGV0ZRgFIAEoCBIcCgRydW5zGAYgAygLMg4udGVudXJlLnYxLlJ1bhIsCghzd2l0Y2hlcxgHIAEoCzIaLnRlbnVyZS52MS5Td2l0Y2hlc0NoYW5nZWQSFQoNaWdub3JlZF9maWVsZBgIIAEoCRIZChFsYXN0X29wZXJhdGlvbl9pZBgJIAEoAxIyCg9kaXNjb25uZWN0X3J1bGUYCiABKA4yGS50ZW51cmUudjEuRGlzY29ubmVjdFJ1bGUiPgoMS2VlcEFsaXZlQWNrEgoKAmlkGAEgASgDEg4KBnR0bF9tcxgCIAEoAxISCgpjbHVzdGVyX21zGAMgASgDIpIKCg9PcGVyYXRpb25SZXN1bHQSCgoCaWQYASABKAMSKgoFZXJyb3IYAiABKAsyGS50ZW51cmUudjEuT3BlcmF0aW9uRXJyb3JIABI4Cg1hY3F1aXJlX2xlYXNlGAogASgLMh8udGVudXJlLnYxLkFjcXVpcmVMZWFzZVJlc3BvbnNlSAASOAoNcmVsZWFzZV9sZWFzZRgLIAEoCzIfLnRlbnVyZS52MS5SZWxlYXNlTGVhc2VSZXNwb25zZUgAEjoKDnRyYW5zZmVyX2xlYXNlGAwgASgLMiAudGVudXJlLnYxLlRyYW5zZmVyTGVhc2VSZXNwb25zZUgAEjQKC2NoZWNrX2xlYXNlGA0gASgLMh0udGVudXJlLnYxLkNoZWNrTGVhc2VSZXNwb25zZUgAEjAKCWdldF9sZWFzZRgOIAEoCzIbLnRlbnVyZS52MS5HZXRMZWFzZVJlc3BvbnNlSAASNgoMYmVnaW5fcmVjb3JkGBQgASgLMh4udGVudXJlLnYxLkJlZ2luUmVjb3JkUmVzcG9uc2VIABI8Cg9jb21wbGV0ZV9yZWNvcmQYFSABKAsyIS50ZW51cmUudjEuQ29tcGxldGVSZWNvcmRSZXNwb25zZUgAEjQKC2ZhaWxfcmVjb3JkGBYgASgLMh0udGVudXJlLnYxLkZhaWxSZWNvcmRSZXNwb25zZUgAEjIKCmdldF9yZWNvcmQYFyABKAsyHC50ZW51cmUudjEuR2V0UmVjb3JkUmVzcG9uc2VIABI4Cg1jbG9zZV9zZXNzaW9uGB4gASgLMh8udGVudXJlLnYxLkNsb3NlU2Vzc2lvblJlc3BvbnNlSAASMgoKc2VydmVfam9icxgoIAEoCzIcLnRlbnVyZS52MS5TZXJ2ZUpvYnNSZXNwb25zZUgAEjoKDmNoZWNrcG9pbnRfcnVuGCkgASgLMiAudGVudXJlLnYxLkNoZWNrcG9pbnRSdW5SZXNwb25zZUgAEjYKDGNvbXBsZXRlX3J1bhgqIAEoCzIeLnRlbnVyZS52MS5Db21wbGV0ZVJ1blJlc3BvbnNlSAASLgoIZmFpbF9ydW4YKyABKAsyGi50ZW51cmUudjEuRmFpbFJ1blJlc3BvbnNlSAASSAoVYWNrbm93bGVkZ2VfaW50ZXJydXB0GCwgASgLMicudGVudXJlLnYxLkFja25vd2xlZGdlSW50ZXJydXB0UmVzcG9uc2VIABIyCgphcHBseV9qb2JzGC0gASgLMhwudGVudXJlLnYxLkFwcGx5Sm9ic1Jlc3BvbnNlSAASNAoLdHJpZ2dlcl9qb2IYLiABKAsyHS50ZW51cmUudjEuVHJpZ2dlckpvYlJlc3BvbnNlSAASLAoHZ2V0X2pvYhgvIAEoCzIZLnRlbnVyZS52MS5HZXRKb2JSZXNwb25zZUgAEjYKDGV4dGVuZF9zaGFyZRgwIAEoCzIeLnRlbnVyZS52MS5FeHRlbmRTaGFyZVJlc3BvbnNlSAASMAoJc2F2ZV9zdGVwGDEgASgLMhsudGVudXJlLnYxLlNhdmVTdGVwUmVzcG9uc2VIABIuCghnZXRfc3RlcBgyIAEoCzIaLnRlbnVyZS52MS5HZXRTdGVwUmVzcG9uc2VIABI2CgxyZXBvcnRfY2FsbHMYMyABKAsyHi50ZW51cmUudjEuUmVwb3J0Q2FsbHNSZXNwb25zZUgAQgkKB291dGNvbWUiiwQKBFB1c2gSKgoHZ3JhbnRlZBgBIAEoCzIXLnRlbnVyZS52MS5MZWFzZUdyYW50ZWRIABIuCghqZW9wYXJkeRgCIAEoCzIaLnRlbnVyZS52MS5TZXNzaW9uSmVvcGFyZHlIABImCgRzYWZlGAMgASgLMhYudGVudXJlLnYxLlNlc3Npb25TYWZlSAASKgoKbGVhc2VfbG9zdBgEIAEoCzIULnRlbnVyZS52MS5MZWFzZUxvc3RIABIuCgxzZXNzaW9uX2xvc3QYBSABKAsyFi50ZW51cmUudjEuU2Vzc2lvbkxvc3RIABIrCghkcmFpbmluZxgGIAEoCzIXLnRlbnVyZS52MS5Ob2RlRHJhaW5pbmdIABIuCgxydW5fYXNzaWduZWQYByABKAsyFi50ZW51cmUudjEuUnVuQXNzaWduZWRIABI0Cg9ydW5faW50ZXJydXB0ZWQYCCABKAsyGS50ZW51cmUudjEuUnVuSW50ZXJydXB0ZWRIABImCghydW5fbG9zdBgJIAEoCzISLnRlbnVyZS52MS5SdW5Mb3N0SAASLgoIc3dpdGNoZXMYCiABKAsyGi50ZW51cmUudjEuU3dpdGNoZXNDaGFuZ2VkSAASMAoNc2hhcmVfY2hhbmdlZBgLIAEoCzIXLnRlbnVyZS52MS5TaGFyZUNoYW5nZWRIAEIGCgRraW5kIioKC1J1bkFzc2lnbmVkEhsKA3J1bhgBIAEoCzIOLnRlbnVyZS52MS5SdW4ieQoOUnVuSW50ZXJydXB0ZWQSDgoGcnVuX2lkGAEgASgJEg0KBWNhdXNlGAIgASgJEg4KBnJlYXNvbhgDIAEoCRIRCglzd2l0Y2hfaWQYBCABKAkSEAoIZ3JhY2VfbXMYBSABKAMSEwoLZGVhZGxpbmVfbXMYBiABKAMiPwoMU2hhcmVDaGFuZ2VkEg4KBnJ1bl9pZBgBIAEoCRIfCgVzaGFyZRgCIAEoCzIQLnRlbnVyZS52MS5TaGFyZSIoCgdSdW5Mb3N0Eg4KBnJ1bl9pZBgBIAEoCRINCgVjYXVzZRgCIAEoCSJhCg9Td2l0Y2hlc0NoYW5nZWQSIwoIc3dpdGNoZXMYASADKAsyES50ZW51cmUudjEuU3dpdGNoEhIKCmtpbGxfZXBvY2gYAiABKAMSFQoNZmVhdHVyZV9sZXZlbBgDIAEoBSIrCgxMZWFzZUdyYW50ZWQSDAoEbmFtZRgBIAEoCRINCgV0b2tlbhgCIAEoAyI2Cg9TZXNzaW9uSmVvcGFyZHkSFAoMcmVtYWluaW5nX21zGAEgASgDEg0KBWNhdXNlGAIgASgJIg0KC1Nlc3Npb25TYWZlIk4KCUxlYXNlTG9zdBIMCgRuYW1lGAEgASgJEg0KBXRva2VuGAIgASgDEg0KBWNhdXNlGAMgASgJEhUKDWN1cnJlbnRfdG9rZW4YBCABKAMiHAoLU2Vzc2lvbkxvc3QSDQoFY2F1c2UYASABKAkiIwoMTm9kZURyYWluaW5nEhMKC3N0b3BzX2luX21zGAEgASgDKmUKDkRpc2Nvbm5lY3RSdWxlEh8KG0RJU0NPTk5FQ1RfUlVMRV9VTlNQRUNJRklFRBAAEhcKE0RJU0NPTk5FQ1RfUlVMRV9UVEwQARIZChVESVNDT05ORUNUX1JVTEVfR1JBQ0UQAjLiAwoOU2Vzc2lvblNlcnZpY2USTAoLT3BlblNlc3Npb24SHS50ZW51cmUudjEuT3BlblNlc3Npb25SZXF1ZXN0Gh4udGVudXJlLnYxLk9wZW5TZXNzaW9uUmVzcG9uc2USTwoMUmVuZXdTZXNzaW9uEh4udGVudXJlLnYxLlJlbmV3U2Vzc2lvblJlcXVlc3QaHy50ZW51cmUudjEuUmVuZXdTZXNzaW9uUmVzcG9uc2USTwoMQ2xvc2VTZXNzaW9uEh4udGVudXJlLnYxLkNsb3NlU2Vzc2lvblJlcXVlc3QaHy50ZW51cmUudjEuQ2xvc2VTZXNzaW9uUmVzcG9uc2USSQoKR2V0U2Vzc2lvbhIcLnRlbnVyZS52MS5HZXRTZXNzaW9uUmVxdWVzdBodLnRlbnVyZS52MS5HZXRTZXNzaW9uUmVzcG9uc2USTwoMTGlzdFNlc3Npb25zEh4udGVudXJlLnYxLkxpc3RTZXNzaW9uc1JlcXVlc3QaHy50ZW51cmUudjEuTGlzdFNlc3Npb25zUmVzcG9uc2USRAoHQ29ubmVjdBIZLnRlbnVyZS52MS5Db25uZWN0UmVxdWVzdBoaLnRlbnVyZS52MS5Db25uZWN0UmVzcG9uc2UoATABQmkKCXRlbnVyZS52MUIMU2Vzc2lvblByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_budget, file_tenure_v1_dedup, file_tenure_v1_error, file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_switch]);
+  fileDesc("Chd0ZW51cmUvdjEvc2Vzc2lvbi5wcm90bxIJdGVudXJlLnYxIpoBCglBZ2VudEluZm8SDQoFYWdlbnQYASABKAkSDwoHdmVyc2lvbhgCIAEoCRIMCgRob3N0GAMgASgJEjAKBmxhYmVscxgEIAMoCzIgLnRlbnVyZS52MS5BZ2VudEluZm8uTGFiZWxzRW50cnkaLQoLTGFiZWxzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASLgAQoHU2Vzc2lvbhISCgpzZXNzaW9uX2lkGAEgASgJEg4KBnRlbmFudBgCIAEoCRIiCgRpbmZvGAMgASgLMhQudGVudXJlLnYxLkFnZW50SW5mbxIOCgZ0dGxfbXMYBCABKAMSGwoTZGlzY29ubmVjdF9ncmFjZV9tcxgFIAEoAxIRCglvcGVuZWRfbXMYBiABKAMSEwoLZGVhZGxpbmVfbXMYByABKAMSFAoMcmVtYWluaW5nX21zGAggASgDEg8KB25vZGVfaWQYCSABKAkSEQoJY29ubmVjdGVkGAogASgIIrYBChJPcGVuU2Vzc2lvblJlcXVlc3QSDgoGdGVuYW50GAEgASgJEhIKCnJlcXVlc3RfaWQYAiABKAkSIgoEaW5mbxgDIAEoCzIULnRlbnVyZS52MS5BZ2VudEluZm8SEwoGdHRsX21zGAQgASgDSACIAQESIAoTZGlzY29ubmVjdF9ncmFjZV9tcxgFIAEoA0gBiAEBQgkKB190dGxfbXNCFgoUX2Rpc2Nvbm5lY3RfZ3JhY2VfbXMiOgoTT3BlblNlc3Npb25SZXNwb25zZRIjCgdzZXNzaW9uGAEgASgLMhIudGVudXJlLnYxLlNlc3Npb24iOQoTUmVuZXdTZXNzaW9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEgoKc2Vzc2lvbl9pZBgCIAEoCSKhAgoUUmVuZXdTZXNzaW9uUmVzcG9uc2USDgoGdHRsX21zGAEgASgDEjMKEGludGVycnVwdGVkX3J1bnMYAiADKAsyGS50ZW51cmUudjEuUnVuSW50ZXJydXB0ZWQSJQoJbG9zdF9ydW5zGAMgAygLMhIudGVudXJlLnYxLlJ1bkxvc3QSKQoLbG9zdF9sZWFzZXMYBCADKAsyFC50ZW51cmUudjEuTGVhc2VMb3N0Ei8KDmdyYW50ZWRfbGVhc2VzGAUgAygLMhcudGVudXJlLnYxLkxlYXNlR3JhbnRlZBIQCgh0b2xkX2FsbBgGIAEoCBIvCg5jaGFuZ2VkX3NoYXJlcxgHIAMoCzIXLnRlbnVyZS52MS5TaGFyZUNoYW5nZWQiTQoTQ2xvc2VTZXNzaW9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEgoKc2Vzc2lvbl9pZBgCIAEoCRISCgpyZXF1ZXN0X2lkGAMgASgJIhYKFENsb3NlU2Vzc2lvblJlc3BvbnNlIm8KE1JlcG9ydFN0YWxsc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhIKCnNlc3Npb25faWQYAiABKAkSEgoKcmVxdWVzdF9pZBgDIAEoCRIgCgZzdGFsbHMYBCADKAsyEC50ZW51cmUudjEuU3RhbGwiFgoUUmVwb3J0U3RhbGxzUmVzcG9uc2UiZAoRR2V0U2Vzc2lvblJlcXVlc3QSDgoGdGVuYW50GAEgASgJEhIKCnNlc3Npb25faWQYAiABKAkSKwoLY29uc2lzdGVuY3kYAyABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiXAoSR2V0U2Vzc2lvblJlc3BvbnNlEiMKB3Nlc3Npb24YASABKAsyEi50ZW51cmUudjEuU2Vzc2lvbhIhCgRyZWFkGAIgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvInkKE0xpc3RTZXNzaW9uc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoBRISCgpwYWdlX3Rva2VuGAMgASgJEisKC2NvbnNpc3RlbmN5GAQgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5IngKFExpc3RTZXNzaW9uc1Jlc3BvbnNlEiQKCHNlc3Npb25zGAEgAygLMhIudGVudXJlLnYxLlNlc3Npb24SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJEiEKBHJlYWQYAyABKAsyEy50ZW51cmUudjEuUmVhZEluZm8itwEKDkNvbm5lY3RSZXF1ZXN0EiEKBmF0dGFjaBgBIAEoCzIRLnRlbnVyZS52MS5BdHRhY2gSKAoKb3BlcmF0aW9ucxgCIAMoCzIULnRlbnVyZS52MS5PcGVyYXRpb24SKAoKa2VlcF9hbGl2ZRgDIAEoCzIULnRlbnVyZS52MS5LZWVwQWxpdmUSFwoPYWNrbm93bGVkZ2VkX2lkGAQgASgDEhUKDWNhbmNlbGxlZF9pZHMYBSADKAMigAEKBkF0dGFjaBIOCgZ0ZW5hbnQYASABKAkSEgoKc2Vzc2lvbl9pZBgCIAEoCRIrCgRvcGVuGAMgASgLMh0udGVudXJlLnYxLk9wZW5TZXNzaW9uUmVxdWVzdBISCgpnZW5lcmF0aW9uGAQgASgDEhEKCXNvY2tldF9pZBgFIAEoCSKUCgoJT3BlcmF0aW9uEgoKAmlkGAEgASgDEhIKCnRpbWVvdXRfbXMYAiABKAMSNwoNYWNxdWlyZV9sZWFzZRgKIAEoCzIeLnRlbnVyZS52MS5BY3F1aXJlTGVhc2VSZXF1ZXN0SAASNwoNcmVsZWFzZV9sZWFzZRgLIAEoCzIeLnRlbnVyZS52MS5SZWxlYXNlTGVhc2VSZXF1ZXN0SAASOQoOdHJhbnNmZXJfbGVhc2UYDCABKAsyHy50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlcXVlc3RIABIzCgtjaGVja19sZWFzZRgNIAEoCzIcLnRlbnVyZS52MS5DaGVja0xlYXNlUmVxdWVzdEgAEi8KCWdldF9sZWFzZRgOIAEoCzIaLnRlbnVyZS52MS5HZXRMZWFzZVJlcXVlc3RIABI1CgxiZWdpbl9yZWNvcmQYFCABKAsyHS50ZW51cmUudjEuQmVnaW5SZWNvcmRSZXF1ZXN0SAASOwoPY29tcGxldGVfcmVjb3JkGBUgASgLMiAudGVudXJlLnYxLkNvbXBsZXRlUmVjb3JkUmVxdWVzdEgAEjMKC2ZhaWxfcmVjb3JkGBYgASgLMhwudGVudXJlLnYxLkZhaWxSZWNvcmRSZXF1ZXN0SAASMQoKZ2V0X3JlY29yZBgXIAEoCzIbLnRlbnVyZS52MS5HZXRSZWNvcmRSZXF1ZXN0SAASNwoNY2xvc2Vfc2Vzc2lvbhgeIAEoCzIeLnRlbnVyZS52MS5DbG9zZVNlc3Npb25SZXF1ZXN0SAASNwoNcmVwb3J0X3N0YWxscxgfIAEoCzIeLnRlbnVyZS52MS5SZXBvcnRTdGFsbHNSZXF1ZXN0SAASMQoKc2VydmVfam9icxgoIAEoCzIbLnRlbnVyZS52MS5TZXJ2ZUpvYnNSZXF1ZXN0SAASOQoOY2hlY2twb2ludF9ydW4YKSABKAsyHy50ZW51cmUudjEuQ2hlY2twb2ludFJ1blJlcXVlc3RIABI1Cgxjb21wbGV0ZV9ydW4YKiABKAsyHS50ZW51cmUudjEuQ29tcGxldGVSdW5SZXF1ZXN0SAASLQoIZmFpbF9ydW4YKyABKAsyGS50ZW51cmUudjEuRmFpbFJ1blJlcXVlc3RIABJHChVhY2tub3dsZWRnZV9pbnRlcnJ1cHQYLCABKAsyJi50ZW51cmUudjEuQWNrbm93bGVkZ2VJbnRlcnJ1cHRSZXF1ZXN0SAASMQoKYXBwbHlfam9icxgtIAEoCzIbLnRlbnVyZS52MS5BcHBseUpvYnNSZXF1ZXN0SAASMwoLdHJpZ2dlcl9qb2IYLiABKAsyHC50ZW51cmUudjEuVHJpZ2dlckpvYlJlcXVlc3RIABIrCgdnZXRfam9iGC8gASgLMhgudGVudXJlLnYxLkdldEpvYlJlcXVlc3RIABI1CgxleHRlbmRfc2hhcmUYMCABKAsyHS50ZW51cmUudjEuRXh0ZW5kU2hhcmVSZXF1ZXN0SAASLwoJc2F2ZV9zdGVwGDEgASgLMhoudGVudXJlLnYxLlNhdmVTdGVwUmVxdWVzdEgAEi0KCGdldF9zdGVwGDIgASgLMhkudGVudXJlLnYxLkdldFN0ZXBSZXF1ZXN0SAASNQoMcmVwb3J0X2NhbGxzGDMgASgLMh0udGVudXJlLnYxLlJlcG9ydENhbGxzUmVxdWVzdEgAQgYKBGJvZHkiFwoJS2VlcEFsaXZlEgoKAmlkGAEgASgDIrgBCg9Db25uZWN0UmVzcG9uc2USJQoIYXR0YWNoZWQYASABKAsyEy50ZW51cmUudjEuQXR0YWNoZWQSKwoHcmVzdWx0cxgCIAMoCzIaLnRlbnVyZS52MS5PcGVyYXRpb25SZXN1bHQSMAoPa2VlcF9hbGl2ZV9hY2tzGAMgAygLMhcudGVudXJlLnYxLktlZXBBbGl2ZUFjaxIfCgZwdXNoZXMYBCADKAsyDy50ZW51cmUudjEuUHVzaCLBAgoIQXR0YWNoZWQSIwoHc2Vzc2lvbhgBIAEoCzISLnRlbnVyZS52MS5TZXNzaW9uEg8KB25vZGVfaWQYAiABKAkSDwoHcmVzdW1lZBgDIAEoCBIlCgRoZWxkGAQgAygLMhcudGVudXJlLnYxLkxlYXNlR3JhbnRlZBIVCg1oZWxkX2NvbXBsZXRlGAUgASgIEhwKBHJ1bnMYBiADKAsyDi50ZW51cmUudjEuUnVuEiwKCHN3aXRjaGVzGAcgASgLMhoudGVudXJlLnYxLlN3aXRjaGVzQ2hhbmdlZBIVCg1pZ25vcmVkX2ZpZWxkGAggASgJEhkKEWxhc3Rfb3BlcmF0aW9uX2lkGAkgASgDEjIKD2Rpc2Nvbm5lY3RfcnVsZRgKIAEoDjIZLnRlbnVyZS52MS5EaXNjb25uZWN0UnVsZSI+CgxLZWVwQWxpdmVBY2sSCgoCaWQYASABKAMSDgoGdHRsX21zGAIgASgDEhIKCmNsdXN0ZXJfbXMYAyABKAMizAoKD09wZXJhdGlvblJlc3VsdBIKCgJpZBgBIAEoAxIqCgVlcnJvchgCIAEoCzIZLnRlbnVyZS52MS5PcGVyYXRpb25FcnJvckgAEjgKDWFjcXVpcmVfbGVhc2UYCiABKAsyHy50ZW51cmUudjEuQWNxdWlyZUxlYXNlUmVzcG9uc2VIABI4Cg1yZWxlYXNlX2xlYXNlGAsgASgLMh8udGVudXJlLnYxLlJlbGVhc2VMZWFzZVJlc3BvbnNlSAASOgoOdHJhbnNmZXJfbGVhc2UYDCABKAsyIC50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlc3BvbnNlSAASNAoLY2hlY2tfbGVhc2UYDSABKAsyHS50ZW51cmUudjEuQ2hlY2tMZWFzZVJlc3BvbnNlSAASMAoJZ2V0X2xlYXNlGA4gASgLMhsudGVudXJlLnYxLkdldExlYXNlUmVzcG9uc2VIABI2CgxiZWdpbl9yZWNvcmQYFCABKAsyHi50ZW51cmUudjEuQmVnaW5SZWNvcmRSZXNwb25zZUgAEjwKD2NvbXBsZXRlX3JlY29yZBgVIAEoCzIhLnRlbnVyZS52MS5Db21wbGV0ZVJlY29yZFJlc3BvbnNlSAASNAoLZmFpbF9yZWNvcmQYFiABKAsyHS50ZW51cmUudjEuRmFpbFJlY29yZFJlc3BvbnNlSAASMgoKZ2V0X3JlY29yZBgXIAEoCzIcLnRlbnVyZS52MS5HZXRSZWNvcmRSZXNwb25zZUgAEjgKDWNsb3NlX3Nlc3Npb24YHiABKAsyHy50ZW51cmUudjEuQ2xvc2VTZXNzaW9uUmVzcG9uc2VIABI4Cg1yZXBvcnRfc3RhbGxzGB8gASgLMh8udGVudXJlLnYxLlJlcG9ydFN0YWxsc1Jlc3BvbnNlSAASMgoKc2VydmVfam9icxgoIAEoCzIcLnRlbnVyZS52MS5TZXJ2ZUpvYnNSZXNwb25zZUgAEjoKDmNoZWNrcG9pbnRfcnVuGCkgASgLMiAudGVudXJlLnYxLkNoZWNrcG9pbnRSdW5SZXNwb25zZUgAEjYKDGNvbXBsZXRlX3J1bhgqIAEoCzIeLnRlbnVyZS52MS5Db21wbGV0ZVJ1blJlc3BvbnNlSAASLgoIZmFpbF9ydW4YKyABKAsyGi50ZW51cmUudjEuRmFpbFJ1blJlc3BvbnNlSAASSAoVYWNrbm93bGVkZ2VfaW50ZXJydXB0GCwgASgLMicudGVudXJlLnYxLkFja25vd2xlZGdlSW50ZXJydXB0UmVzcG9uc2VIABIyCgphcHBseV9qb2JzGC0gASgLMhwudGVudXJlLnYxLkFwcGx5Sm9ic1Jlc3BvbnNlSAASNAoLdHJpZ2dlcl9qb2IYLiABKAsyHS50ZW51cmUudjEuVHJpZ2dlckpvYlJlc3BvbnNlSAASLAoHZ2V0X2pvYhgvIAEoCzIZLnRlbnVyZS52MS5HZXRKb2JSZXNwb25zZUgAEjYKDGV4dGVuZF9zaGFyZRgwIAEoCzIeLnRlbnVyZS52MS5FeHRlbmRTaGFyZVJlc3BvbnNlSAASMAoJc2F2ZV9zdGVwGDEgASgLMhsudGVudXJlLnYxLlNhdmVTdGVwUmVzcG9uc2VIABIuCghnZXRfc3RlcBgyIAEoCzIaLnRlbnVyZS52MS5HZXRTdGVwUmVzcG9uc2VIABI2CgxyZXBvcnRfY2FsbHMYMyABKAsyHi50ZW51cmUudjEuUmVwb3J0Q2FsbHNSZXNwb25zZUgAQgkKB291dGNvbWUitQQKBFB1c2gSKgoHZ3JhbnRlZBgBIAEoCzIXLnRlbnVyZS52MS5MZWFzZUdyYW50ZWRIABIuCghqZW9wYXJkeRgCIAEoCzIaLnRlbnVyZS52MS5TZXNzaW9uSmVvcGFyZHlIABImCgRzYWZlGAMgASgLMhYudGVudXJlLnYxLlNlc3Npb25TYWZlSAASKgoKbGVhc2VfbG9zdBgEIAEoCzIULnRlbnVyZS52MS5MZWFzZUxvc3RIABIuCgxzZXNzaW9uX2xvc3QYBSABKAsyFi50ZW51cmUudjEuU2Vzc2lvbkxvc3RIABIrCghkcmFpbmluZxgGIAEoCzIXLnRlbnVyZS52MS5Ob2RlRHJhaW5pbmdIABIuCgxydW5fYXNzaWduZWQYByABKAsyFi50ZW51cmUudjEuUnVuQXNzaWduZWRIABI0Cg9ydW5faW50ZXJydXB0ZWQYCCABKAsyGS50ZW51cmUudjEuUnVuSW50ZXJydXB0ZWRIABImCghydW5fbG9zdBgJIAEoCzISLnRlbnVyZS52MS5SdW5Mb3N0SAASLgoIc3dpdGNoZXMYCiABKAsyGi50ZW51cmUudjEuU3dpdGNoZXNDaGFuZ2VkSAASMAoNc2hhcmVfY2hhbmdlZBgLIAEoCzIXLnRlbnVyZS52MS5TaGFyZUNoYW5nZWRIABIoCglzdGVwX2Rvd24YDCABKAsyEy50ZW51cmUudjEuU3RlcERvd25IAEIGCgRraW5kIicKCFN0ZXBEb3duEgwKBG5hbWUYASABKAkSDQoFdG9rZW4YAiABKAMiKgoLUnVuQXNzaWduZWQSGwoDcnVuGAEgASgLMg4udGVudXJlLnYxLlJ1biJ5Cg5SdW5JbnRlcnJ1cHRlZBIOCgZydW5faWQYASABKAkSDQoFY2F1c2UYAiABKAkSDgoGcmVhc29uGAMgASgJEhEKCXN3aXRjaF9pZBgEIAEoCRIQCghncmFjZV9tcxgFIAEoAxITCgtkZWFkbGluZV9tcxgGIAEoAyI/CgxTaGFyZUNoYW5nZWQSDgoGcnVuX2lkGAEgASgJEh8KBXNoYXJlGAIgASgLMhAudGVudXJlLnYxLlNoYXJlIigKB1J1bkxvc3QSDgoGcnVuX2lkGAEgASgJEg0KBWNhdXNlGAIgASgJImEKD1N3aXRjaGVzQ2hhbmdlZBIjCghzd2l0Y2hlcxgBIAMoCzIRLnRlbnVyZS52MS5Td2l0Y2gSEgoKa2lsbF9lcG9jaBgCIAEoAxIVCg1mZWF0dXJlX2xldmVsGAMgASgFIisKDExlYXNlR3JhbnRlZBIMCgRuYW1lGAEgASgJEg0KBXRva2VuGAIgASgDIjYKD1Nlc3Npb25KZW9wYXJkeRIUCgxyZW1haW5pbmdfbXMYASABKAMSDQoFY2F1c2UYAiABKAkiDQoLU2Vzc2lvblNhZmUiTgoJTGVhc2VMb3N0EgwKBG5hbWUYASABKAkSDQoFdG9rZW4YAiABKAMSDQoFY2F1c2UYAyABKAkSFQoNY3VycmVudF90b2tlbhgEIAEoAyIcCgtTZXNzaW9uTG9zdBINCgVjYXVzZRgBIAEoCSIjCgxOb2RlRHJhaW5pbmcSEwoLc3RvcHNfaW5fbXMYASABKAMqZQoORGlzY29ubmVjdFJ1bGUSHwobRElTQ09OTkVDVF9SVUxFX1VOU1BFQ0lGSUVEEAASFwoTRElTQ09OTkVDVF9SVUxFX1RUTBABEhkKFURJU0NPTk5FQ1RfUlVMRV9HUkFDRRACMrMECg5TZXNzaW9uU2VydmljZRJMCgtPcGVuU2Vzc2lvbhIdLnRlbnVyZS52MS5PcGVuU2Vzc2lvblJlcXVlc3QaHi50ZW51cmUudjEuT3BlblNlc3Npb25SZXNwb25zZRJPCgxSZW5ld1Nlc3Npb24SHi50ZW51cmUudjEuUmVuZXdTZXNzaW9uUmVxdWVzdBofLnRlbnVyZS52MS5SZW5ld1Nlc3Npb25SZXNwb25zZRJPCgxDbG9zZVNlc3Npb24SHi50ZW51cmUudjEuQ2xvc2VTZXNzaW9uUmVxdWVzdBofLnRlbnVyZS52MS5DbG9zZVNlc3Npb25SZXNwb25zZRJPCgxSZXBvcnRTdGFsbHMSHi50ZW51cmUudjEuUmVwb3J0U3RhbGxzUmVxdWVzdBofLnRlbnVyZS52MS5SZXBvcnRTdGFsbHNSZXNwb25zZRJJCgpHZXRTZXNzaW9uEhwudGVudXJlLnYxLkdldFNlc3Npb25SZXF1ZXN0Gh0udGVudXJlLnYxLkdldFNlc3Npb25SZXNwb25zZRJPCgxMaXN0U2Vzc2lvbnMSHi50ZW51cmUudjEuTGlzdFNlc3Npb25zUmVxdWVzdBofLnRlbnVyZS52MS5MaXN0U2Vzc2lvbnNSZXNwb25zZRJECgdDb25uZWN0EhkudGVudXJlLnYxLkNvbm5lY3RSZXF1ZXN0GhoudGVudXJlLnYxLkNvbm5lY3RSZXNwb25zZSgBMAFCaQoJdGVudXJlLnYxQgxTZXNzaW9uUHJvdG9QAVoSdGVudXJlL3YxO3RlbnVyZXYxqgIJVGVudXJlLlYxygIJVGVudXJlXFYx4gISVGVudXJlXFYxXE1ldGFkYXRh6gIKVGVudXJlOjpWMWIGcHJvdG8z", [file_tenure_v1_budget, file_tenure_v1_dedup, file_tenure_v1_election, file_tenure_v1_error, file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_switch]);
 
 /**
  * An agent's description of itself. Each string is limited to 128 bytes of UTF-8, and there are at most 16 labels.
@@ -319,6 +321,53 @@ export const CloseSessionResponseSchema: GenMessage<CloseSessionResponse> = /*@_
   messageDesc(file_tenure_v1_session, 7);
 
 /**
+ * @generated from message tenure.v1.ReportStallsRequest
+ */
+export type ReportStallsRequest = Message<"tenure.v1.ReportStallsRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: string session_id = 2;
+   */
+  sessionId: string;
+
+  /**
+   * @generated from field: string request_id = 3;
+   */
+  requestId: string;
+
+  /**
+   * At most 32. An empty list means that the replica has recovered.
+   *
+   * @generated from field: repeated tenure.v1.Stall stalls = 4;
+   */
+  stalls: Stall[];
+};
+
+/**
+ * Describes the message tenure.v1.ReportStallsRequest.
+ * Use `create(ReportStallsRequestSchema)` to create a new message.
+ */
+export const ReportStallsRequestSchema: GenMessage<ReportStallsRequest> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_session, 8);
+
+/**
+ * @generated from message tenure.v1.ReportStallsResponse
+ */
+export type ReportStallsResponse = Message<"tenure.v1.ReportStallsResponse"> & {
+};
+
+/**
+ * Describes the message tenure.v1.ReportStallsResponse.
+ * Use `create(ReportStallsResponseSchema)` to create a new message.
+ */
+export const ReportStallsResponseSchema: GenMessage<ReportStallsResponse> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_session, 9);
+
+/**
  * @generated from message tenure.v1.GetSessionRequest
  */
 export type GetSessionRequest = Message<"tenure.v1.GetSessionRequest"> & {
@@ -343,7 +392,7 @@ export type GetSessionRequest = Message<"tenure.v1.GetSessionRequest"> & {
  * Use `create(GetSessionRequestSchema)` to create a new message.
  */
 export const GetSessionRequestSchema: GenMessage<GetSessionRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 8);
+  messageDesc(file_tenure_v1_session, 10);
 
 /**
  * @generated from message tenure.v1.GetSessionResponse
@@ -365,7 +414,7 @@ export type GetSessionResponse = Message<"tenure.v1.GetSessionResponse"> & {
  * Use `create(GetSessionResponseSchema)` to create a new message.
  */
 export const GetSessionResponseSchema: GenMessage<GetSessionResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 9);
+  messageDesc(file_tenure_v1_session, 11);
 
 /**
  * @generated from message tenure.v1.ListSessionsRequest
@@ -401,7 +450,7 @@ export type ListSessionsRequest = Message<"tenure.v1.ListSessionsRequest"> & {
  * Use `create(ListSessionsRequestSchema)` to create a new message.
  */
 export const ListSessionsRequestSchema: GenMessage<ListSessionsRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 10);
+  messageDesc(file_tenure_v1_session, 12);
 
 /**
  * @generated from message tenure.v1.ListSessionsResponse
@@ -428,7 +477,7 @@ export type ListSessionsResponse = Message<"tenure.v1.ListSessionsResponse"> & {
  * Use `create(ListSessionsResponseSchema)` to create a new message.
  */
 export const ListSessionsResponseSchema: GenMessage<ListSessionsResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 11);
+  messageDesc(file_tenure_v1_session, 13);
 
 /**
  * @generated from message tenure.v1.ConnectRequest
@@ -480,7 +529,7 @@ export type ConnectRequest = Message<"tenure.v1.ConnectRequest"> & {
  * Use `create(ConnectRequestSchema)` to create a new message.
  */
 export const ConnectRequestSchema: GenMessage<ConnectRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 12);
+  messageDesc(file_tenure_v1_session, 14);
 
 /**
  * @generated from message tenure.v1.Attach
@@ -530,7 +579,7 @@ export type Attach = Message<"tenure.v1.Attach"> & {
  * Use `create(AttachSchema)` to create a new message.
  */
 export const AttachSchema: GenMessage<Attach> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 13);
+  messageDesc(file_tenure_v1_session, 15);
 
 /**
  * @generated from message tenure.v1.Operation
@@ -623,6 +672,12 @@ export type Operation = Message<"tenure.v1.Operation"> & {
     case: "closeSession";
   } | {
     /**
+     * @generated from field: tenure.v1.ReportStallsRequest report_stalls = 31;
+     */
+    value: ReportStallsRequest;
+    case: "reportStalls";
+  } | {
+    /**
      * @generated from field: tenure.v1.ServeJobsRequest serve_jobs = 40;
      */
     value: ServeJobsRequest;
@@ -701,7 +756,7 @@ export type Operation = Message<"tenure.v1.Operation"> & {
  * Use `create(OperationSchema)` to create a new message.
  */
 export const OperationSchema: GenMessage<Operation> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 14);
+  messageDesc(file_tenure_v1_session, 16);
 
 /**
  * Renews the session and requests a confirmation (requirement 11). Send a keepalive at least every third of the TTL.
@@ -721,7 +776,7 @@ export type KeepAlive = Message<"tenure.v1.KeepAlive"> & {
  * Use `create(KeepAliveSchema)` to create a new message.
  */
 export const KeepAliveSchema: GenMessage<KeepAlive> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 15);
+  messageDesc(file_tenure_v1_session, 17);
 
 /**
  * @generated from message tenure.v1.ConnectResponse
@@ -753,7 +808,7 @@ export type ConnectResponse = Message<"tenure.v1.ConnectResponse"> & {
  * Use `create(ConnectResponseSchema)` to create a new message.
  */
 export const ConnectResponseSchema: GenMessage<ConnectResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 16);
+  messageDesc(file_tenure_v1_session, 18);
 
 /**
  * @generated from message tenure.v1.Attached
@@ -842,7 +897,7 @@ export type Attached = Message<"tenure.v1.Attached"> & {
  * Use `create(AttachedSchema)` to create a new message.
  */
 export const AttachedSchema: GenMessage<Attached> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 17);
+  messageDesc(file_tenure_v1_session, 19);
 
 /**
  * @generated from message tenure.v1.KeepAliveAck
@@ -876,7 +931,7 @@ export type KeepAliveAck = Message<"tenure.v1.KeepAliveAck"> & {
  * Use `create(KeepAliveAckSchema)` to create a new message.
  */
 export const KeepAliveAckSchema: GenMessage<KeepAliveAck> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 18);
+  messageDesc(file_tenure_v1_session, 20);
 
 /**
  * @generated from message tenure.v1.OperationResult
@@ -958,6 +1013,12 @@ export type OperationResult = Message<"tenure.v1.OperationResult"> & {
     case: "closeSession";
   } | {
     /**
+     * @generated from field: tenure.v1.ReportStallsResponse report_stalls = 31;
+     */
+    value: ReportStallsResponse;
+    case: "reportStalls";
+  } | {
+    /**
      * @generated from field: tenure.v1.ServeJobsResponse serve_jobs = 40;
      */
     value: ServeJobsResponse;
@@ -1036,7 +1097,7 @@ export type OperationResult = Message<"tenure.v1.OperationResult"> & {
  * Use `create(OperationResultSchema)` to create a new message.
  */
 export const OperationResultSchema: GenMessage<OperationResult> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 19);
+  messageDesc(file_tenure_v1_session, 21);
 
 /**
  * An event that the sidecar sends to the agent without a request.
@@ -1113,6 +1174,12 @@ export type Push = Message<"tenure.v1.Push"> & {
      */
     value: ShareChanged;
     case: "shareChanged";
+  } | {
+    /**
+     * @generated from field: tenure.v1.StepDown step_down = 12;
+     */
+    value: StepDown;
+    case: "stepDown";
   } | { case: undefined; value?: undefined };
 };
 
@@ -1121,7 +1188,32 @@ export type Push = Message<"tenure.v1.Push"> & {
  * Use `create(PushSchema)` to create a new message.
  */
 export const PushSchema: GenMessage<Push> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 20);
+  messageDesc(file_tenure_v1_session, 22);
+
+/**
+ * The lease is being transferred. Stop its work, and then release it. The fencing token stays valid meanwhile. The
+ * message is repeated after each attach.
+ *
+ * @generated from message tenure.v1.StepDown
+ */
+export type StepDown = Message<"tenure.v1.StepDown"> & {
+  /**
+   * @generated from field: string name = 1;
+   */
+  name: string;
+
+  /**
+   * @generated from field: int64 token = 2;
+   */
+  token: bigint;
+};
+
+/**
+ * Describes the message tenure.v1.StepDown.
+ * Use `create(StepDownSchema)` to create a new message.
+ */
+export const StepDownSchema: GenMessage<StepDown> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_session, 23);
 
 /**
  * A run was assigned to the session. This message can be old when the agent reads it, so do not count the run's
@@ -1141,7 +1233,7 @@ export type RunAssigned = Message<"tenure.v1.RunAssigned"> & {
  * Use `create(RunAssignedSchema)` to create a new message.
  */
 export const RunAssignedSchema: GenMessage<RunAssigned> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 21);
+  messageDesc(file_tenure_v1_session, 24);
 
 /**
  * The agent must stop the run's work and acknowledge the interrupt within `grace_ms` (requirement 8).
@@ -1189,7 +1281,7 @@ export type RunInterrupted = Message<"tenure.v1.RunInterrupted"> & {
  * Use `create(RunInterruptedSchema)` to create a new message.
  */
 export const RunInterruptedSchema: GenMessage<RunInterrupted> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 22);
+  messageDesc(file_tenure_v1_session, 25);
 
 /**
  * The budgets of a run have changed. Obey the new allowance at once, and confirm it with ExtendShare (requirement 16).
@@ -1213,7 +1305,7 @@ export type ShareChanged = Message<"tenure.v1.ShareChanged"> & {
  * Use `create(ShareChangedSchema)` to create a new message.
  */
 export const ShareChangedSchema: GenMessage<ShareChanged> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 23);
+  messageDesc(file_tenure_v1_session, 26);
 
 /**
  * The session no longer holds the run. Any further report about the run is rejected.
@@ -1239,7 +1331,7 @@ export type RunLost = Message<"tenure.v1.RunLost"> & {
  * Use `create(RunLostSchema)` to create a new message.
  */
 export const RunLostSchema: GenMessage<RunLost> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 24);
+  messageDesc(file_tenure_v1_session, 27);
 
 /**
  * The active switches of the fleet, the session's tenant and that tenant's jobs. Sent when the stream attaches and
@@ -1275,7 +1367,7 @@ export type SwitchesChanged = Message<"tenure.v1.SwitchesChanged"> & {
  * Use `create(SwitchesChangedSchema)` to create a new message.
  */
 export const SwitchesChangedSchema: GenMessage<SwitchesChanged> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 25);
+  messageDesc(file_tenure_v1_session, 28);
 
 /**
  * The session received a lease that no response to a call reports, for example because another session transferred the
@@ -1300,7 +1392,7 @@ export type LeaseGranted = Message<"tenure.v1.LeaseGranted"> & {
  * Use `create(LeaseGrantedSchema)` to create a new message.
  */
 export const LeaseGrantedSchema: GenMessage<LeaseGranted> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 26);
+  messageDesc(file_tenure_v1_session, 29);
 
 /**
  * The sidecar cannot confirm renewals, for example because there is no quorum or no leader. Unless it recovers, the
@@ -1325,7 +1417,7 @@ export type SessionJeopardy = Message<"tenure.v1.SessionJeopardy"> & {
  * Use `create(SessionJeopardySchema)` to create a new message.
  */
 export const SessionJeopardySchema: GenMessage<SessionJeopardy> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 27);
+  messageDesc(file_tenure_v1_session, 30);
 
 /**
  * @generated from message tenure.v1.SessionSafe
@@ -1338,7 +1430,7 @@ export type SessionSafe = Message<"tenure.v1.SessionSafe"> & {
  * Use `create(SessionSafeSchema)` to create a new message.
  */
 export const SessionSafeSchema: GenMessage<SessionSafe> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 28);
+  messageDesc(file_tenure_v1_session, 31);
 
 /**
  * @generated from message tenure.v1.LeaseLost
@@ -1373,7 +1465,7 @@ export type LeaseLost = Message<"tenure.v1.LeaseLost"> & {
  * Use `create(LeaseLostSchema)` to create a new message.
  */
 export const LeaseLostSchema: GenMessage<LeaseLost> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 29);
+  messageDesc(file_tenure_v1_session, 32);
 
 /**
  * @generated from message tenure.v1.SessionLost
@@ -1392,7 +1484,7 @@ export type SessionLost = Message<"tenure.v1.SessionLost"> & {
  * Use `create(SessionLostSchema)` to create a new message.
  */
 export const SessionLostSchema: GenMessage<SessionLost> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 30);
+  messageDesc(file_tenure_v1_session, 33);
 
 /**
  * The sidecar is shutting down, and disconnects this stream within `stops_in_ms`. Before then, the agent should attach
@@ -1412,7 +1504,7 @@ export type NodeDraining = Message<"tenure.v1.NodeDraining"> & {
  * Use `create(NodeDrainingSchema)` to create a new message.
  */
 export const NodeDrainingSchema: GenMessage<NodeDraining> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_session, 31);
+  messageDesc(file_tenure_v1_session, 34);
 
 /**
  * The effect that the end of a stream has on its session.
@@ -1490,6 +1582,16 @@ export const SessionService: GenService<{
     methodKind: "unary";
     input: typeof CloseSessionRequestSchema;
     output: typeof CloseSessionResponseSchema;
+  },
+  /**
+   * Replaces the list of the session's stalls, which operators see. It needs feature level 6.
+   *
+   * @generated from rpc tenure.v1.SessionService.ReportStalls
+   */
+  reportStalls: {
+    methodKind: "unary";
+    input: typeof ReportStallsRequestSchema;
+    output: typeof ReportStallsResponseSchema;
   },
   /**
    * @generated from rpc tenure.v1.SessionService.GetSession
