@@ -49,13 +49,14 @@ SWITCH = Group(
     },
 )
 LEASE = Group(
-    "Show who leads and who waits; release and transfer leases.",
+    "Show who leads and who waits; release and transfer leases, and retire elections.",
     {
         "": {
             "ls": "sidecar.cli.leases:list_",
             "get": "sidecar.cli.leases:get",
             "release": "sidecar.cli.leases:release",
             "transfer": "sidecar.cli.leases:transfer",
+            "retire": "sidecar.cli.leases:retire",
         }
     },
 )

@@ -7,6 +7,7 @@ import sys
 from sidecar.cli.approvals import print_approvals
 from sidecar.cli.budgets import print_budgets
 from sidecar.cli.cluster.attention import print_attention
+from sidecar.cli.cluster.replicas import print_sickness
 from sidecar.cli.cluster.totals import print_leases, print_totals
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.failures import REFUSED
@@ -23,13 +24,14 @@ NODE_RUNBOOK = "docs/operate/on-call.md#a-node-is-down"
 
 
 async def show_all(target: Target) -> None:
-    """Print the overview. Exit with status 1 if a job needs attention or the sidecar is not ready."""
+    """Print the overview. Exit with status 1 for a troubled job, an alerting election or an unready sidecar."""
     now: overview_pb2.GetOverviewResponse = await calls.send(target, overview_pb2.GetOverviewRequest(), ready=False)
     if target.json:
         target.print(calls.as_dict(now))
     else:
         _print(target, now)
-    if now.troubled_total or not now.status.ready:
+    is_alerting = any(each.election.alerting for each in now.troubled_elections)
+    if now.troubled_total or is_alerting or not now.status.ready:
         raise SystemExit(REFUSED)
 
 
@@ -38,11 +40,11 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     flags = target.connection_flags
     if not status.ready:
         output.line(f"{status.node_id} is NOT READY: {status.not_ready_reason}")
-    needs = "needs" if now.troubled_total == 1 or now.jobs_total == 1 else "need"
-    headline = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
+    headline = _headline(now)
     print(headline)
     print_totals(now)
     _print_unavailable_nodes(now)
+    print_sickness(target, now)
     print_attention(now, flags)
 
     _print_deferred(target, now)
@@ -65,8 +67,15 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     target.print_table(headings, map(_node_row, now.nodes))
     _print_warnings(now)
     # On a short terminal, the first lines have scrolled away by now.
-    if now.troubled_total and sys.stdout.isatty():
+    if (now.troubled_total or now.troubled_elections or now.sick_replicas) and sys.stdout.isatty():
         print(f"\n{headline}; see above")
+
+
+def _headline(now: overview_pb2.GetOverviewResponse) -> str:
+    needs = "needs" if now.troubled_total == 1 or now.jobs_total == 1 else "need"
+    jobs = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
+    kinds = (overview_pb2.ATTENTION_KIND_ELECTIONS, overview_pb2.ATTENTION_KIND_REPLICAS)
+    return "; ".join([jobs, *(total.text for total in now.attention if total.kind in kinds)])
 
 
 def _print_deferred(target: Target, now: overview_pb2.GetOverviewResponse) -> None:

@@ -33,7 +33,12 @@ async def get_status(target: Target) -> cluster_pb2.GetStatusResponse:
 async def status(
     target: Target,
     everything: Annotated[
-        bool, Option("--all", help="Show an overview of all tenants. Exit status 1 if a job needs attention.")
+        bool,
+        Option(
+            "--all",
+            help="Show an overview of all tenants. Exit status 1 if a job, or an election with an owner, "
+            "needs attention.",
+        ),
     ] = False,
 ) -> None:
     """Show the sidecar's view of the cluster, and count what needs attention. Works without a quorum."""

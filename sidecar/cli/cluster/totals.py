@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from sidecar.cli.cluster.replicas import print_sickness
 from sidecar.cli.terminal import calls, failures, lease_helpers, output
 from sidecar.cli.terminal.stubs import overview_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
 WAIT_S = 5.0
+ENTRIES_MAX = 3
 
 
 async def show_totals(target: Target) -> None:
@@ -30,6 +32,7 @@ async def show_totals(target: Target) -> None:
     else:
         return  # Nothing needs attention, so there is no next step.
     output.line(f"next      tenure status --all{target.connection_flags}")
+    print_sickness(target, now, ENTRIES_MAX)
 
 
 def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
@@ -42,7 +45,7 @@ def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         return
     with_waiters = [each for each in now.leases if each.waiter_count]
     if with_waiters:
-        command = lease_helpers.format_get_command(target, with_waiters[0].tenant, with_waiters[0].name)
+        command = lease_helpers.format_command(target, "get", with_waiters[0].tenant, with_waiters[0].name)
         output.line(f"          to see who waits: {command}")
 
 

@@ -55,7 +55,7 @@ async def explain(
 ) -> None:
     """Explain an occurrence: who ran it, what happened and its outcome, or why it did not run and what to do.
 
-    For the name of a leader or another lease, show who holds it and who waits.
+    For the name of a leader or another lease, show who holds it, who waits, and an election's problem and terms.
     """
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:

@@ -106,6 +106,9 @@ pause = build_switch_command(
 
     Queued triggers, backfills and one-shot jobs stay queued. Skipped occurrences are not caught up after the pause.
     A pattern sets one switch for each job that matches now, so it does not cover jobs that are created later.
+
+    In an election, the leader continues but no standby takes over. A plain lease is still granted, except to leader
+    functions and 'tenure lock --wait'.
     """,
 )
 drain = build_switch_command(
@@ -290,7 +293,7 @@ async def show(target: Target, switch: SwitchId) -> None:
     by = f" by {display.author(found.end_identity, found.end_actor)}: {found.end_reason}" if found.end_actor else ""
     output.line(f"{line('lasts')}{format_lifetime(found)}{by}")
     if found.of_lease:
-        output.line(f"{line('holders')}{lease_helpers.format_get_command(target, found.tenant, found.job)}")
+        output.line(f"{line('holders')}{lease_helpers.format_command(target, 'get', found.tenant, found.job)}")
         return
     output.line(f"{line('effect')}{display.pluralize(found.suppressed, 'occurrence')} did not run because of it")
     if found.cancelled:

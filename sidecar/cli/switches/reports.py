@@ -61,12 +61,15 @@ def stopped_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
     if switches[0].mode == switch_pb2.SWITCH_MODE_KILL:
         return lines  # kills.py describes the interrupted runs.
     if switches[0].of_lease:
-        lines.append("  its leader continues, but no standby takes over; 'tenure kill' also stops the leader")
+        lines.append("  nothing is interrupted; 'tenure kill' stops the holder, and grants the lease to nobody")
     else:
         left = sum(each.runs_left for each in switches)
         lines.append(
             f"  {display.pluralize(left, 'run')} in progress will finish" if left else "  no runs are in progress"
         )
+    if switches[0].of_lease or not scope.job:
+        lines.append("  in an election, the leader continues but no standby takes over")
+        lines.append("  a plain lease is still granted, except to leader functions and 'tenure lock --wait'")
     return lines
 
 

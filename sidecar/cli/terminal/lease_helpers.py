@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sidecar.cli.terminal import failures, job_helpers, stale
-from sidecar.cli.terminal.stubs import Channel, lease_pb2
+from sidecar.cli.terminal.stubs import Channel, election_pb2, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
@@ -17,7 +17,7 @@ async def get_lease(target: Target, channel: Channel, tenant: str, name: str) ->
 
 
 async def is_listed(target: Target, channel: Channel, tenant: str, name: str) -> bool:
-    """Return whether the lease is in use, or stopped by a switch of its own."""
+    """Return whether the lease is in use, is an election, or is stopped by a switch of its own."""
     # GetLease succeeds even for an unused name, so use the list. An exact match is the first name with the prefix.
     request = lease_pb2.ListLeasesRequest(tenant=tenant, prefix=name, page_size=1)
     response = await stale.call(target, channel, request)
@@ -40,12 +40,16 @@ async def is_only_lease(target: Target, channel: Channel, tenant: str, name: str
     return False
 
 
-def format_get_command(target: Target, tenant: str, name: str) -> str:
-    return f"tenure lease get {display.quote(name)}{target.tenant_flag(tenant)}{target.connection_flags}"
+def format_command(target: Target, verb: str, tenant: str, name: str, options: str = "") -> str:
+    """Return a ``tenure lease`` command that works when pasted. Each of ``options`` starts with a space."""
+    options += target.tenant_flag(tenant) + target.connection_flags
+    if name.startswith("-"):
+        return f"tenure lease {verb}{options} -- {display.pasteable(name)}"
+    return f"tenure lease {verb} {display.pasteable(name)}{options}"
 
 
-def format_replica(replica: lease_pb2.LeaseHolder | lease_pb2.LeaseWaiter) -> str:
-    """Name a holder or a waiter. Its session and pid tell apart the replicas that share a name and a host."""
+def format_replica(replica: lease_pb2.LeaseHolder | lease_pb2.LeaseWaiter | election_pb2.Replica) -> str:
+    """Name a replica. Its session and pid tell apart the replicas that share a name and a host."""
     pid = f", pid {replica.pid}" if replica.pid else ""
     return f"{replica.session_id} ({replica.agent or 'no name'} on {replica.host or 'unknown host'}{pid})"
 

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         budget_pb2,
         cluster_pb2,
         dedup_pb2,
+        election_pb2,
         job_pb2,
         lease_pb2,
         limit_pb2,
@@ -33,8 +34,9 @@ else:
     Channel = Any  # only for annotations, so that a command that sends nothing does not load gRPC
 
 __all__ = [
-    "Channel", "access_pb2", "approval_pb2", "audit_pb2", "budget_pb2", "cluster_pb2", "dedup_pb2", "find_rpc",
-    "job_pb2", "lease_pb2", "limit_pb2", "overview_pb2", "session_pb2", "story_pb2", "switch_pb2", "tenant_pb2",
+    "Channel", "access_pb2", "approval_pb2", "audit_pb2", "budget_pb2", "cluster_pb2", "dedup_pb2", "election_pb2",
+    "find_rpc", "job_pb2", "lease_pb2", "limit_pb2", "overview_pb2", "session_pb2", "story_pb2", "switch_pb2",
+    "tenant_pb2",
 ]  # fmt: skip
 
 

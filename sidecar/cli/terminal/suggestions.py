@@ -46,7 +46,7 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
     todo = f"did you mean {meant}? {failure.todo}"
     # Only a lease can match exactly, because find_similar_names leaves out a job of that name.
     if name in found:
-        command = lease_helpers.format_get_command(target, tenant, name)
+        command = lease_helpers.format_command(target, "get", tenant, name)
         todo = f"{name} is a lease, not a job. To see who holds it and who waits:\n{command}"
     return CliError(failure.message, reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts)
 

@@ -52,7 +52,7 @@ export async function stop(job, reload) {
       const now = job && (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
       const activeRuns = now ? now.running ?? 0 : await countTenantRuns(tenant)
       const queueSize = now ? `The queue has ${pluralize(now.pending ?? 0, 'occurrence')}. ` : ''
-      const effectOnLeaders = mode === 'KILL' ? 'Leaders stop too, and no lease is granted.' : 'Leaders continue, but no standby takes over.'
+      const effectOnLeaders = mode === 'KILL' ? 'Leaders stop too, and no lease is granted.' : 'Leaders continue, but no standby takes over. Plain leases are still granted.'
       return [`${pluralize(activeRuns, 'active run')} will ${mode === 'KILL' ? 'be interrupted' : 'continue'}.`,
         `${queueSize}${describeQueuedWork(mode, status)}`,
         job ? await nextDue(job) : effectOnLeaders,
@@ -250,6 +250,7 @@ export function revokeLease(lease, holder, reload) {
     preview: async () => {
       const now = (await call('LeaseService.GetLease', of)).lease
       return [`${holder.agent || holder.sessionId} on ${holder.host || 'an unknown host'} holds the lease. The holder will be notified, and its fencing token will be rejected.`,
+        warning('Its code may keep running. Only resources that check the fencing token are protected from its writes.'),
         now.waiterCount ? `The queue has ${pluralize(now.waiterCount, 'agent')}. The first in the queue gets the lease.` : 'No agent is waiting for the lease.']
     },
     perform: async by => {
@@ -261,6 +262,14 @@ export function revokeLease(lease, holder, reload) {
         return call('LeaseService.TransferLease', { ...undo, ...of, token, toSessionId: holder.sessionId })
       }]
     },
+  })
+}
+
+export function retireElection(lease, reload) {
+  confirmAction({
+    question: `Retire the election ${fullName(lease)}?`, submitLabel: 'Retire', outcomeText: 'The election is retired.', reload,
+    preview: () => ['The cluster will forget its terms, and stop reporting that it has no leader.', 'A replica that campaigns again starts a new election.'],
+    perform: async by => { await call('LeaseService.RetireElection', { ...by, tenant: lease.tenant, name: lease.name }) },
   })
 }
 

@@ -1,10 +1,10 @@
-// The list of what needs a person: unavailable nodes, exhausted budgets, and one row for each cause among the jobs.
+// The list of what needs a person: nodes, budgets, elections, replicas, and one row for each cause among the jobs.
 
-import { jobActions } from './actions.js'
+import { jobActions, retireElection, revokeLease } from './actions.js'
 import { call, canAct } from './api.js'
 import { describeUsage, raise } from './budgets.js'
 import { button, confirmAction } from './dialog.js'
-import { condition, h, jobLink, link, occurrenceUrl, pluralize, section, state } from './dom.js'
+import { condition, h, jobLink, leaseLink, link, occurrenceUrl, pluralize, problemOf, problemState, replica, section, state } from './dom.js'
 import { settleGroup } from './occurrence/selection.js'
 import { withoutHidden } from './reasons.js'
 import { describeRejections, listMembers, retryGroup, sendAll } from './retry.js'
@@ -25,14 +25,23 @@ const budgetName = (tenant, name) => tenant ? `${tenant}/${name}` : name
 const budgetOf = group => group.budget && budgetName(group.fleetBudget ? '' : group.example.tenant, group.budget)
 
 // `showJobs(group)` restricts the table of all jobs to one group.
-export function attentionList({ attention = [], groups = [], groupsTotal, nodes = [], budgets = [] }, showJobs, reload) {
-  const named = kind => attention.find(each => each.kind === `ATTENTION_KIND_${kind}`)?.names ?? []
+export function attentionList({ attention = [], groups = [], groupsTotal, nodes = [], budgets = [], troubledElections = [], sickReplicas = [] }, showJobs, reload) {
+  const totalOf = kind => attention.find(each => each.kind === `ATTENTION_KIND_${kind}`)
+  const named = kind => totalOf(kind)?.names ?? []
+  function unlisted(kind, listed, noun) {
+    const more = number(totalOf(kind)?.count) - listed.length
+    return more > 0 ? [h('li', { class: 'soft pages', 'data-key': kind }, `and ${pluralize(more, noun)}`)] : []
+  }
   const findBudget = name => budgets.find(each => budgetName(each.tenant, each.name) === name)
   // A budget that blocks a group of jobs is shown in that group's row.
   const hasGroup = name => groups.some(group => budgetOf(group) === name)
   const rows = [
     ...nodes.filter(node => named('NODES').includes(node.nodeId)).map(node => nodeRow(node, nodes)),
     ...named('BUDGETS').filter(name => !hasGroup(name)).map(name => budgetRow(name, findBudget(name), reload)),
+    ...troubledElections.map(lease => electionRow(lease, reload)),
+    ...unlisted('ELECTIONS', troubledElections, 'other election'),
+    ...sickReplicas.map(replicaRow),
+    ...unlisted('REPLICAS', sickReplicas, 'other replica'),
     ...groups.map((group, index) => groupRow(group, index, findBudget(budgetOf(group)), showJobs, reload)),
   ]
   const hidden = Number(groupsTotal) > groups.length && h('span', { class: 'soft' }, `${groups.length} of ${pluralize(Number(groupsTotal), 'cause')}. The table of all jobs has the rest.`)
@@ -62,6 +71,47 @@ const budgetRow = (name, budget, reload) => row({
   diagnosis: budget && describeUsage(budget),
   actions: [raiseButton(budget, name, reload), budgetsLink(), whatToDo(SECTIONS.BUDGET_EXHAUSTED)],
 })
+
+const evidence = text => text && h('div', { class: 'wrong' }, text)
+
+// Return what to do about an election's problem, and the button for that if there is one.
+function adviseOnElection(lease, reload) {
+  const subject = `the election ${lease.tenant}/${lease.name}`
+  if (problemOf(lease) === 'FAILING') return ['Fix the cause, or roll back the agents. They keep trying.']
+  if (problemOf(lease) === 'STALLED') {
+    if (!lease.holders || !lease.waiterCount || lease.switchId) return ['Restart that process. No standby can take over now.']
+    return ['Restart that process, or revoke its lease so that a standby leads.', button('Revoke…', () => revokeLease(lease, lease.holders[0], reload), subject)]
+  }
+  if (lease.waiterCount) return ['Restart the replicas that wait.']
+  return ['Start a replica, or retire the election if it is no longer needed.', button('Retire…', () => retireElection(lease, reload), subject)]
+}
+
+export function electionRow(lease, reload) {
+  const { spec = {}, stall = {}, terms = [], explanation, problemSinceWallMs } = lease.election
+  const [advice, action] = adviseOnElection(lease, reload)
+  const error = problemOf(lease) === 'FAILING' && terms.map(withoutHidden).find(term => term.error)?.error
+  return row({
+    key: `election ${lease.tenant}/${lease.name}`,
+    status: [problemState(lease), soft(renderTime(problemSinceWallMs, ''))],
+    subject: ['Election ', leaseLink(lease), soft(spec.owner ? `owner ${spec.owner}` : 'no owner')],
+    diagnosis: [h('div', null, explanation), evidence(error || withoutHidden(stall).detail), soft(advice)],
+    actions: [canAct() && action, h('p', { class: 'links' }, whatToDo('#/oncall/a-leader-or-a-replica-is-sick'), link(spec.runbookUrl, 'Election runbook'))],
+  })
+}
+
+function replicaRow(sick) {
+  const { tenant, stall, error } = withoutHidden(sick)
+  const job = sick.job ?? stall?.job
+  const work = stall?.lease ? leaseLink({ tenant, name: stall.lease }) : job && jobLink({ tenant, name: job })
+  return row({
+    key: `replica ${sick.replica.sessionId} ${sick.handler ?? stall?.lease ?? job}`,
+    status: [stall ? state('late', 'Stuck') : state('failing', 'Failing'), soft(renderTime(sick.sinceWallMs, ''))],
+    subject: ['Replica ', replica(sick.replica), h('div', null, work ?? `of ${tenant}`)],
+    diagnosis: [h('div', null, sick.explanation), evidence(error ?? withoutHidden(stall)?.detail),
+      soft(stall ? 'Restart that process.' : "Fix the error's cause, or stop that process.")],
+    actions: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
+  })
+}
 
 // Render the row for the jobs that share one cause. A group of one job gets that job's own buttons.
 function groupRow(group, index, budget, showJobs, reload) {

@@ -68,7 +68,12 @@ const jobAddress = job => `#/job/${encodeURIComponent(job.tenant)}/${encodeURICo
 export const occurrenceUrl = row => `#/occurrence/${[row.tenant, row.job, row.dueWallMs, row.sequence ?? 0].map(encodeURIComponent).join('/')}`
 export const jobLink = job => h('a', { class: 'job', href: jobAddress(job) }, h('i', null, `${job.tenant}/`), job.name)
 export const leaseUrl = name => `#/leases/${encodeURIComponent(name)}`
-export const leaseLink = lease => h('a', { class: 'job', href: leaseUrl(lease.name) }, h('i', null, `${lease.tenant}/`), lease.name)
+const electionUrl = lease => `#/election/${encodeURIComponent(lease.tenant)}/${encodeURIComponent(lease.name)}`
+export const leaseLink = lease => h('a', { class: 'job', href: lease.election ? electionUrl(lease) : leaseUrl(lease.name) }, h('i', null, `${lease.tenant}/`), lease.name)
+
+// The session and the pid tell apart the replicas that share a name and a host.
+export const replica = each => [h('b', null, each.agent || 'an unnamed agent'), ` on ${each.host || 'an unknown host'} `,
+  h('span', { class: 'soft' }, `session ${each.sessionId}`, each.pid && `, pid ${each.pid}`, each.token && `, fencing token ${each.token}`, each.metadata && [', ', h('q', null, each.metadata)])]
 
 export const SWITCH_STATES = { KILL: 'Killed', PAUSE: 'Paused', DRAIN: 'Draining' }
 
@@ -124,6 +129,10 @@ export function icon(shape) {
 }
 
 export const state = (shape, text = shape) => h('span', { class: `state ${shape}` }, icon(shape), h('span', null, text))
+
+const PROBLEMS = { NO_LEADER: ['unserved', 'No leader'], STALLED: ['late', 'Stalled'], FAILING: ['failing', 'Failing'] }
+export const problemOf = lease => lease.election?.problem?.replace('ELECTION_PROBLEM_', '')
+export const problemState = lease => problemOf(lease) && state(...PROBLEMS[problemOf(lease)])
 
 const BLOCKING = /AUTOMATIC_PAUSE|BUDGET/
 

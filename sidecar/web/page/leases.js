@@ -3,7 +3,7 @@
 import { killLease, resume, revokeLease } from './actions.js'
 import { call, canAct } from './api.js'
 import { button } from './dialog.js'
-import { h, leaseLink, leaseUrl, section, state, SWITCH_STATES } from './dom.js'
+import { h, leaseLink, leaseUrl, problemState, replica, section, state, SWITCH_STATES } from './dom.js'
 
 let page = { prefix: '', token: '' }
 
@@ -28,11 +28,7 @@ export function show({ leases = [], nextPageToken }, reload, prefix = '') {
 export const leaseSection = ({ leases, moreLeases }, reload) =>
   section('Leaders and leases', h('a', { href: '#/leases' }, moreLeases ? 'More leases' : 'All leases'), leaseList(leases, reload))
 
-const leaseList = (leases, reload) => h('ul', null, leases.map(lease => leaseRow(lease, reload)))
-
-// The session and the pid tell apart the replicas that share a name and a host.
-const replica = each => [h('b', null, each.agent || 'an unnamed agent'), ` on ${each.host || 'an unknown host'} `,
-  h('span', { class: 'soft' }, `session ${each.sessionId}`, each.pid && `, pid ${each.pid}`, each.token && `, fencing token ${each.token}`, each.metadata && [', ', h('q', null, each.metadata)])]
+export const leaseList = (leases, reload) => h('ul', null, leases.map(lease => leaseRow(lease, reload)))
 
 const unlisted = (total, listed, what) => total > listed.length && h('p', { class: 'soft' }, `and ${(total - listed.length).toLocaleString('en')} more ${what}`)
 
@@ -47,8 +43,8 @@ function leaseRow(lease, reload) {
     return button(label, () => revokeLease(lease, holder, reload), `${subject} from ${holder.sessionId}`)
   }
   return h('li', { class: 'need lease', 'data-key': subject },
-    h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : occupancy),
-    h('div', null, leaseLink(lease)),
+    h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : problemState(lease) ?? occupancy),
+    h('div', null, leaseLink(lease), lease.election?.spec?.owner && h('div', { class: 'soft' }, 'owner ', lease.election.spec.owner)),
     h('div', null,
       !isActive && h('p', null, lease.switchId ? `Nobody leads until switch ${lease.switchId} ends.` : 'Nobody leads.'),
       holders.map(each => h('p', null, `${each.killedBy ? 'Stopping' : role}: `, replica(each))),

@@ -5,6 +5,7 @@ import { ApiError, canAct } from './api.js'
 import * as budgets from './budgets.js'
 import { showNotice } from './dialog.js'
 import { $, h, patch } from './dom.js'
+import * as election from './election.js'
 import * as job from './job.js'
 import * as leases from './leases.js'
 import * as occurrences from './occurrence/list.js'
@@ -39,6 +40,7 @@ function route() {
   if (page === 'budgets') return [budgets]
   if (page === 'occurrences') return [occurrences, ...of]
   if (page === 'leases') return [leases, ...of]
+  if (page === 'election' && of[1]) return [election, ...of]
   if (page === 'occurrence' && of[2]) return [occurrence, ...of]
   return page === 'job' && of[1] ? [job, ...of] : [overview]
 }

@@ -1,0 +1,73 @@
+"""Describe an election's problem, with the action that it needs, and the history of its terms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from sidecar.cli.terminal import output
+from sidecar.cli.terminal.lease_helpers import format_command, format_replica
+from sidecar.cli.terminal.stubs import election_pb2, lease_pb2
+from sidecar.cli.terminal.target import Target
+from sidecar.text import display
+from sidecar.text.durations import rounded_duration
+from sidecar.text.redacted import HIDDEN
+
+# Every other end of a term is shown by its name.
+_ENDS = {"unspecified": "still leads", "stalled": "missed its heartbeat", "operator": "released by an operator"}
+
+
+def format_problem(lease: lease_pb2.Lease) -> str:
+    """Return ``no leader``, ``stalled`` or ``failing``, or "" if the lease has no problem."""
+    return display.enum(lease.election, "problem") if lease.election.problem else ""
+
+
+def evidence(label: str, text: str) -> Iterator[tuple[str, str]]:
+    """Yield a (label, text) pair for an agent's own text, unless it is empty or hidden from this caller."""
+    if text not in ("", HIDDEN):
+        yield label, display.one_line(text)
+
+
+def describe_problem(target: Target, lease: lease_pb2.Lease) -> Iterator[tuple[str, str]]:
+    """Yield (label, text) pairs: the cause, its evidence, what to do, and the command for that if there is one."""
+    election = lease.election
+    yield "cause", display.one_line(election.explanation)
+    if election.problem == election_pb2.ELECTION_PROBLEM_STALLED:
+        yield from evidence("detail", election.stall.detail)
+        if lease.holders and lease.waiter_count and not lease.switch_id:
+            yield "action", "restart that process, or pass its lease on. Only fencing then stops its writes"
+            options = f" --token {lease.holders[0].token} --reason 'the leader is stalled'"
+            yield "release", format_command(target, "release", lease.tenant, lease.name, options)
+        else:
+            yield "action", "restart that process. No standby can take over now"
+    elif election.problem == election_pb2.ELECTION_PROBLEM_FAILING:
+        yield from evidence("error", next((term.error for term in election.terms if term.error), ""))
+        yield "action", "fix the cause, or roll back the agents. They keep trying"
+    elif lease.waiter_count:
+        yield "action", "restart the replicas that wait"
+    else:
+        yield "action", "start a replica, or retire the election if it is no longer needed"
+        yield "retire", format_command(target, "retire", lease.tenant, lease.name, " --reason 'no longer needed'")
+
+
+def print_election(target: Target, lease: lease_pb2.Lease) -> None:
+    election = lease.election
+    facts = [("owner", display.one_line(election.spec.owner) or "none, so its problems raise no alert")]
+    if election.spec.runbook_url:
+        facts.append(("runbook", display.one_line(election.spec.runbook_url)))
+    if election.problem:
+        facts.append(("PROBLEM", f"{format_problem(lease)} since {display.wall(election.problem_since_wall_ms)}"))
+        facts += describe_problem(target, lease)
+    if election.forgotten_wall_ms:
+        facts.append(("kept", f"until {display.wall(election.forgotten_wall_ms)}, unless a replica campaigns"))
+    output.lines(f"{label:<9}{text}" for label, text in facts)
+    if election.terms:
+        print()
+        headings = ("term started", "token", "leader", "lasted", "end")
+        target.print_table(headings, map(_term_row, election.terms), extra=("token",))
+
+
+def _term_row(term: election_pb2.Term) -> tuple[object, ...]:
+    name = display.enum(term, "end")
+    end = _ENDS.get(name, name) + ("" if term.error in ("", HIDDEN) else f": {term.error}")
+    lasted = rounded_duration(term.duration_ms)
+    return display.wall(term.started_wall_ms), term.token, format_replica(term.replica), lasted, end
