@@ -82,6 +82,7 @@ CONSTANTS = {
     "jobs.runs.ends.DISTURBED_TOTAL_MAX": 4,
     "jobs.runs.ends.RESTARTS_MAX": 3,
     "jobs.runs.ends.TIMELINE_ERROR_MAX": 10,
+    "jobs.runs.standings.HANDLERS_MAX": 3,
     "jobs.sweeps.ROWS_PER_SLICE": 4,
     "jobs.tombstones.DEFINITIONS_MAX": 2,
     "jobs.tombstones.REASON_CHARACTERS_MAX": 10,

@@ -38,9 +38,11 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.runs.assignment import demand_of
 from sidecar.core.jobs.runs.call_log import CallLog, LoggedCall
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.rows import Run, Worker
+from sidecar.core.jobs.runs.standings import Standing, Standings
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers
@@ -561,6 +563,27 @@ class Reads:
         groups = self._workers.assignment.groups.serving(job.tenant, job.name)
         sessions = sorted(member for group in groups for member in group.members)
         return [self._workers.table[session] for session in sessions]
+
+    def failing_replicas(self, tenants: Container[str]) -> Iterator[Standing]:
+        """Yield the replicas that keep failing at a handler which works elsewhere. Otherwise the job is to blame."""
+        standings = self._context.part(Standings)
+        for (tenant, handler), rows in standings.failing.items():
+            if tenant in tenants and any(not other.failed for other in standings.proven(tenant, handler)):
+                yield from filter(self._workers.assignment.takes_work, rows.values())
+
+    def has_failing_worker(self, job: Job) -> bool:
+        failing = self._context.part(Standings).failing
+        groups = self._workers.assignment.groups.serving(job.tenant, job.name)
+        return any((job.tenant, group.handler_of(job.name)) in failing for group in groups)
+
+    def is_backing_off(self, row: Standing) -> bool:
+        """Return whether a failing replica has a substitute for the job of its latest failure."""
+        job = self._jobs.table.get((row.tenant, row.job))
+        if job is None:
+            return False
+        canary = job.spec.canary
+        is_canary = canary is not None and (canary.label, canary.value) in self._sessions.table[row.session].labels
+        return self._workers.assignment.has_substitute(row.tenant, row.handler, demand_of(job, is_canary))
 
     def workers_stopping(self) -> bool:
         """Return whether a worker that accepts no new runs is still executing a run."""

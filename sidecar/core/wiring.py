@@ -55,6 +55,7 @@ from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.late_outcomes import LateOutcomes
 from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.scope_index import ScopeIndex
+from sidecar.core.jobs.runs.standings import Standings
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers
@@ -84,7 +85,7 @@ PARTS: tuple[PartFactory, ...] = (
     Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Stalls, Leases, Records, Steps,
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
-    with_callbacks(Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Workers, RunEnds, RunStarts,
+    with_callbacks(Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Standings, Workers, RunEnds, RunStarts,
     Progress, LateOutcomes, Tombstones, Definitions, LimitQueues, CallLog,
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,

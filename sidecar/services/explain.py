@@ -25,7 +25,7 @@ from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
 from sidecar.services.progress import count_progress
-from sidecar.services.translate import job_specs
+from sidecar.services.translate import job_specs, replica_views
 from sidecar.story.facts import is_only_path_held
 from sidecar.text.display import author
 from sidecar.text.durations import duration, shorten, utc
@@ -148,6 +148,9 @@ class Explainer:
 
     def explain_occurrence(self, job: Job | None, row: Occurrence) -> str:
         """Explain what an occurrence is waiting for, where it is running, or how and why it ended."""
+        return "; ".join((self._explain_state(job, row), *replica_views.explain_sick(self._machine, job, row)))
+
+    def _explain_state(self, job: Job | None, row: Occurrence) -> str:
         if row.state in ENDED:
             return self._explain_ended(job, row)
         if row.state is OccurrenceState.RUNNING:
@@ -322,6 +325,8 @@ class Explainer:
         if canary is not None:
             label = f"{canary.label}={canary.value}"
             return f"it waits for a free slot of a worker {'with' if row.canary else 'without'} {label} (canary)"
+        if self._machine.has_failing_worker(job):
+            return "it waits for a free slot: the free replicas keep failing, and are backing off"
         return "it is about to start"
 
     # ---- no worker --------------------------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from typing import Any
 
 import msgspec
 
+from chaos.sim.checkers.backoff import is_backing_off
 from sidecar.core.commands import Request, Stamp, SwitchMode
 from sidecar.core.coordination import tenants
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
@@ -88,6 +89,8 @@ UNORDERED = {
     "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]",
+    # Commands ask only whether any entry meets a condition.
+    "Standings._sound", "Standings._sound[]", "Standings.failing", "Standings.failing[]",
     # Only reads iterate over them.
     "Actions._open", "Alerts.by_target", "JobIndex.undone", "Jobs._due_of", "Jobs.expected", "Notifications.outboxes",
     "Occurrences.by_job", "RunCosts._unconfirmed", "RunCosts._unconfirmed[]", "Runs.by_session", "Runs.by_tenant",
@@ -156,7 +159,9 @@ class Twins:
             for twin in self._twins:
                 _Walk(machine.level).compare("parts", machine._parts, twin._parts)
                 _expect_equal("the digest", digest, twin.digest())
-                if not machine._context.part(SharedLimits).table:  # A limit's leftover timer costs only a tick.
+                # The leftover timer of a limit or a side queue costs only a tick.
+                has_side_queues = any(each._workers.assignment.side_queues for each in (machine, twin))
+                if not machine._context.part(SharedLimits).table and not has_side_queues:
                     _expect_equal("the next deadline", machine.next_deadline_ms(), twin.next_deadline_ms())
 
     @contextmanager
@@ -280,7 +285,8 @@ def _has_free_worker(machine: Machine, row: Occurrence) -> bool:
     for session, worker in machine._workers.table.items():
         if _serves(worker, row) and machine._sessions.can_be_given_work(session):
             busy = sum(not run.claimed for run in machine._runs.of_session(session))
-            if busy < worker.slots and fits(machine._sessions.table[session], demand_of(job, row.canary)):
+            is_free = busy < worker.slots and not is_backing_off(machine, session, row)
+            if is_free and fits(machine._sessions.table[session], demand_of(job, row.canary)):
                 return True
     return False
 

@@ -121,6 +121,7 @@ class Feature(IntEnum):
     CHECKSUMS = 6
     ORDERED_TRIMS = 6
     PROMPT_STARTS = 6
+    REPLICA_BACKOFF = 6
     ZONE_UPDATES = 6
     STALLS = 6
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from tenure.v1 import budget_pb2
+from tenure.v1 import budget_pb2, election_pb2
 from tenure.v1 import overview_pb2 as pb
 
 from sidecar.services.overview.health import JobHealth
@@ -20,6 +20,7 @@ def list_attention(
     nodes: Sequence[pb.NodeSummary],
     budgets: Sequence[budget_pb2.Budget],
     approvals: int,
+    sick: Sequence[election_pb2.SickReplica],
 ) -> list[pb.Attention]:
     """Return a total for each kind of trouble that exists, such as "3 occurrences failed".
 
@@ -36,6 +37,7 @@ def list_attention(
             exhausted.add(problem.shortage.budget.key)
     budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in sorted(exhausted)]
     down = [node.node_id for node in nodes if node.not_ready_reason or not node.connected]
+    replicas = {each.replica.session_id for each in sick}
     totals = (
         _total(pb.ATTENTION_KIND_NODES, len(down), "node", "unavailable", down),
         _total(pb.ATTENTION_KIND_HELD, held, "occurrence", "held for review"),
@@ -43,6 +45,7 @@ def list_attention(
         _total(pb.ATTENTION_KIND_MISSED, occurrences[pb.JOB_CAUSE_MISSED], "occurrence", "missed"),
         _total(pb.ATTENTION_KIND_BUDGETS, len(exhausted), "budget", "exhausted", budget_names),
         _total(pb.ATTENTION_KIND_BLOCKED, blocked, "job", "blocked or late"),
+        _total(pb.ATTENTION_KIND_REPLICAS, len(replicas), "replica", "failing or stuck"),
         _total(pb.ATTENTION_KIND_APPROVALS, approvals, "approval", "pending"),
     )
     return [each for each in totals if each.count]

@@ -35,7 +35,7 @@ from sidecar.services.overview.health import FAILED_TRIGGER_HOURS, RECENT_SCAN_M
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
 from sidecar.services.overview.holds import JobHolds
 from sidecar.services.overview.nodes import Nodes
-from sidecar.services.translate import approval_views, budget_views, job_specs
+from sidecar.services.translate import approval_views, budget_views, job_specs, replica_views
 from sidecar.services.translate.job_views import Views
 from sidecar.text.durations import duration, utc
 
@@ -52,6 +52,7 @@ LOST_MAX = 10
 RECENT_MAX = 12
 LEASES_MAX = 10
 COSTLIEST_MAX = 10
+SICK_MAX = 50
 SEARCH_BYTES_MAX = 256
 # The number of cached responses. Each can take about 300 kB.
 ANSWERS_MAX = 20
@@ -201,6 +202,7 @@ class Overviews(Resource):
 
         may_see_all_tenants = not caller.peer.access.tenant
         nodes = list(self._nodes.all(warnings=may_see_all_tenants))
+        sick = replica_views.list_sick(self._machine, tenants, self._views.now_ms(), self._explainer.wall_ms_of)
         approvals_total = self._machine.count_approvals(tenants)
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
@@ -232,6 +234,7 @@ class Overviews(Resource):
             more_leases=len(leases) > LEASES_MAX,
             lost=self._agent_history.last_lost(tenants, LOST_MAX),
             postponed=[self._summary(health) for health in postponed[:SHOWN_MAX]],
+            sick_replicas=sick[:SICK_MAX],
             postponed_total=len(postponed),
             budgets=sorted(budgets, key=budget_views.urgency, reverse=True)[:SHOWN_MAX],
             budgets_total=len(budgets),
@@ -244,7 +247,7 @@ class Overviews(Resource):
                 group.message(self._summary(group.members[0]), self._scans[group.tenant].jobs)
                 for group in most_important(groups)
             ],
-            attention=list_attention(problems, held, nodes, budgets, approvals_total),
+            attention=list_attention(problems, held, nodes, budgets, approvals_total, sick),
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),
         )

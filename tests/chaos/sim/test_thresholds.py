@@ -31,6 +31,7 @@ NOT_DRAWN = {
         *.workers._LOAD_SCALE *.webhooks._ABANDONED *.jobs.NOT_COMPUTED *.levels.LEVEL *.snapshot.FORMAT
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
     """,
+    "a documented count, which small states reach": "*.standings.FAILURES_MIN",
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
     "a weight or a fraction, which applies at every size": """
         *_OVERHEAD_BYTES *.ROW_BYTES *.records.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
@@ -41,7 +42,7 @@ NOT_DRAWN = {
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
         *.BACKOFF_MIN_MS *.BACKOFF_MAX_MS *.deferrals.DELAY_MIN_MS *.deferrals.POLL_MIN_MS *.STEP_MS *.WINDOW_STEPS
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
-        *.sweeps.SLICE_MS machine._RETENTION_TICK_MS
+        *.standings.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS
     """,
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",
@@ -119,6 +120,7 @@ NAMED = {
     ],
     "core/jobs/test_repeats.py::test_due_times_that_never_ran_need_no_flag": ["jobs.repeats.SPANS_MAX"],
     "core/jobs/test_repeats.py::test_recreated_job_inherits_forgotten_due_times": ["jobs.repeats.BUCKETS"],
+    "core/jobs/test_standings.py::test_backoff_spares_other_handlers": ["jobs.runs.standings.HANDLERS_MAX"],
     "core/jobs/test_trigger_keys.py::test_trimmed_results_are_bounded_by_size_and_age": [
         "jobs.trimmed.AGE_MAX_MS",
         "jobs.trimmed.BYTES_MAX",

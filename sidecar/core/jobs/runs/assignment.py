@@ -13,6 +13,9 @@ Terms
   * A *head* is the first occurrence of a lane. A queue is a heap of heads. Stale entries are skipped when they reach
     the top of the heap.
   * A *candidate* is a queue's head that competes for the next start. The tenant with the lowest *turn* goes first.
+  * A *side queue* holds the heads that a free replica did not get because it backs off (standings.py), so that they do
+    not block its other handlers. Its heads share a handler and a stake, so the first one speaks for all. Every round
+    checks the side queues. A job that changes or becomes *urgent* is offered in its ordinary queues again.
   * ``Free`` is the sort key of a worker with a free slot: its load, its last assignment and its session.
 """
 
@@ -23,6 +26,7 @@ from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.tenants import Tenants
@@ -31,8 +35,12 @@ from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrence_table import LANES, JobIndex, lane_of, position_of
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import EndCause
+from sidecar.core.jobs.runs.standings import Stake, Standing, Standings, stake_of
 from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.deadlines import Deadlines
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, unindex
 
 
@@ -57,6 +65,7 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
     limits: tuple[str, ...]  # the names of the shared limits
     needs_plain_keys: bool
     needs_paths: bool
+    side: tuple[str, Stake] | None = None  # the handler and the stake of a side queue
 
 
 # The sort key of a worker with a free slot: its load, the revision of its last assignment, and its session id. The
@@ -74,15 +83,23 @@ _SLACK = 64
 class Group:
     """The workers that serve the same jobs, and the occurrences that are queued for them."""
 
-    __slots__ = ("free", "key", "members", "queues", "queues_max")
+    __slots__ = ("free", "handlers", "key", "members", "patterns", "queues", "queues_max")
 
     def __init__(self, key: GroupKey) -> None:
         self.key = key
+        self.handlers = dict.fromkeys(key[1])
+        self.patterns = sorted((name for name in key[1] if name.endswith("*")), key=len, reverse=True)
         self.members: dict[str, None] = {}
         self.free: list[Free] = []
         self.queues: dict[Demand, list[Head]] = {}
         # When a queue grows to its length in this dict, the stale entries are removed from that queue.
         self.queues_max: dict[Demand, int] = {}
+
+    def handler_of(self, job: str) -> str:
+        """Return the name or pattern under which the group serves a job. Clients choose the handler in the same way."""
+        if job in self.handlers:
+            return job
+        return next(pattern for pattern in self.patterns if job.startswith(pattern[:-1]))
 
 
 class Groups:
@@ -145,11 +162,15 @@ class Assignment:
         free: Callable[[str], Free | None],
         outdated: Container[str],
         follows_paths: Callable[[str], bool],
+        is_available: Callable[[str], bool],
     ) -> None:
         """Create an empty assignment. ``free(session)`` returns a worker's sort key, or None if it has no free slot.
 
         The sessions in ``outdated`` get no occurrence that has ``needs_plain_keys``.
         """
+        self._context = context
+        self._standings = context.part(Standings)
+        self._is_available = is_available
         self._free = free
         self._outdated = outdated
         self._follows_paths = follows_paths
@@ -172,13 +193,17 @@ class Assignment:
         self._limited: dict[Key, dict[QueueKey, None]] = {}
         # The queues for which the current round of matching has found no free worker.
         self._no_free_worker: dict[QueueKey, None] = {}
+        # The side queues, and the time at which each of their jobs becomes urgent.
+        self.side_queues: dict[QueueKey, None] = {}
+        self._urgent_at: dict[Key, int] = {}
+        self._urgencies: Deadlines[Key] = Deadlines(self._urgent_at.get)
 
     # ---- workers -------------------------------------------------------------------------------------------------
 
     def join(self, session: str, tenant: str, jobs: Iterable[str]) -> None:
         """Move a worker to the group that serves exactly these job names and prefixes."""
         self.leave(session)
-        group = self._group((tenant, tuple(sorted(dict.fromkeys(jobs)))))
+        group = self._group(_group_key(tenant, jobs))
         group.members[session] = None
         self._group_of[session] = group
         self.on_slot_freed(session)
@@ -283,6 +308,10 @@ class Assignment:
         # The head's other fields are the row's key, by which it was found.
         if job is None or head[:3] != (-row.priority, _turn_of(row, job), row.ready_ms):
             return None
+        if demand.side is not None:
+            if demand.side[1] is not stake_of(row, job):
+                return None
+            demand = replace(demand, side=None)
         if demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths) != demand:
             return None
         retrying, _ = lane
@@ -301,13 +330,27 @@ class Assignment:
         """Return the first entry in the group's queues whose occurrence the session can run."""
         best: Head | None = None
         for demand in list(group.queues):
-            head = self._head(group, demand)
+            head = self._head_for(session, group, demand)
             if head is None or self._limits.blocking_limit(head.tenant, demand.limits) is not None:
                 continue
             is_earlier = best is None or head < best
             if is_earlier and self._can_run(session, demand):
                 best = head
         return best
+
+    def _head_for(self, session: Session, group: Group, demand: Demand) -> Head | None:
+        """Return the first entry of a queue that a polling session's backoff lets it take."""
+        while (head := self._head(group, demand)) is not None and self._standings.failing:
+            row = self._occurrence_of(head)
+            if not self._backing_off(group, (session.session,), row, demand).get(session.session) or self._is_urgent(
+                row
+            ):
+                break
+            if demand.side is not None:
+                return None
+            self._move_aside((group.key, demand), head)
+            self._dirty[(group.key, demand)] = None
+        return head
 
     def _can_run(self, session: Session, demand: Demand) -> bool:
         if demand.needs_paths and not self._follows_paths(session.session):
@@ -330,6 +373,9 @@ class Assignment:
     def offer(self) -> None:
         """Update the queues with the jobs and shared limits that have changed since the last call."""
         changed = self._occurrences.changed
+        while self._urgent_at and (urgent := self._urgencies.pop(self._context.now_ms)):
+            del self._urgent_at[urgent]
+            changed[urgent] = None
         grown: dict[QueueKey, None] = {}
         for key in changed:
             index = self._occurrences.by_job.get(key)
@@ -375,8 +421,11 @@ class Assignment:
 
             _, demand = key
             row = self._occurrence_of(head) if head is just_checked else self._row_if_current(head, demand)
+            least_busy = None
             if row is not None and not self._is_limited(key):
-                worker = self._worker_for(row, demand)
+                worker = least_busy = self._worker_for(row, demand)
+                if least_busy is not None and (row.attempt or self._standings.failing):
+                    worker = self._avoid_failures(row, demand, least_busy)
                 if worker is not None:
                     return row, worker
 
@@ -385,6 +434,9 @@ class Assignment:
             heapq.heappop(self._candidates)
             # If the entry was only stale, the next one of its queue may be able to start.
             if row is None and not self._waits_only_for_slot(key):
+                just_checked = self._nominate(key)
+            elif least_busy is not None and demand.side is None:
+                self._move_aside(key, head)
                 just_checked = self._nominate(key)
         return None
 
@@ -429,11 +481,18 @@ class Assignment:
     def is_idle(self) -> bool:
         """Return whether there is nothing new to match with workers, which is the case after most requests."""
         return not (
-            self._occurrences.changed or self._limits.opened or self._dirty or self._candidates or self._no_free_worker
+            self._occurrences.changed
+            or self._limits.opened
+            or self._dirty
+            or self._candidates
+            or self._no_free_worker
+            or self.side_queues
         )
 
     def begin_round(self) -> None:
         self._no_free_worker.clear()
+        if self.side_queues:
+            self._recheck_side_queues()
         if not self._candidates:
             return
         # Sort the candidates again, because the order of tenants may have changed since the last round. ``Tenants``
@@ -445,23 +504,23 @@ class Assignment:
         """Update a worker's position in its group after it was assigned an occurrence."""
         self._list_free(session)
 
-    def _worker_for(self, row: Occurrence, demand: Demand) -> Session | None:
+    def _worker_for(self, row: Occurrence, demand: Demand, without: Container[str] = ()) -> Session | None:
         """Return the least busy worker that can run the occurrence."""
         best: Free | None = None
         for group in self.groups.serving(row.tenant, row.job):
             if (group.key, demand) in self._no_free_worker:
                 continue
-            free = self._first_free(group, demand)
-            if free is None:
+            free = self._first_free(group, demand, without)
+            if free is None and not without:
                 self._no_free_worker[(group.key, demand)] = None
-            elif best is None or free < best:
+            elif free is not None and (best is None or free < best):
                 best = free
         if best is None:
             return None
         _, _, session_id = best
         return self._session(session_id)
 
-    def _first_free(self, group: Group, demand: Demand) -> Free | None:
+    def _first_free(self, group: Group, demand: Demand, without: Container[str] = ()) -> Free | None:
         """Return the group's least busy worker that meets the demand, and discard the stale entries before it."""
         unsuitable: list[Free] = []
         found: Free | None = None
@@ -474,7 +533,7 @@ class Assignment:
                 heapq.heappop(group.free)
                 continue
             is_too_old = demand.needs_plain_keys and session_id in self._outdated
-            if self._can_run(session, demand) and not is_too_old:
+            if self._can_run(session, demand) and not is_too_old and session_id not in without:
                 found = free
             else:
                 unsuitable.append(heapq.heappop(group.free))
@@ -483,11 +542,104 @@ class Assignment:
             heapq.heappush(group.free, free)
         return found
 
+    # ---- failing replicas --------------------------------------------------------------------------------------------
+
+    def _avoid_failures(self, row: Occurrence, demand: Demand, least_busy: Session) -> Session | None:
+        """Return the free worker that should get the occurrence, or None if all of them must wait."""
+        if not self._context.has(Feature.REPLICA_BACKOFF):
+            return least_busy
+        backing_off: dict[str, bool] = {}
+        for group in self.groups.serving(row.tenant, row.job):
+            backing_off |= self._backing_off(group, group.members, row, demand)
+        waiting = {session: None for session, must_wait in backing_off.items() if must_wait}
+        # Try the strictest choice first.
+        choices = (_failed_at(row) | backing_off, backing_off, waiting) if row.attempt else (waiting,)
+        for without in choices:
+            if worker := self._worker_for(row, demand, without):
+                return worker
+        return least_busy if self._is_urgent(row) else None
+
+    def _backing_off(self, group: Group, among: Container[str], row: Occurrence, demand: Demand) -> dict[str, bool]:
+        """Return the sessions that back off from the group's handler of the occurrence, and whether each must wait."""
+        handler = group.handler_of(row.job)
+        failing = self._standings.failing.get((row.tenant, handler))
+        job = self._job((row.tenant, row.job))
+        if not failing or job is None or not self.has_substitute(row.tenant, handler, demand):
+            return {}
+        stake = stake_of(row, job)
+        return {name: self._standings.must_wait(each, stake) for name, each in failing.items() if name in among}
+
+    def has_substitute(self, tenant: str, handler: str, demand: Demand) -> bool:
+        for other in self._standings.proven(tenant, handler):
+            session = self._session(other.session)
+            is_too_old = demand.needs_plain_keys and other.session in self._outdated
+            if session is not None and not is_too_old and self.takes_work(other) and self._can_run(session, demand):
+                return True
+        return False
+
+    def takes_work(self, replica: Standing) -> bool:
+        """Return whether a replica still accepts runs of the handler, once it has a free slot."""
+        if self._is_available(replica.session) and replica.handler in self._group_of[replica.session].handlers:
+            return True
+        return self._standings.is_polling(replica)
+
+    def _is_urgent(self, row: Occurrence) -> bool:
+        at_ms = self._urgent_ms((row.tenant, row.job))
+        return at_ms is not None and at_ms <= self._context.now_ms
+
+    def _urgent_ms(self, job: Key) -> int | None:
+        """Return when the first of the job's occurrences has used half of its time to start."""
+        index = self._occurrences.by_job[job]
+        # Triggers that are merely queued have the same time to start, so the first of each lane stands for them.
+        positions = (*index.special, *(lane[0][2:] for lane in index.ready.values()))
+        rows = (self._occurrences.table[(*job, *position)] for position in positions)
+        timed = (row for row in rows if row.has_deadline and row.wait is None)
+        return min(((row.ready_ms + row.start_by_ms) // 2 for row in timed), default=None)
+
+    def _move_aside(self, key: QueueKey, head: Head) -> None:
+        """Move an entry to its side queue, if it is still the first of its ordinary queue."""
+        group_key, demand = key
+        group = self.groups.table.get(group_key)
+        job_key = (head.tenant, head.job)
+        job = self._job(job_key)
+        if group is None or job is None or self._head(group, demand) != head:
+            return
+        heapq.heappop(group.queues[demand])
+        side = replace(demand, side=(group.handler_of(head.job), stake_of(self._occurrence_of(head), job)))
+        self._clear_stale(group, side)
+        heapq.heappush(group.queues.setdefault(side, []), head)
+        self.side_queues[(group_key, side)] = None
+        if (at_ms := self._urgent_ms(job_key)) is not None:
+            self._urgent_at[job_key] = at_ms
+            self._urgencies.arm(job_key, at_ms)
+
+    def _recheck_side_queues(self) -> None:
+        """Mark the side queues for this round, and forget the empty ones."""
+        for group_key, demand in list(self.side_queues):
+            group = self.groups.table.get(group_key)
+            if group is None or self._head(group, demand) is None:
+                del self.side_queues[(group_key, demand)]
+        self._dirty |= self.side_queues
+        if not self.side_queues:
+            self._urgent_at.clear()
+            self._urgencies = Deadlines(self._urgent_at.get)
+
+    def next_deadline_ms(self) -> int | None:
+        """Return the next cluster time at which an entry of a side queue may be able to start."""
+        if not self.side_queues:
+            return None
+        times = [self._urgencies.next_ms() or 0]
+        for (tenant, _), demand in self.side_queues:
+            assert demand.side is not None
+            handler, stake = demand.side
+            times += (row.next_run_ms(stake) for row in self._standings.failing.get((tenant, handler), {}).values())
+        return min((at_ms for at_ms in times if at_ms > self._context.now_ms), default=None)
+
     # ---- polling sessions --------------------------------------------------------------------------------------------
 
     def poll(self, session: Session, jobs: Iterable[str]) -> Occurrence | None:
         """Return the first occurrence of these jobs that may start and that the session can run."""
-        key = (session.tenant, tuple(sorted(dict.fromkeys(jobs))))
+        key = _group_key(session.tenant, jobs)
         self.offer()
         group = self._group(key)
         # Move the group to the end of the cache, which evicts the least recently polled one.
@@ -501,6 +653,12 @@ class Assignment:
         return None if head is None else self._occurrence_of(head)
 
     # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def handler_of(self, session: Session, job: str, polled: Iterable[str] | None) -> str:
+        """Return a worker's handler of a job, or that of a session which has just polled for these names."""
+        if polled is None:
+            return self._group_of[session.session].handler_of(job)
+        return self.groups.table[_group_key(session.tenant, polled)].handler_of(job)
 
     def workers_of(self, job: Job, canary: bool | None) -> list[str]:
         """Return the sessions that serve the job and match its selector.
@@ -516,6 +674,15 @@ class Assignment:
                 if session is not None and any(fits(session, demand) for demand in demands):
                     found.append(member)
         return found
+
+
+def _group_key(tenant: str, jobs: Iterable[str]) -> GroupKey:
+    return tenant, tuple(sorted(dict.fromkeys(jobs)))
+
+
+def _failed_at(row: Occurrence) -> dict[str, bool]:
+    """Return the sessions in which an attempt of the occurrence has failed or timed out."""
+    return {entry.session: True for entry in row.steps if entry.cause.startswith((EndCause.FAILED, EndCause.TIMEOUT))}
 
 
 def _head_of(row: Occurrence, job: Job) -> Head:

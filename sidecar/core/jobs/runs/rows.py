@@ -61,6 +61,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     # must then follow.
     skipped_effect: Annotated[bool, Since(Feature.EFFECTS)] = False
     change: Annotated[AllowanceChange, Since(Feature.LIVE_BUDGETS)] = AllowanceChange()
+    # The job name or pattern under which the holder got the run (standings.py).
+    handler: Annotated[str, Since(Feature.REPLICA_BACKOFF)] = ""
 
     @property
     def allowance(self) -> Cost:

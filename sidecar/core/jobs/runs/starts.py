@@ -108,7 +108,7 @@ class RunStarts(Part):
         if job.spec.mode is Mode.SHADOW:
             self._record_shadow(row, session)
         else:
-            run = self._start(row, job, session, claimed=False)
+            run = self._start(row, job, session, polled=None)
             if run is None:
                 return
         self._workers.on_assigned(session.session)
@@ -135,7 +135,7 @@ class RunStarts(Part):
             if shadow:
                 self._record_shadow(row, session)
                 continue
-            run = self._start(row, job, session, claimed=True)
+            run = self._start(row, job, session, polled=command.jobs)
             if run is not None:
                 return RunClaimed(run=run.run, token=run.token, revision=self._context.revision)
 
@@ -191,8 +191,12 @@ class RunStarts(Part):
         )
         self._occurrences.end(replace(row, shadow=True), OccurrenceState.SKIPPED, Why.SHADOW, session=session.session)
 
-    def _start(self, row: Occurrence, job: Job, session: Session, *, claimed: bool) -> Run | None:
-        """Start a run. Return None if the occurrence must wait or has ended instead."""
+    def _start(self, row: Occurrence, job: Job, session: Session, *, polled: tuple[str, ...] | None) -> Run | None:
+        """Start a run. Return None if the occurrence must wait or has ended instead.
+
+        ``polled`` has the job names and patterns of a claim, and is None for an assignment.
+        """
+        claimed = polled is not None
         # An older client could repeat effects, by ignoring the recorded path or by forming other keys for them.
         if self._would_ignore_path(row, session):
             self._await_newer_client(replace(row, needs_paths=True), job)
@@ -210,6 +214,7 @@ class RunStarts(Part):
         self._tenants.record_start(row.tenant)
         self._jobs.record_start((row.tenant, row.job), token)
         tracks_delivery = job.spec.delivery is Delivery.AT_MOST_ONCE and context.has(Feature.LOST_WORKERS)
+        has_standings = context.has(Feature.REPLICA_BACKOFF)
         run = Run(
             run=f"r{token}",
             tenant=row.tenant,
@@ -230,6 +235,7 @@ class RunStarts(Part):
             undelivered=tracks_delivery and not claimed,
             limits=needed_limits(job),
             share=allowance,
+            handler=self._assignment.handler_of(session, row.job, polled) if has_standings else "",
         )
         self._shared_limits.record_start(run.tenant, run.limits)
 

@@ -4,6 +4,7 @@ Rules
   * A worker gets runs only while its session is live and connected, and while it has a free slot.
   * The worker with the fewest runs per slot is chosen. Ties go to the worker that has waited longest since its last
     assignment, and then to the lowest session id.
+  * A retry prefers a free worker where it has not failed. A worker that keeps failing backs off (standings.py).
   * A run that a session has claimed by polling takes no slot.
 """
 
@@ -42,7 +43,7 @@ class Workers(JobListener):
         # Derived: each session's slots in use, and the sessions of clients that need legacy/level_1.py.
         self._busy = Counter(run.session for run in self._runs.table.values() if not run.claimed)
         self.outdated = {session: None for session, row in self.table.items() if not row.plain_keys}
-        self.assignment = Assignment(context, self._free_rank, self.outdated, self.follows_paths)
+        self.assignment = Assignment(context, self._free_rank, self.outdated, self.follows_paths, self._is_available)
         for worker in self.table.values():
             self.assignment.join(worker.session, worker.tenant, worker.jobs)
 
@@ -51,6 +52,9 @@ class Workers(JobListener):
 
     def collect_state(self) -> Saved:
         return {WORKERS: list(self.table.values())}
+
+    def next_deadline_ms(self) -> int | None:
+        return self.assignment.next_deadline_ms()
 
     def end_session(self, ended: EndedSession) -> None:
         if self.table.pop(ended.session, None) is not None:
@@ -112,6 +116,9 @@ class Workers(JobListener):
     def takes_runs(self, session: str) -> bool:
         worker = self.table.get(session)
         return worker is not None and bool(worker.slots and worker.jobs)
+
+    def _is_available(self, session: str) -> bool:
+        return self.takes_runs(session) and self._sessions.can_be_given_work(session)
 
     def follows_paths(self, session: str) -> bool:
         return session in self.table and self.table[session].follows_paths

@@ -1,0 +1,278 @@
+"""The backoff of a replica that keeps failing. A twin follows every command."""
+
+import random
+
+import pytest
+
+from chaos.sim.checkers.twin import Twins
+from sidecar.core import commands as c
+from sidecar.core.jobs.runs import standings
+from sidecar.core.jobs.specification import Overlap, Retry, Schedule, ScheduleKind
+from tests.core.job_world import EPOCH_MS, WHO, World
+
+BLOCKED = c.ReportedStall(c.StallCause.BLOCKED_LOOP)
+
+
+class Fleet(World):
+    """Two replicas of ``j*``. ``good`` has one slot and is busy. ``sick`` has two, and also serves ``other``."""
+
+    twins = None
+
+    def __init__(self, level=6, attempts=1):
+        super().__init__(level=level)
+        retry = Retry(attempts_max=attempts, initial_ms=100, max_ms=100, jitter_percent=0)
+        self.spec = {"overlap": Overlap.ALLOW, "concurrent_max": 50, "retry": retry, "timeout_ms": 36_000_000}
+        for name in ("j", "j2", "other"):
+            self.define(name, **self.spec)
+        self.good = self.session
+        self.serve(self.good, jobs=("j*",))
+        self.add()
+        self.sick = self.join(jobs=("j*", "other"), slots=2)
+
+    def do(self, command, by=None):
+        self.twins = self.twins or Twins(self.machine)
+        self.now_ms += 1
+        stamp, request = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms), c.Request(command=command)
+        result, events = self.machine.apply(stamp, request)
+        self.twins.follow(stamp, request, result, events)
+        if isinstance(command, c.FailRun):
+            self.twins.restart()
+        return result
+
+    def add(self, name="j", count=1):
+        for _ in range(count):
+            self.do(c.TriggerJob(tenant="t", name=name, **WHO))
+
+    def add_due(self, name):
+        job = self.machine.job("t", name)
+        wall_ms = EPOCH_MS + self.now_ms + 1
+        at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": wall_ms, "next_due_ms": 0}
+        self.do(c.SettleDue(settlements=(c.Settlement(tenant="t", name=name, due=(c.Due(wall_ms),), **at),)))
+
+    def define_scheduled(self, name, deadline_ms):
+        schedule = Schedule(kind=ScheduleKind.INTERVAL, interval_ms=60_000)
+        self.define(name, **self.spec, schedule=schedule, starting_deadline_ms=deadline_ms)
+
+    def runs(self, session=None):
+        return self.machine._runs.of_session(session or self.sick)
+
+    def end(self, session=None, *, succeeds=False, **how):
+        run = self.runs(session)[0]
+        holder = {"tenant": "t", "session": run.session, "run": run.run, "token": run.token}
+        self.do(c.CompleteRun(**holder) if succeeds else c.FailRun(**holder, error="full", **{"retryable": True} | how))
+
+    def sicken(self, **how):
+        for name in ("j", "j2", "j"):
+            self.add(name)
+            self.end(**how)
+        return self
+
+    def wait_for_run(self):
+        """Tick only when the machine asks for it. Return the seconds until the sick replica has a run."""
+        start_ms = self.now_ms
+        while not self.runs():
+            self.wait(self.machine.next_deadline_ms() - self.now_ms - 1)
+        return round((self.now_ms - start_ms) / 1_000)
+
+    def claim(self, session):
+        return self.do(c.ClaimRun(tenant="t", session=session, jobs=("j*", "other"))).run
+
+    def stall(self, session, *stalls):
+        self.do(c.ReportStalls(tenant="t", session=session, stalls=stalls))
+
+    @property
+    def blamed(self):
+        return [row.session for row in self.machine.failing_replicas(("t",))]
+
+
+def test_delay_doubles_until_a_success():
+    fleet = Fleet().sicken()
+    fleet.add(count=15)
+    for seconds in (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600):
+        assert (fleet.wait_for_run(), len(fleet.runs()), fleet.blamed) == (seconds, 1, [fleet.sick])
+        fleet.end()
+    assert fleet.wait_for_run() == 600
+    fleet.end(succeeds=True)
+    assert (len(fleet.runs()), fleet.blamed) == (2, [])
+
+
+def test_backoff_spares_other_handlers():
+    fleet = Fleet().sicken()
+    for name in ("j", "j2", "other"):
+        fleet.add(name)
+    assert [run.job for run in fleet.runs()] == ["other"]
+
+
+@pytest.mark.parametrize(
+    "how", [{"retryable": False}, {"not_now": True, "retry_after_ms": 9_000}, {"worker_stopped": True}], ids=str
+)
+def test_other_ends_do_not_count(how):
+    fleet = Fleet()
+    fleet.add(count=9)
+    for _ in range(6):
+        fleet.end(**how)
+    assert (len(fleet.runs()), fleet.blamed) == (2, [])
+
+
+def test_holds_do_not_count():
+    fleet = Fleet()
+    fleet.session = fleet.sick
+    for _ in range(4):
+        fleet.trigger()
+        fleet.effect("mail", in_doubt=True)
+        fleet.fail()
+        assert fleet.row.held and not fleet.blamed
+
+
+def test_one_bad_occurrence_counts_once():
+    fleet = Fleet(attempts=6)
+    fleet.add()
+    for _ in range(6):
+        assert fleet.wait_for_run() == 0
+        fleet.end()
+    assert not fleet.blamed
+
+
+def test_ignored_timeouts_count_and_free_the_slots():
+    fleet = Fleet()
+    fleet.define("j2", **fleet.spec | {"timeout_ms": 1_000, "interrupt_grace_ms": 1_000})
+    fleet.add("j2", 9)
+    for _ in range(4):
+        fleet.wait(1_000)
+    fleet.add("other", 2)
+    assert ([run.job for run in fleet.runs()], fleet.blamed) == (["other"] * 2, [fleet.sick])
+
+
+def test_level_5_has_no_backoff():
+    fleet = Fleet(level=5).sicken()
+    fleet.add(count=2)
+    assert len(fleet.runs()) == 2
+
+
+LOSSES = {
+    "stuck": lambda fleet: fleet.stall(fleet.good, BLOCKED),
+    "draining": lambda fleet: fleet.serve(fleet.good, jobs=("j*",), slots=0),
+    "serving others": lambda fleet: fleet.serve(fleet.good, jobs=("other",)),
+    "failing": lambda fleet: [fleet.end(fleet.good) for _ in range(3)],
+    "gone": lambda fleet: fleet.leave(fleet.good),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_backoff_needs_a_substitute(loss):
+    fleet = Fleet().sicken()
+    fleet.add(count=6)
+    fleet.stall(fleet.good, c.ReportedStall(c.StallCause.MISSED_HEARTBEAT, lease="poller"))
+    assert not fleet.runs()
+    LOSSES[loss](fleet)
+    assert len(fleet.runs()) == 2
+
+
+def test_shared_outage_blames_nobody_and_leaves_no_delay():
+    fleet = Fleet().sicken()
+    fleet.add(count=16)
+    for _ in range(3):
+        fleet.end(fleet.good)
+        assert not fleet.blamed
+    fleet.serve(fleet.good, jobs=("j*",), slots=0)
+    while fleet.runs():
+        fleet.end()
+    fleet.wait(5_000)
+    fleet.add()
+    fleet.end()
+    fleet.serve(fleet.good, jobs=("j*",))
+    fleet.end(fleet.good, succeeds=True)
+    fleet.add(count=2)
+    assert fleet.wait_for_run() == 1
+
+
+@pytest.mark.parametrize(("attempts", "seconds"), [(3, 4), (2, 602)])
+def test_first_attempts_go_before_older_retries(attempts, seconds):
+    fleet = Fleet(attempts=attempts).sicken()
+    fleet.wait(200)
+    fleet.add()
+    assert (fleet.wait_for_run(), fleet.runs()[0].attempt) == (1, 1)
+    fleet.end()
+    assert (fleet.wait_for_run(), fleet.runs()[0].attempt) == (seconds, 2)
+
+
+@pytest.mark.parametrize("queued", [0, 1])
+def test_delay_never_misses_a_deadline(queued):
+    fleet = Fleet().sicken()
+    fleet.define_scheduled("j3", 4_000)
+    for _ in range(3):
+        fleet.add()
+        fleet.wait_for_run()
+        fleet.end()
+    fleet.add("j3", queued)
+    fleet.add_due("j3")
+    assert (fleet.wait_for_run(), len(fleet.runs())) == (2, queued + 1)
+
+
+@pytest.mark.parametrize(("level", "moves"), [(5, False), (6, True)])
+def test_retry_prefers_another_free_replica(level, moves):
+    fleet = Fleet(level, attempts=3)
+    fleet.serve(fleet.good, jobs=("j*",), slots=2)
+    fleet.add()
+    fleet.end()
+    fleet.wait(100)
+    assert len(fleet.runs(fleet.good)) == 1 + moves
+
+
+def test_polling_replicas_back_off_and_substitute():
+    fleet = Fleet()
+    for session in (fleet.good, fleet.sick):
+        fleet.serve(session, jobs=(), slots=0)
+    fleet.add(count=7)
+    assert fleet.claim(fleet.good)
+    for _ in range(3):
+        assert fleet.claim(fleet.sick)
+        fleet.end()
+    fleet.add("other")
+    assert fleet.machine.run(fleet.claim(fleet.sick)).job == "other"
+    assert not fleet.claim(fleet.sick)
+    fleet.wait(1_000)
+    assert fleet.claim(fleet.sick) and not fleet.claim(fleet.sick)
+    assert fleet.claim(fleet.good)
+
+
+def test_oldest_standing_is_forgotten(monkeypatch):
+    monkeypatch.setattr(standings, "HANDLERS_MAX", 1)
+    fleet = Fleet().sicken()
+    fleet.add("other")
+    assert not fleet.blamed
+
+
+def walk(seed, steps):
+    """Send random commands. Return after how many of them a backoff kept work waiting."""
+    rng = random.Random(seed)
+    fleet = Fleet(attempts=3).sicken()
+    fleet.define_scheduled("j3", 3_000)
+    sessions = [fleet.good, fleet.sick, fleet.join(jobs=("j*", "j2"))]
+    served = [("j*",), ("j*", "other"), ("j*", "j2"), ("*", "j*")]
+
+    def end(session):
+        if fleet.runs(session):
+            fleet.end(session, succeeds=rng.random() < (0.8 if session == fleet.good else 0.1))
+
+    actions = {
+        end: 12,
+        fleet.claim: 2,
+        lambda _: fleet.add(rng.choice(("j", "j2", "j3", "other"))): 5,
+        lambda _: fleet.add_due("j3"): 1,
+        lambda _: fleet.wait(rng.choice((100, 600, 2_000))): 4,
+        lambda _: fleet.define("j2", **fleet.spec | {"retry": Retry(attempts_max=rng.randint(1, 4))}): 0.5,
+        lambda _: fleet.do(c.SetLimits(limits=c.Limits(starts_per_second_max=rng.choice((2, 200))))): 0.5,
+        lambda session: fleet.serve(session, jobs=rng.choice(served), slots=rng.randint(0, 3)): 1,
+        lambda session: fleet.stall(session, *[BLOCKED] * (rng.random() < 0.2)): 1,
+    }
+    waits = 0
+    for action in rng.choices(list(actions), list(actions.values()), k=steps):
+        action(rng.choice(sessions))
+        waits += bool(fleet.machine._workers.assignment.side_queues)
+    return waits
+
+
+@pytest.mark.gate
+def test_random_fleets_agree_with_their_twins():
+    assert sum(walk(seed, 250) for seed in range(8)) > 500
