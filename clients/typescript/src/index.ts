@@ -23,8 +23,10 @@ export { type MeteredFetchOptions, meteredFetch } from "./extensions/metering/fe
 export type { Price } from "./extensions/metering/prices.js";
 export { patient } from "./extensions/providers/deferrals.js";
 export type { JobOptions } from "./runs/jobs/options.js";
+export type { LeaderOptions } from "./runs/leader-options.js";
 export type { LimitOptions, LimitSlot } from "./runs/limits.js";
 export type { Schema } from "./runs/schema.js";
 export type { TlsOptions } from "./session/connection/options.js";
 export type { Lease, LeaseOptions } from "./session/leases/leases.js";
+export type { LeaseInfo } from "./session/leases/observers.js";
 export type { Guard, GuardOptions } from "./session/switches.js";

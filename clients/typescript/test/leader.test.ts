@@ -209,6 +209,16 @@ describe("leaders", { concurrency: 4 }, () => {
     for (const fn of [undefined, {}, async function* () {}]) {
       assert.throws(() => agent.leader("a", fn as never), InvalidArgument);
     }
+    for (const options of [
+      ...[0, -1, "soon", Infinity, null].map((heartbeatTimeout) => ({ heartbeatTimeout })),
+      ...["wiki", "ftp://wiki.example", "https:///a", "https://wiki.example/a b"].map((runbookUrl) => ({ runbookUrl })),
+      { owner: "a".repeat(2_000) },
+      { heartbeat: "1s" },
+      null,
+      obey,
+    ]) {
+      assert.throws(() => agent.leader("a", options as never, obey), InvalidArgument);
+    }
     for (const wait of [-1, Number.NaN, "soon"]) await assert.rejects(agent.lease("a", { wait }), InvalidArgument);
     await assert.rejects(agent.lease("", { wait: Infinity }), InvalidArgument);
     assert.equal(agent.leader("caf\u00e9", obey), obey);

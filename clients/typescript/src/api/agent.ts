@@ -8,7 +8,8 @@ import { currentRun } from "../replay/current.js";
 import { forgetDefinitions } from "../replay/path.js";
 import { toJobSpec } from "../runs/jobs/definitions.js";
 import type { JobOptions } from "../runs/jobs/options.js";
-import { Leader, leaderName, leadingIn } from "../runs/leaders.js";
+import { type LeaderOptions, leaderName, toLeaderSettings } from "../runs/leader-options.js";
+import { Leader, leadingIn } from "../runs/leaders.js";
 import { acquireLimit, type LimitOptions, type LimitSlot } from "../runs/limits.js";
 import { startServing } from "../runs/reloads.js";
 import { checkSchema, type Schema } from "../runs/schema.js";
@@ -18,6 +19,7 @@ import { type Job, Worker } from "../runs/worker.js";
 import { createConnection, type SidecarConnection } from "../session/connection/connection.js";
 import { CONNECTION_OPTIONS, type ConnectionOptions } from "../session/connection/options.js";
 import { acquireLease, type Lease, type LeaseOptions, stopLeases } from "../session/leases/leases.js";
+import { getLease, type LeaseInfo, observe } from "../session/leases/observers.js";
 import { type Guard, type GuardOptions, openGuard } from "../session/switches.js";
 import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
 import * as approvals from "./jobs/approvals.js";
@@ -128,27 +130,33 @@ export class Agent implements AsyncDisposable {
   /**
    * Registers a function that `run` calls on one replica at a time, with the lease of this name. Returns the function.
    *
-   * It must stop when `lease.signal` aborts: before the lease can expire, on a kill, and at shutdown. Whenever it has
-   * ended, the replica releases the lease and campaigns again. It uses no slot.
+   * It must stop when `lease.signal` aborts: before the lease can expire, on a kill, a transfer or a missed heartbeat,
+   * and at shutdown. Whenever it has ended, the replica releases the lease and campaigns again. It uses no slot.
    * Once the agent serves, another call for the same name stops and replaces the function, as a hot reload needs.
    */
-  leader<F extends (lease: Lease) => unknown>(name: string, fn: F): F {
+  leader<F extends (lease: Lease) => unknown>(name: string, fn: F): F;
+  leader<F extends (lease: Lease) => unknown>(name: string, options: LeaderOptions, fn: F): F;
+  leader<F extends (lease: Lease) => unknown>(name: string, second: LeaderOptions | F, third?: F): F {
+    const [options, fn] = third === undefined ? [{}, second as F] : [second as LeaderOptions, third];
     const key = leaderName(name);
     const label = `leader ${JSON.stringify(key)}`;
     if (typeof fn !== "function") {
-      throw new InvalidArgument(`${label} needs a function: write agent.leader(name, async (lease) => { ... })`);
+      throw new InvalidArgument(
+        `${label} needs a function: write agent.leader(name, options, async (lease) => { ... })`,
+      );
     }
     if (fn.constructor.name.includes("Generator")) {
       throw new InvalidArgument(`${label} is a generator, which would never run. Use an async function`);
     }
+    const settings = toLeaderSettings(options);
 
     // Once a worker serves, a second registration is a hot reload. Before that, it is a mistake.
     const known = this.#leaders.get(key);
     if (known && !this.#worker) throw new InvalidArgument(`${label} has a function already`);
     if (known) {
-      known.replace(fn);
+      known.replace(fn, settings);
     } else {
-      const leader = new Leader(this.#connection, key, fn, this.#log);
+      const leader = new Leader(this.#connection, key, fn, settings, this.#log);
       this.#leaders.set(key, leader);
       this.#worker?.addLeader(leader);
     }
@@ -228,6 +236,20 @@ export class Agent implements AsyncDisposable {
   /** Acquires a lease, which at most `capacity` replicas hold at once. Rejects with `LeaseHeld` if it is taken. */
   lease(name: string, options?: LeaseOptions): Promise<Lease> {
     return acquireLease(this.#connection, name, options, this.#log);
+  }
+
+  /** Returns who holds a lease, such as an election's leader, and who waits for it. The read is linearizable. */
+  getLease(name: string, options?: { signal?: AbortSignal }): Promise<LeaseInfo> {
+    return getLease(this.#connection, name, options);
+  }
+
+  /**
+   * Yields the state of a lease, and then each change. Use it with `for await`. Quick changes may be merged.
+   *
+   * It confirms the state every 5 s, and throws `Unavailable` if no sidecar does so within the agent's `timeout`.
+   */
+  observe(name: string, options?: { signal?: AbortSignal }): AsyncGenerator<LeaseInfo, void> {
+    return observe(this.#connection, name, options);
   }
 
   /** Puts work outside a run under the kill switches of a job, or of the tenant. Rejects with `SwitchedOff`. */

@@ -207,7 +207,7 @@ export class Attempt implements RunContext {
   warnIfStuck(): void {
     if (!this.working) return;
     const remedy = "Pass run.signal to the calls that it waits for";
-    this.log.error(`the handler of ${this.label} has not stopped (${this.cause}) and keeps its slot. ${remedy}`);
+    this.log.error(`the handler of ${this.label} has not stopped (${this.cause}). ${remedy}`);
   }
 
   /** Makes the run invalid for whatever its handler has left behind. */

@@ -2,7 +2,7 @@
  * Announces the served jobs in each session, starts the assigned runs and the leaders, and shuts down gracefully.
  *
  * A run starts only once, even if it arrives both in a push and in the list of a new stream. A run that is missing
- * from that list is lost (requirement 14). A lost run keeps its slot until its handler has ended.
+ * from that list is lost (requirement 14).
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
@@ -13,7 +13,7 @@ import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../base/log.js";
 import { persist } from "../session/connection/resending.js";
-import type { Connection, Session, SessionEvent } from "../session/connection/types.js";
+import type { Connection, OperationRequest, Session, SessionEvent } from "../session/connection/types.js";
 import { supports } from "../session/older-sidecars.js";
 import { appliesTo, kills } from "../session/switches.js";
 import { Attempt } from "./attempt.js";
@@ -23,6 +23,7 @@ import { withStack } from "./failures.js";
 import { deployJobs } from "./jobs/definitions.js";
 import type { JobOptions } from "./jobs/options.js";
 import type { Leader } from "./leaders.js";
+import { Slots } from "./slots.js";
 
 const RETRY_MS = 200;
 const FINISH_MS = 20_000;
@@ -61,15 +62,21 @@ export class Worker {
   #followsPaths = false;
   #cleanUpMs = CLEAN_UP_MS;
   #session: Session | undefined;
+  readonly #slots: Slots;
+  #announcement: OperationRequest<"serveJobs"> | undefined;
 
   constructor(
     private readonly connection: Connection,
     private readonly jobs: ReadonlyMap<string, Job>,
-    private readonly slots: number,
+    slots: number,
     private readonly log: Logger,
     private readonly wiring: Wiring,
   ) {
     setMaxListeners(0, this.#stopping.signal);
+    this.#slots = new Slots(slots, this.#runs, () => {
+      this.#updateWatchdog();
+      this.wake();
+    });
   }
 
   /** True while a handler or a leader's function is running. */
@@ -84,6 +91,8 @@ export class Worker {
     } finally {
       this.stop();
       await this.#shutDown(finishMs);
+      this.#announcement = undefined;
+      this.#updateWatchdog();
     }
   }
 
@@ -115,6 +124,7 @@ export class Worker {
 
   /** Rechecks everything that is waited for, such as whether a job was added. */
   wake(): void {
+    this.#slots.update();
     for (const check of this.#waiters) check();
   }
 
@@ -147,8 +157,6 @@ export class Worker {
     // Report the effects of a lost session before taking runs. Their next attempts would otherwise find them in doubt.
     if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
     const isOver = (): boolean => signal.aborted || session.signal.aborted;
-    // The cluster counts its own runs against the slots, but not the lost ones whose handlers still run here.
-    const countSlots = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
     // An agent that has only leaders announces nothing until it gets a job.
     if (!this.jobs.size) await this.#until(() => isOver() || this.jobs.size > 0);
 
@@ -163,16 +171,30 @@ export class Worker {
       if (isOver()) return;
 
       const names = jobs.map(([name]) => name);
-      const slots = countSlots();
+      const slots = this.#slots.count();
       const followsPaths = this.#followsPaths;
-      await session.call("serveJobs", { jobs: names, slots, plainKeys: true, followsPaths }, { signal });
+      await session.call("serveJobs", this.#prepareAnnouncement(names, slots), { signal });
       this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
       for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
 
       deployed = new Set(jobs.map(([, job]) => job));
       const hasNewJob = (): boolean => [...this.jobs.values()].some((job) => !deployed.has(job));
-      await this.#until(() => isOver() || hasNewJob() || countSlots() !== slots || this.#followsPaths !== followsPaths);
+      await this.#until(
+        () => isOver() || hasNewJob() || this.#slots.count() !== slots || this.#followsPaths !== followsPaths,
+      );
     }
+  }
+
+  /** Returns the request, and leaves it with the watchdog, which repeats it after a blocked loop. */
+  #prepareAnnouncement(jobs: string[], slots: number): OperationRequest<"serveJobs"> {
+    this.#announcement = { jobs, slots, plainKeys: true, followsPaths: this.#followsPaths };
+    this.#updateWatchdog();
+    return this.#announcement;
+  }
+
+  #updateWatchdog(): void {
+    const announcement = this.#announcement;
+    this.connection.watch?.(this, announcement && { kind: "jobs", announcement, stuck: this.#slots.listStuckJobs() });
   }
 
   /** Warns once if the cluster has no such job. With a misspelled name, a handler would silently never run. */
@@ -266,6 +288,7 @@ export class Worker {
         // A run of a later session may have the same id.
         if (this.#byId.get(runId) === attempt) this.#byId.delete(runId);
         this.wake();
+        if (attempt.lost) this.#updateWatchdog();
       });
   }
 
@@ -323,7 +346,7 @@ export class Worker {
   async #withdraw(): Promise<void> {
     const session = this.#session;
     if (!session || !this.jobs.size) return;
-    const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true, followsPaths: this.#followsPaths };
+    const request = this.#prepareAnnouncement([...this.jobs.keys()], 0);
     const send = () => session.call("serveJobs", request, { timeoutMs: FLUSH_MS });
     const retryInBackground = (): void => {
       persist(session, send, () => this.working).catch(() => {});

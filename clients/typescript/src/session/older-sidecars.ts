@@ -18,6 +18,8 @@ const LEVELS = {
   lateOutcomes: 5,
   outages: 5,
   readAhead: 5,
+  elections: 6,
+  stalls: 6,
 };
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));

@@ -2,8 +2,10 @@
 
 import { checkOptions, jobName } from "../base/arguments.js";
 import { AgentClosed, SwitchedOff } from "../base/errors.js";
+import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js";
 import { type Switch, SwitchMode, SwitchScope } from "../base/generated/tenure/v1/switch_pb.js";
 import type { Connection, Session } from "./connection/types.js";
+import { supports } from "./older-sidecars.js";
 
 /** The protection of work outside a run by the kill switches. `agent.guard` creates it. */
 export interface Guard extends AsyncDisposable {
@@ -27,10 +29,18 @@ export const appliesTo = (each: Switch, job?: string): boolean => each.scope !==
 
 /** Calls `listener` with the switches that apply to a name, at once and after each change. Returns an unsubscribe. */
 export function watchSwitches(session: Session, name: string | undefined, listener: (applying: Switch[]) => void) {
-  const notify = (all: Switch[]) => listener(all.filter((each) => appliesTo(each, name)));
+  return watchLists(session, (list) => listener(list.switches.filter((each) => appliesTo(each, name))));
+}
+
+/** Calls `listener` with whether the cluster has elections, at once and with each list of switches. */
+export function watchElectionSupport(session: Session, listener: (isSupported: boolean) => void) {
+  return watchLists(session, (list) => listener(supports(list, "elections")));
+}
+
+function watchLists(session: Session, listener: (list: SwitchesChanged) => void) {
   return session.subscribe((event) => {
-    if (event.case === "switches") notify(event.value.switches);
-    else if (event.case === "attached" && event.value.switches) notify(event.value.switches.switches);
+    if (event.case === "switches") listener(event.value);
+    else if (event.case === "attached" && event.value.switches) listener(event.value.switches);
   });
 }
 

@@ -9,7 +9,7 @@ import { LateOutcomes } from "./late-outcomes.js";
 import { type ConnectionOptions, type Settings, toSettings } from "./options.js";
 import { timeoutOf } from "./requests.js";
 import { type SessionHost, ThreadSession } from "./session.js";
-import type { CallOptions, Connection, LateOutcome, Session } from "./types.js";
+import type { CallOptions, Connection, LateOutcome, Session, Work } from "./types.js";
 import { UnaryCalls } from "./unary.js";
 
 const CLOSE_TIMEOUT_MS = 2_000;
@@ -25,7 +25,8 @@ export class SidecarConnection implements Connection, SessionHost {
   readonly tenant: string;
   readonly lateOutcomes: LateOutcomes;
   addressIndex: number | undefined;
-  private readonly calls: UnaryCalls;
+  readonly work = new Map<object, Work>();
+  readonly calls: UnaryCalls;
   private current: ThreadSession | undefined;
   /** The sessions that have ended here, but that the cluster may still keep. */
   private readonly unclosed = new Set<string>();
@@ -43,6 +44,12 @@ export class SidecarConnection implements Connection, SessionHost {
 
   get problem(): Connection["problem"] {
     return this.current?.problem;
+  }
+
+  watch(owner: object, work: Work | undefined): void {
+    if (work) this.work.set(owner, work);
+    else this.work.delete(owner);
+    this.current?.sendWork();
   }
 
   async session(options: CallOptions = {}): Promise<Session> {

@@ -4,7 +4,7 @@ import type { MessagePort } from "node:worker_threads";
 import type { OperationResult } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Failure } from "./failures.js";
 import type { Settings } from "./options.js";
-import type { SessionEvent } from "./types.js";
+import type { SessionEvent, Work } from "./types.js";
 
 export interface ThreadData {
   settings: Settings;
@@ -18,11 +18,15 @@ export interface ThreadData {
 }
 
 export type ToThread =
-  | { type: "call"; call: number; operation: Uint8Array; timeoutMs: number; expiresAt: number }
+  | { type: "call"; call: number; operation: Uint8Array; timeoutMs: number; expiresAt: number; term?: BigInt64Array }
+  | { type: "watch"; work: Work[] }
+  | { type: "pong" }
   | { type: "abandon"; call: number };
 
 export type FromThread =
   | { type: "attached"; sessionId: string; addressIndex: number }
+  /** Asks for a "pong", which shows that the main loop runs. */
+  | { type: "ping" }
   | { type: "detached"; failure: Failure }
   /** Cluster time was at most `clusterMs` at `sentAt`. */
   | { type: "clock"; sentAt: number; clusterMs: bigint }
@@ -33,5 +37,7 @@ export type FromThread =
   | { type: "log"; level: "info" | "warn"; message: string }
   /** `needsClosing` is true if the cluster may still have the session, so that it should be closed. */
   | { type: "ended"; failure: Failure; needsClosing: boolean };
+
+export type Answer = FromThread & { type: "result" | "failure" };
 
 export type Post = (message: FromThread) => void;

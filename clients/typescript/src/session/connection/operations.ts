@@ -15,7 +15,7 @@ import {
   OperationSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
 import { type Failure, fromDetail, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
-import type { Post, ToThread } from "./messages.js";
+import type { Answer, ToThread } from "./messages.js";
 
 const PENDING_MAX = 1_000;
 const BATCH_BYTES = 1024 * 1024;
@@ -57,7 +57,7 @@ export class Operations {
   private readonly cancelled = new Set<bigint>();
 
   constructor(
-    private readonly post: Post,
+    private readonly post: (answer: Answer) => void,
     private readonly wake: () => void,
   ) {}
 

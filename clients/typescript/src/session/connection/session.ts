@@ -23,6 +23,7 @@ import type {
   OperationResponse,
   Session,
   SessionEvent,
+  Work,
 } from "./types.js";
 
 /** The fraction of the elapsed time by which this clock may differ from the cluster's. */
@@ -43,6 +44,7 @@ export interface SessionHost {
   readonly log: Logger;
   /** The index of the address that last carried a session. */
   readonly addressIndex: number | undefined;
+  readonly work: ReadonlyMap<object, Work>;
   attached(addressIndex: number): void;
   reportLate(outcome: LateOutcome): void;
   sendLate(): void;
@@ -84,6 +86,11 @@ export class ThreadSession implements Session {
     this.thread.unref();
     this.port = port1.on("message", (message: FromThread) => this.receive(message));
     this.port.unref();
+    this.sendWork();
+  }
+
+  sendWork(): void {
+    this.send({ type: "watch", work: [...this.host.work.values()] });
   }
 
   /** Waits until the session is open. */
@@ -127,7 +134,7 @@ export class ThreadSession implements Session {
     if (name === "releaseLease") this.leases.disown(lease.normalize("NFC"), token);
     const timeoutMs = timeoutOf(options, this.host.settings);
     const call = ++this.lastCall;
-    this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs });
+    this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs, term: options.term });
     const caller = { name, lease: name === "acquireLease" ? lease.normalize("NFC") : undefined };
 
     // Track the records whose work may never start. With `lostSessionId`, a record is that of an earlier session.
@@ -191,6 +198,9 @@ export class ThreadSession implements Session {
         this.problem = undefined;
         this.host.attached(message.addressIndex);
         for (const [call, { name }] of this.callers) if (name === "open") this.takeCaller(call)?.resolve(undefined);
+        break;
+      case "ping":
+        this.send({ type: "pong" });
         break;
       case "detached":
         this.problem = message.failure;

@@ -16,11 +16,14 @@ import { now } from "../../base/clock.js";
 import { type Attached, type ConnectResponse, DisconnectRule } from "../../base/generated/tenure/v1/session_pb.js";
 import { dialTimeoutMs, metadataOf, openChannel, socketId, unreachable } from "./channel.js";
 import { type Failure, retryDelayMs } from "./failures.js";
-import type { Post, ThreadData, ToThread } from "./messages.js";
+import type { Answer, Post, ThreadData, ToThread } from "./messages.js";
 import { Operations } from "./operations.js";
 import type { Address } from "./options.js";
+import { OwnCalls } from "./own-calls.js";
 import { Stream } from "./stream.js";
+import { TermState } from "./term-state.js";
 import { Validity } from "./validity.js";
+import { Watchdog } from "./watchdog.js";
 
 /** Timers stop while the machine is suspended, so the clock is read at least this often. */
 const TICK_MS = 500;
@@ -54,7 +57,14 @@ interface Ending {
 
 class Keeper {
   private readonly validity = new Validity(safeUntil);
-  private readonly operations = new Operations(post, () => this.wake());
+  private readonly operations: Operations = new Operations(
+    (message) => this.route(message),
+    () => this.wake(),
+  );
+  private readonly ownCalls = new OwnCalls((call) => this.operations.submit(call));
+  private readonly watchdog = new Watchdog(ttlMs, post, this.ownCalls.call);
+  /** The terms that leaders campaign for, by the numbers of their calls. */
+  private readonly campaigns = new Map<number, TermState>();
   private readonly ended = new AbortController();
   private sessionId = "";
   private openingId = randomUUID();
@@ -72,10 +82,30 @@ class Keeper {
 
   start(): void {
     port.on("message", (message: ToThread) => {
-      if (message.type === "call") this.operations.submit(message);
-      else this.operations.abandon(message.call);
+      if (message.type === "call") {
+        if (message.term) this.campaigns.set(message.call, new TermState(message.term));
+        this.operations.submit(message);
+      } else if (message.type === "abandon") {
+        this.campaigns.delete(message.call);
+        this.operations.abandon(message.call);
+      } else if (message.type === "watch") {
+        this.watchdog.watch(message.work);
+      } else {
+        this.watchdog.onPong();
+      }
     });
     this.tick();
+  }
+
+  /** Passes an answer to the thread that has made the call, and a leader's grant to the watchdog too. */
+  private route(answer: Answer): void {
+    if (this.ownCalls.deliver(answer)) return;
+    const term = this.campaigns.get(answer.call);
+    this.campaigns.delete(answer.call);
+    if (term && answer.type === "result" && answer.outcome.case === "acquireLease") {
+      void this.watchdog.followGrant(answer.lease ?? "", answer.outcome.value.token, term);
+    }
+    post(answer);
   }
 
   /** Schedules a tick. Everything that happens before it goes into one message. */
@@ -262,6 +292,7 @@ class Keeper {
     this.sessionId = session.sessionId;
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
     this.operations.resend();
+    this.watchdog.featureLevel = attached.switches?.featureLevel ?? 0;
 
     if (this.outageWarnedAt !== undefined) {
       const after = ((now() - this.outageWarnedAt) / 1_000).toFixed(1);
@@ -288,6 +319,7 @@ class Keeper {
       } else if (kind.case) {
         post({ type: "event", event: kind });
       }
+      if (kind.case === "switches") this.watchdog.featureLevel = kind.value.featureLevel;
       if (kind.case === "draining") link.draining = true;
     }
     for (const ack of keepAliveAcks) {

@@ -19,7 +19,14 @@ export interface CallOptions {
   signal?: AbortSignal;
   /** For `beginRecord`: if the session ends without an answer, the next one reports that the work never started. */
   startsWork?: boolean;
+  /** For a leader's `acquireLease`: the memory of the `TermState` by which the watchdog follows the grant. */
+  term?: BigInt64Array;
 }
+
+/** A leader or a worker, as the watchdog sees it. `term` is the memory of a running function's `TermState`. */
+export type Work =
+  | { kind: "leader"; lease: string; term?: BigInt64Array }
+  | { kind: "jobs"; announcement: OperationRequest<"serveJobs">; stuck: { job: string; since: number }[] };
 
 /** The outcome of an effect that its own session could not record. */
 export interface LateOutcome {
@@ -65,6 +72,8 @@ export interface Connection {
   readonly lateOutcomes?: { ended(): Promise<void> };
   /** The reason why no sidecar is connected, once a try to connect has failed. */
   readonly problem?: { readonly message: string; readonly reason: string };
+  /** Sets or removes the work of `owner`, which this session and later ones watch. The test helper watches nothing. */
+  watch?(owner: object, work: Work | undefined): void;
   /** Returns the current session, or opens one. Rejects with `Unavailable` if no sidecar answers in time. */
   session(options?: CallOptions): Promise<Session>;
   /** Makes a unary call, and repeats it while that is safe. An empty `tenant` and `requestId` are filled in. */

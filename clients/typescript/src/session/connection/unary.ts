@@ -5,6 +5,8 @@ import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
   type DescMessage,
+  type DescMethod,
+  type DescMethodServerStreaming,
   type DescMethodUnary,
   fromBinary,
   type MessageInitShape,
@@ -18,6 +20,9 @@ import { type Failure, fromStatus, isReadOnly, retryDelayMs, timedOut, toError }
 import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
 import type { CallOptions } from "./types.js";
+
+/** Keeps a caller from spinning while the sidecar rejects its streams. */
+const AFTER_STREAM_MS = 500;
 
 const isTransient = ({ kind }: Failure): boolean => kind === "Unavailable" || kind === "Indefinite";
 
@@ -90,8 +95,40 @@ export class UnaryCalls {
     throw toError(timedOut(method.localName, timeoutMs, inDoubt, cause));
   }
 
+  /**
+   * Reads a stream on the channel of the latest call, until a message `isWanted`. It also returns when the stream ends,
+   * at the timeout and on an abort, and leaves it to the next call to report a failure.
+   */
+  async waitForMessage<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodServerStreaming<I, O>,
+    request: MessageInitShape<I>,
+    isWanted: (message: MessageShape<O>) => boolean,
+    options: CallOptions,
+  ): Promise<void> {
+    if (options.signal?.aborted) return;
+    if (!this.client) return sleep(AFTER_STREAM_MS);
+    const stream = this.client.makeServerStreamRequest(
+      `/${method.parent.typeName}/${method.name}`,
+      (bytes: Buffer) => bytes,
+      (bytes) => fromBinary(method.output, bytes),
+      this.encode(method, request),
+      metadataOf(this.settings),
+    );
+    const stop = new AbortController();
+    const abort = () => stop.abort();
+    stream.on("data", (message) => isWanted(message) && abort());
+    stream.on("error", () => {}); // The status follows.
+    stream.on("status", () => setTimeout(abort, AFTER_STREAM_MS).unref());
+    options.signal?.addEventListener("abort", abort);
+    this.running.add(stop);
+    await sleep(timeoutOf(options, this.settings), undefined, { signal: stop.signal }).catch(() => {});
+    this.running.delete(stop);
+    options.signal?.removeEventListener("abort", abort);
+    stream.cancel();
+  }
+
   /** Encodes a request, and fills in an empty tenant and request id. */
-  private encode(method: DescMethodUnary, request: object): Buffer {
+  private encode(method: DescMethod, request: object): Buffer {
     const filled: Record<string, unknown> = { ...request };
     if (method.input.field.tenant) filled.tenant ||= this.settings.tenant;
     if (method.input.field.requestId) filled.requestId ||= randomUUID();

@@ -1,9 +1,11 @@
 /** One request for a lease, and the events that end its grant. The session releases the grants that nobody receives. */
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { TermState } from "../connection/term-state.js";
 import type { CallOptions, OperationRequest, Session } from "../connection/types.js";
+import { sendWithFallback } from "../older-sidecars.js";
 import { appliesTo, kills } from "../switches.js";
-import { HeldLease, retryOrGiveUp } from "./lease.js";
+import { type Declaration, HeldLease, retryOrGiveUp } from "./lease.js";
 
 const POLL_MS = 50;
 
@@ -11,7 +13,7 @@ const POLL_MS = 50;
 export async function requestLease(
   session: Session,
   request: OperationRequest<"acquireLease"> & { name: string },
-  options: CallOptions,
+  { leader, ...options }: CallOptions & { leader?: Declaration },
   onReleased: (lease: HeldLease) => void,
 ): Promise<HeldLease> {
   const { name } = request;
@@ -22,6 +24,9 @@ export async function requestLease(
     if (kind === "leaseLost" && value.name === name) {
       if (!lease) earlyLosses.set(value.token, value.cause || "lost");
       else if (value.token === lease.token) lease.lose(value.cause || "lost");
+    } else if (kind === "stepDown" && value.name === name) {
+      if (!lease) earlyLosses.set(value.token, "transferring");
+      else if (value.token === lease.token) lease.lose("transferring");
     } else if (kind === "attached" && value.heldComplete) {
       // After a reconnect, a lease that the sidecar does not list was lost in the meantime.
       const isStillHeld = value.held.some((each) => each.name === name && each.token === lease?.token);
@@ -32,22 +37,32 @@ export async function requestLease(
     }
   });
 
+  let term: TermState | undefined;
+  const send = (fields: object) => {
+    term?.end();
+    term = leader && new TermState();
+    return session.call("acquireLease", fields, { ...options, term: term?.shared });
+  };
+  const acquire = () => sendWithFallback(send, request, leader ?? {});
+
   try {
-    let grant = await session.call("acquireLease", request, options);
+    let grant = await acquire();
     // A lease that is already held is left over from an abandoned request, and the session may be about to release it.
     if (grant.alreadyHeld) {
       await retryOrGiveUp(session, () => session.call("releaseLease", { name, token: grant.token }));
-      grant = await session.call("acquireLease", request, options);
+      grant = await acquire();
     }
-    const held: HeldLease = new HeldLease(name, grant.token, session, Number(grant.ttlMs), () => {
+    const forget = (): void => {
       unsubscribe();
       onReleased(held);
-    });
+    };
+    const held = new HeldLease(name, grant.token, session, Number(grant.ttlMs), forget, term);
     lease = held;
     const cause = earlyLosses.get(grant.token);
     if (cause) held.lose(cause);
     return held;
   } catch (error) {
+    term?.end();
     unsubscribe();
     throw error;
   }

@@ -2,7 +2,9 @@
 
 import { now } from "../../base/clock.js";
 import { Indefinite, LeaseLost, TenureError, Unavailable } from "../../base/errors.js";
-import type { Session } from "../connection/types.js";
+import type { TermState } from "../connection/term-state.js";
+import type { OperationRequest, Session } from "../connection/types.js";
+import { sendWithFallback } from "../older-sidecars.js";
 import { pause } from "./signals.js";
 
 /** A lease that this agent holds or has held. `agent.lease` and `agent.leader` create it. */
@@ -14,6 +16,8 @@ export interface Lease extends AsyncDisposable {
   readonly signal: AbortSignal;
   /** True if the holder may act now. This reads the clock, so it is correct even after a blocked event loop. */
   readonly valid: boolean;
+  /** Shows that a leader makes progress. It is local and cheap, and does nothing without `heartbeatTimeout`. */
+  heartbeat(): void;
   /**
    * Releases the lease, and returns whether it was still held. Call it once the work has stopped, also after a loss:
    * until then, the name stays taken within this agent, and after a kill in the cluster too.
@@ -22,6 +26,11 @@ export interface Lease extends AsyncDisposable {
   release(): Promise<boolean>;
 }
 
+/** The fields of an acquire that declare an election. */
+export type Declaration = Pick<OperationRequest<"acquireLease">, "election" | "stepsDown">;
+
+/** The causes of a stop that leave the lease with its holder. */
+const STILL_HELD = ["released", "expiring", "closing", "stalled", "transferring"];
 export const MARGIN_MAX_MS = 2_000;
 /** A disconnect can cut the session to a grace period of a second. Half of that is left for reconnecting. */
 const MARGIN_AFTER_CUT_MS = 500;
@@ -49,6 +58,10 @@ export class HeldLease implements Lease {
   readonly #stopped = new AbortController();
   readonly #marginMs: number;
   readonly #onReleased: () => void;
+  /** The fields that tell the cluster why a leader releases the lease. */
+  ending: Pick<OperationRequest<"releaseLease">, "end" | "error"> = {};
+  #heartbeatMs = 0;
+  #declaring: Promise<unknown> = Promise.resolve();
   #renewedUntil = 0;
   #timer: NodeJS.Timeout | undefined;
   #release: Promise<boolean> | undefined;
@@ -61,6 +74,8 @@ export class HeldLease implements Lease {
     session: Session,
     ttlMs: number,
     onReleased: () => void,
+    /** Set for the lease of a leader. */
+    readonly term?: TermState,
   ) {
     this.#session = session;
     this.#marginMs = Math.min(ttlMs / 5, MARGIN_MAX_MS);
@@ -71,7 +86,34 @@ export class HeldLease implements Lease {
 
   get valid(): boolean {
     if (this.#session.remainingMs() <= 0) this.#onSessionEnd();
+    if (this.term?.phase === "stalled") this.lose("stalled");
     return !this.signal.aborted;
+  }
+
+  readonly heartbeat = (): void => this.term?.expectHeartbeat(this.#heartbeatMs);
+
+  /** Expects heartbeats from now on, or none for 0. */
+  setHeartbeatTimeout(ms: number): void {
+    this.#heartbeatMs = ms;
+    this.heartbeat();
+  }
+
+  /** Declares an election by acquiring again. Returns whether that has succeeded. */
+  declare(declaration: Declaration): Promise<boolean> {
+    const { name } = this;
+    const session = this.#session;
+    const declared = this.#declaring.then(async () => {
+      if (!this.valid) return false;
+      // The release must follow the answer, so only the end of the session ends this wait.
+      const acquire = () => session.call("acquireLease", { name, waitMs: 0n, ...declaration }, { timeoutMs: Infinity });
+      const token = (await acquire().catch(() => undefined))?.token;
+      if (token === undefined || token === this.token) return token === this.token;
+      this.lose("lost");
+      await retryOrGiveUp(session, () => session.call("releaseLease", { name, token }));
+      return false;
+    });
+    this.#declaring = declared;
+    return declared;
   }
 
   /** Polls the session's remaining time, and stops the holder a margin before the TTL or a grace period ends. */
@@ -83,6 +125,7 @@ export class HeldLease implements Lease {
     const leftOfTtlMs = this.#renewedUntil - this.#marginMs - now();
     const leftMs = Math.min(leftOfTtlMs, leftOfGraceMs);
     if (leftMs <= 0) this.lose("expiring");
+    else if (this.term?.phase === "stalled") this.lose("stalled");
     else this.#timer = setTimeout(() => this.#watchExpiry(), Math.min(leftMs, CHECK_MS)).unref();
   }
 
@@ -100,16 +143,15 @@ export class HeldLease implements Lease {
       const message = `the release of lease ${JSON.stringify(name)} is not confirmed yet, and is being retried`;
       const onDelay = (): void => reject(new Indefinite(message, { reason: "CLIENT_TIMEOUT" }));
       // The request is deferred, so that `lose` below stops the holder before the cluster can pass the lease on.
-      void Promise.resolve().then(async () => {
-        const answer = await retryOrGiveUp(
-          this.#session,
-          () => this.#session.call("releaseLease", { name, token }),
-          onDelay,
-        );
+      // It follows any declaration, which could otherwise acquire the lease again.
+      void this.#declaring.then(async () => {
+        const send = (request: object) => this.#session.call("releaseLease", request);
+        const release = () => sendWithFallback(send, { name, token }, this.ending);
+        const answer = await retryOrGiveUp(this.#session, release, onDelay);
         // The cluster confirms a release even after a kill.
         // So the lease was held only if this agent itself has ended it.
         const { cause = "" } = (this.signal.reason as LeaseLost).facts;
-        const wasHeld = answer !== undefined && ["released", "expiring", "closing"].includes(cause);
+        const wasHeld = answer !== undefined && STILL_HELD.includes(cause);
         // `onDelay` may have rejected the first promise. Later calls get the real answer.
         this.#release = Promise.resolve(wasHeld);
         this.#onReleased();
@@ -117,6 +159,7 @@ export class HeldLease implements Lease {
       });
     });
     this.lose("released");
+    this.term?.advance("granted", "ended");
     return this.#release;
   }
 

@@ -8,7 +8,7 @@ import { AgentClosed, Indefinite, LeaseHeld, LeaseLost, SessionLost, Unavailable
 import type { Logger } from "../../base/log.js";
 import type { Connection, OperationRequest, Session } from "../connection/types.js";
 import { requestLease, untilUndone } from "./grant.js";
-import { type HeldLease, type Lease, MARGIN_MAX_MS } from "./lease.js";
+import { type Declaration, type HeldLease, type Lease, MARGIN_MAX_MS } from "./lease.js";
 import { LocalQueue } from "./queue.js";
 import { pause, withAny } from "./signals.js";
 
@@ -72,12 +72,16 @@ export async function stopLeases(connection: Connection): Promise<void> {
   state.isStopping = false;
 }
 
-/** Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. */
+/**
+ * Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. A leader's campaign sets
+ * `leader`, which is empty while the cluster has no elections.
+ */
 export async function acquireLease(
   connection: Connection,
   name: string,
   options: LeaseOptions = {},
   log?: Logger,
+  leader?: Declaration,
 ): Promise<HeldLease> {
   const numbers = { wait: "any", capacity: "number", priority: "number", lockDelay: "any" } as const;
   checkOptions(options, "lease", { ...numbers, metadata: "string", signal: "signal" });
@@ -105,7 +109,7 @@ export async function acquireLease(
     const timer = waitMs && waitMs < Infinity ? setInterval(endIfUnreachable, RETRY_MS) : undefined;
     waits.add(wait);
     try {
-      return await acquire(connection, { request, deadline, signal: wait.signal }, log);
+      return await acquire(connection, { request, deadline, signal: wait.signal, leader }, log);
     } finally {
       waits.delete(wait);
       clearInterval(timer);
@@ -116,6 +120,7 @@ export async function acquireLease(
 interface Wanted {
   readonly request: OperationRequest<"acquireLease"> & { name: string };
   readonly deadline: number;
+  readonly leader: Declaration | undefined;
   readonly signal: AbortSignal;
 }
 
@@ -163,7 +168,7 @@ async function acquireIn(session: Session, state: State, wanted: Wanted): Promis
   const { name } = request;
   await takeTurn(session, state, wanted);
   const waitMs = waitLeftMs(wanted);
-  const call = { timeoutMs: waitMs + RESPONSE_TIMEOUT_MS, signal };
+  const call = { timeoutMs: waitMs + RESPONSE_TIMEOUT_MS, signal, leader: wanted.leader };
   let lease: HeldLease;
   try {
     lease = await requestLease(session, { ...request, waitMs: BigInt(waitMs) }, call, (released) => {

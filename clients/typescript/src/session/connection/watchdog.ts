@@ -1,0 +1,161 @@
+/**
+ * Watches an agent's leaders and jobs from the session's thread, which runs even while the main loop is blocked.
+ *
+ * It reports stalls, takes no runs for a blocked loop, and releases the leases of stalled or unstarted terms.
+ */
+
+import { writeSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { now } from "../../base/clock.js";
+import { TermEnd } from "../../base/generated/tenure/v1/election_pb.js";
+import { sendWithFallback, supports } from "../older-sidecars.js";
+import type { Post } from "./messages.js";
+import { isUnanswered } from "./resending.js";
+import { listStalls } from "./stalls.js";
+import type { TermState } from "./term-state.js";
+import type { Session, Work } from "./types.js";
+
+const CHECK_MS = 250;
+const POLL_MS = 1_000;
+const WARN_AFTER_MS = 5_000;
+const STALL_MAX_MS = 366 * 86_400_000;
+const STANDARD_ERROR = 2;
+
+const formatSince = (time: number): string => `${((now() - time) / 1_000).toFixed(1)} s`;
+
+export class Watchdog {
+  featureLevel = 0;
+  #work: Work[] = [];
+  #isStarted = false;
+  /** The ping that the main thread has not answered yet. */
+  #ping: { sentAt: number; isLogged: boolean } | undefined;
+  /** The stalls that the cluster has, as JSON. Unset if that is unknown. */
+  #reported: string | undefined = "[]";
+  /** The announcement that may have replaced the worker's own, as JSON. Empty if it is unconfirmed. */
+  #announced: string | undefined;
+
+  constructor(
+    private readonly ttlMs: number,
+    private readonly post: Post,
+    private readonly call: Session["call"],
+  ) {}
+
+  watch(work: Work[]): void {
+    this.#work = work;
+    if (this.#isStarted || !work.length) return;
+    this.#isStarted = true;
+    setInterval(() => this.#checkLoop(), CHECK_MS);
+    void repeat(() => this.#reportStalls());
+    void repeat(() => this.#announceSlots());
+  }
+
+  onPong(): void {
+    const ping = this.#ping;
+    this.#ping = undefined;
+    if (ping?.isLogged) this.#warn(`the event loop was blocked for ${formatSince(ping.sentAt)}, and runs again`);
+  }
+
+  /** Follows a leader's grant until its function has ended or the lease has passed on. */
+  async followGrant(name: string, token: bigint, term: TermState): Promise<void> {
+    const label = `leader ${JSON.stringify(name)}`;
+    const startBy = now() + this.ttlMs;
+    while (term.phase === "granted" && now() < startBy) await sleep(CHECK_MS);
+    if (term.advance("granted", "not_started")) {
+      this.#warn(`${label} could not start within the TTL, so its lease passes on`);
+      return this.#release(name, token, TermEnd.NOT_STARTED);
+    }
+
+    while (term.phase === "running") await sleep(CHECK_MS);
+    const isStalled = (): boolean => term.phase === "stalled";
+    const passOnAt = now() + this.ttlMs;
+    while (isStalled() && now() < passOnAt) await sleep(CHECK_MS);
+    for (; isStalled(); await sleep(POLL_MS)) {
+      const lease = (await this.call("getLease", { name }).catch(() => undefined))?.lease;
+      if (lease && !lease.holders.some((each) => each.token === token)) return;
+      if (!lease?.waiterCount || !isStalled()) continue;
+      const risk = "Only its fencing token protects against its writes now";
+      this.#warn(`${label} has missed its heartbeat and has not stopped, so its lease passes on. ${risk}`);
+      return this.#release(name, token, TermEnd.STALLED);
+    }
+  }
+
+  async #release(name: string, token: bigint, end: TermEnd): Promise<void> {
+    const send = (request: object) => this.call("releaseLease", request);
+    for (; ; await sleep(POLL_MS)) {
+      try {
+        await sendWithFallback(send, { name, token }, supports(this, "elections") ? { end } : {});
+        return;
+      } catch (error) {
+        if (!isUnanswered(error)) return;
+      }
+    }
+  }
+
+  #checkLoop(): void {
+    const ping = this.#ping;
+    if (!ping) {
+      this.#ping = { sentAt: now(), isLogged: false };
+      this.post({ type: "ping" });
+    } else if (!ping.isLogged && this.#blockedSince(Math.min(WARN_AFTER_MS, this.ttlMs / 2))) {
+      ping.isLogged = true;
+      const problem = `the event loop has been blocked for ${formatSince(ping.sentAt)}, so no leader or handler can start or stop`;
+      this.#warn(`${problem}. Use asynchronous calls, or move long computations to a worker thread`);
+    }
+  }
+
+  /** Returns the time since which the loop is blocked, if that has lasted at least `ms`. */
+  #blockedSince(ms: number): number | undefined {
+    return this.#ping && now() - this.#ping.sentAt >= ms ? this.#ping.sentAt : undefined;
+  }
+
+  async #reportStalls(): Promise<void> {
+    if (!supports(this, "stalls")) return;
+    const found = listStalls(this.#work, this.#blockedSince(this.ttlMs), this.ttlMs);
+    const text = JSON.stringify(found);
+    if (text === this.#reported) return;
+    const stalls = found.map(({ since, ...stall }) => ({
+      ...stall,
+      durationMs: BigInt(Math.ceil(Math.min(now() - since, STALL_MAX_MS))),
+    }));
+    this.#reported = undefined;
+    await this.call("reportStalls", { stalls });
+    this.#reported = text;
+  }
+
+  /** Announces 0 slots while the loop is blocked, and afterwards repeats the worker's latest announcement. */
+  async #announceSlots(): Promise<void> {
+    const own = this.#work.find((each) => each.kind === "jobs")?.announcement;
+    const isBlocked = this.#blockedSince(this.ttlMs) !== undefined;
+    if (!own || (!isBlocked && this.#announced === undefined)) return;
+    const request = isBlocked ? { ...own, slots: 0 } : own;
+    const text = JSON.stringify(request);
+    if (text !== this.#announced) {
+      this.#announced = "";
+      await this.call("serveJobs", request);
+      this.#announced = text;
+    } else if (!isBlocked) {
+      this.#announced = undefined;
+    }
+  }
+
+  /** Writes to standard error while the loop is blocked, because the logger and `console` both need that loop. */
+  #warn(message: string): void {
+    if (this.#ping?.isLogged) {
+      try {
+        writeSync(STANDARD_ERROR, `tenure: ${message}\n`);
+        return;
+      } catch {
+        // The stream is closed or full, so the logger gets the message later.
+      }
+    }
+    this.post({ type: "log", level: "warn", message });
+  }
+}
+
+/** Repeats a check for the life of the thread. The next round retries a call that has failed. */
+async function repeat(check: () => Promise<void>): Promise<never> {
+  for (;;) {
+    await sleep(CHECK_MS);
+    await check().catch(() => sleep(POLL_MS));
+  }
+}

@@ -1,0 +1,55 @@
+/** Reads and watches who holds a lease. Neither needs a session. */
+
+import { isDeepStrictEqual } from "node:util";
+import { checkOptions, text } from "../../base/arguments.js";
+import { type Lease, LeaseService } from "../../base/generated/tenure/v1/lease_pb.js";
+import type { SidecarConnection } from "../connection/connection.js";
+
+const CONFIRM_EVERY_MS = 5_000;
+
+/** The state of a lease. `agent.getLease` and `agent.observe` return it. */
+export interface LeaseInfo {
+  readonly name: string;
+  /** The leader, or up to 1,000 holders of a shared lease. Empty if the lease is free. `pid` is 0 if it is unknown. */
+  readonly holders: { sessionId: string; agent: string; host: string; pid: number; token: bigint; metadata: string }[];
+  /** The first 1,000 standbys. */
+  readonly waiters: { sessionId: string; agent: string; host: string; pid: number }[];
+}
+
+function toInfo(lease: Lease | undefined): LeaseInfo {
+  const { name = "", holders = [], waiters = [] } = lease ?? {};
+  const identify = ({ sessionId, agent, host, pid }: LeaseInfo["waiters"][number]) => ({ sessionId, agent, host, pid });
+  return {
+    name,
+    holders: holders.map((each) => ({ ...identify(each), token: each.token, metadata: each.metadata })),
+    waiters: waiters.map(identify),
+  };
+}
+
+export async function getLease(connection: SidecarConnection, name: string, options: { signal?: AbortSignal } = {}) {
+  checkOptions(options, "getLease", { signal: "signal" });
+  const request = { name: text(name, "name").normalize() };
+  return toInfo((await connection.unary(LeaseService.method.getLease, request, options)).lease);
+}
+
+/**
+ * Yields the state of a lease, and then each different one.
+ *
+ * The stream of a frozen sidecar, or of an older one that is partitioned, just stays silent. So every state comes from
+ * a linearizable read, which moves on or fails, and the stream only shortens the wait for the next read.
+ */
+export async function* observe(connection: SidecarConnection, name: string, options: { signal?: AbortSignal } = {}) {
+  checkOptions(options, "observe", { signal: "signal" });
+  let known: LeaseInfo | undefined;
+  for (;;) {
+    const info = await getLease(connection, name, options);
+    if (!isDeepStrictEqual(info, known)) yield structuredClone(info);
+    known = info;
+    await connection.calls.waitForMessage(
+      LeaseService.method.observeLease,
+      { name: info.name },
+      ({ lease }) => !isDeepStrictEqual(toInfo(lease), info),
+      { ...options, timeoutMs: CONFIRM_EVERY_MS },
+    );
+  }
+}
