@@ -57,6 +57,7 @@ from sidecar.core.commands import (
     SwitchMode,
     Tick,
 )
+from sidecar.core.coordination.election_health import ElectionHealth
 from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.interfaces import JobListener
@@ -544,6 +545,7 @@ class Machine(Reads):
             self._leases.kill(key, row.kill_epoch)
         if is_kill and key in self._jobs.table:
             self._jobs.put(replace(self._jobs.table[key], kill_floor=row.kill_epoch))
+        self._context.part(ElectionHealth).on_switch_changed(row)
         beyond_slice = []
         for each in self._occurrences.jobs_with_unfinished(*key):
             if self._occurrences.reserve_in_slice(each):

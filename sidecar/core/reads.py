@@ -9,6 +9,7 @@ from itertools import islice
 
 from sidecar.core import dry_runs
 from sidecar.core.commands import ApplyJobs, BackfillJob, Command, Limits, Stamp
+from sidecar.core.coordination.elections import Election, Elections
 from sidecar.core.coordination.leases import Holder, Lease, Leases
 from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
@@ -153,6 +154,13 @@ class Reads:
     def leases(self, tenant: str, prefix: str, after: str, limit: int) -> list[Lease]:
         """Return a page of leases, sorted by name."""
         return self._leases.page(tenant, prefix, after, limit)
+
+    def election(self, tenant: str, name: str) -> Election | None:
+        return self._context.part(Elections).table.get((tenant, name))
+
+    def elections(self, tenant: str = "") -> list[Election]:
+        """Return the elections of a tenant, or of all tenants. Each row has its current problem."""
+        return self._context.part(Elections).of_tenant(tenant)
 
     def longest_queues(self, tenants: Container[str], limit: int) -> list[Lease]:
         """Return the leases of these tenants that have the most waiters."""

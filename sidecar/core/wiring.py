@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from sidecar.core.apply_file import Files
+from sidecar.core.coordination.election_health import ElectionHealth
+from sidecar.core.coordination.elections import Elections
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.requests import Requests
@@ -35,6 +37,7 @@ from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
 from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
+from sidecar.core.extensions.notifications.election_alerts import ElectionAlerts
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.holds import Holds
@@ -82,7 +85,8 @@ def with_callbacks(kind: Callable[[Context, Wiring], Part]) -> PartFactory:
 # All parts, in order of construction, which is also the order in which their hooks and listeners are called.
 PARTS: tuple[PartFactory, ...] = (
     # coordination
-    Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Stalls, Leases, Records, Steps,
+    Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Stalls, Elections, Leases, ElectionHealth,
+    Records, Steps,
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
     with_callbacks(Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Standings, Workers, RunEnds, RunStarts,
@@ -90,7 +94,7 @@ PARTS: tuple[PartFactory, ...] = (
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access
-    Notifications, BlockedJobs, BudgetAlerts, JobChanges, Actions, Approvals, Gates, Tokens, Audit,
+    Notifications, BlockedJobs, BudgetAlerts, ElectionAlerts, JobChanges, Actions, Approvals, Gates, Tokens, Audit,
     Files,
 )  # fmt: skip
 
@@ -150,6 +154,7 @@ class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbac
             self._leases.resume_lease((row.tenant, row.job))
         elif not row.job:
             self._leases.resume_after_kill(row.tenant)
+        self._context.part(ElectionHealth).on_switch_changed(row)
         for key in self._occurrences.jobs_with_unfinished(row.tenant, row.job):
             self._occurrences.on_switch_ended(key)
 

@@ -333,7 +333,7 @@ class Notifier:
             else:
                 record_attempt(Attempt())
 
-        why = f"{row.job or row.budget} {row.event}"
+        why = f"{row.job or row.budget or row.election} {row.event}"
         payload = encode_payload(self.diagnose([row])[0], self._page_url)
         command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=payload)
         self._propose(command, on_triggered, key)

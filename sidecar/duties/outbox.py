@@ -2,7 +2,8 @@
 
 Order
   1. Notifications about one subject reach a target in order. They never hold up another subject.
-  2. A job's failures and recoveries also wait for each other at different targets, except at pagers, which get both.
+  2. The failures and recoveries of a job or an election also wait for each other at different targets, except at
+     pagers, which get both.
   3. A notification that is five minutes old and keeps failing can be overtaken: from another target in any case, and
      at its own target if the receiver has just rejected it. If the later one is delivered, the earlier one is
      abandoned, so it never arrives out of order. While a receiver is merely down, it loses nothing this way.
@@ -253,15 +254,15 @@ def _order_across_targets(
     overtakes: dict[int, list[int]] = {}
     failing = {row.target for row in pending if row.trouble}
     # Each job's notifications so far, by target and by whether they are recoveries.
-    earlier: dict[str, dict[tuple[str, bool], list[Notification]]] = {}
-    waiting: set[tuple[str, str]] = set()  # the lanes whose further notifications must wait (rule 1)
+    earlier: dict[Subject, dict[tuple[str, bool], list[Notification]]] = {}
+    waiting: set[tuple[Subject, str]] = set()  # the lanes whose further notifications must wait (rule 1)
     for row in pending:
-        is_exempt = not row.job or row.approval or receivers[row.target] in PAGERS  # from rule 2
+        is_exempt = not (row.job or row.election) or row.approval or receivers[row.target] in PAGERS  # from rule 2
         if is_exempt:
             free.append(row)
             continue
-        lane = (row.job, row.target)
-        lanes = earlier.setdefault(row.job, {})
+        lane = (row.subject, row.target)
+        lanes = earlier.setdefault(row.subject, {})
         # Rule 2: a recovery waits for the job's earlier failures at other targets, and the other way round.
         ahead = [
             rows for (target, is_ending), rows in lanes.items() if target != row.target and is_ending != row.is_ending

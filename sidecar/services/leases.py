@@ -17,19 +17,20 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import chain, islice
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
-from tenure.v1 import lease_pb2
+from tenure.v1 import election_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import AcquireLease, CancelWait, RequestKey
 from sidecar.core.coordination.leases import Holder, Lease, Waiter
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, Reason, Rejected
 from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls import fields as check
@@ -49,6 +50,8 @@ from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import Running, WaitingCall, is_from_ended_switch, propose_until_decided
+from sidecar.services.transfers import TransferCall
+from sidecar.services.translate.election_views import election_message, parse_pid
 from sidecar.stream_quotas import StreamsFullError
 
 # The maximum length of a lease's ``holders`` and ``waiters`` lists. SHOWN_MAX applies to a response with a single
@@ -56,6 +59,9 @@ from sidecar.stream_quotas import StreamsFullError
 SHOWN_MAX = 1_000
 SHOWN_IN_LIST_MAX = 20
 OBSERVE_CONFIRM_MS = 2_000
+# An observer checks this often that its node is current. Only a node that has been stale for as long asks the cluster.
+OBSERVE_CHECK_MS = 2_000
+_REPORTED_ENDS = {int(end): name for name, end in election_pb2.TermEnd.items() if end <= commands.TermEnd.SHUTDOWN}
 
 
 class Leases(Resource):
@@ -74,6 +80,9 @@ class Leases(Resource):
             metadata=check.text(request.metadata, "metadata", field_bounds.METADATA_BYTES_MAX),
             waiter=generate_name(),
         )
+        election = _check_election(request.election) if request.HasField("election") else None
+        if self._machine.level >= Feature.ELECTIONS:
+            command = replace(command, election=election, steps_down=request.steps_down)
         key = caller.key(request.request_id)
         # A stream operation states whether it is a retry. A unary call can be one only if it has a request id.
         may_be_retry = caller.anew if caller.session else bool(request.request_id)
@@ -99,9 +108,13 @@ class Leases(Resource):
             actor=actor,
             reason=reason,
         )
+        end = commands.TermEnd(check.choice(request.end, "end", _REPORTED_ENDS))
+        error = check.text(request.error, "error", field_bounds.TERM_ERROR_BYTES_MAX)
+        if self._machine.level >= Feature.ELECTIONS:
+            command = replace(command, end=end, error=error)
         self._change(command, request, caller, answer, revision_response(lease_pb2.ReleaseLeaseResponse))
 
-    def transfer_lease(self, request: lease_pb2.TransferLeaseRequest, caller: Caller, answer: Answer) -> None:
+    def transfer_lease(self, request: lease_pb2.TransferLeaseRequest, caller: Caller, answer: Answer) -> Running | None:
         session = caller.session_or_operator(request.session_id)
         actor, reason = _check_actor_and_reason(request, caller, session)
         command = commands.TransferLease(
@@ -113,11 +126,25 @@ class Leases(Resource):
             actor=actor,
             reason=reason,
         )
+        stop_timeout_ms = check.number(request.stop_timeout_ms, "stop_timeout_ms", 0, field_bounds.STOP_TIMEOUT_MAX_MS)
+        if self._machine.level >= Feature.ELECTIONS:
+            command = replace(command, stop_timeout_ms=stop_timeout_ms)
 
         def build_response(result: results.LeaseTransferred) -> Message:
             return lease_pb2.TransferLeaseResponse(token=result.token, revision=result.revision)
 
-        self._change(command, request, caller, answer, build_response)
+        call = TransferCall(self._machine, self._notices, command, caller.timeout_ms, answer)
+        self._change(command, request, caller, call.on_response, build_response)
+        return None if session else call  # A holder's own transfer never waits.
+
+    def retire_election(self, request: lease_pb2.RetireElectionRequest, caller: Caller, answer: Answer) -> None:
+        command = commands.RetireElection(
+            tenant=caller.tenant,
+            name=check.lease_name(request.name),
+            actor=caller.actor_of(request.actor),
+            reason=check.reason(request.reason),
+        )
+        self._change(command, request, caller, answer, lambda _: lease_pb2.RetireElectionResponse())
 
     def check_lease(self, request: lease_pb2.CheckLeaseRequest, caller: Caller, answer: Answer) -> None:
         """Report whether a fencing token is current, stale or unknown.
@@ -171,9 +198,10 @@ class Leases(Resource):
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             used = self._machine.leases(caller.tenant, prefix, page.after, page.limit)
-            # A lease that a switch has stopped is listed even if nobody holds it or waits for it.
+            # An election, or a lease that a switch has stopped, is listed even if nobody holds it or waits for it.
             stopped = islice(self._walk_stopped(caller.tenant, prefix, page.after), page.limit)
-            by_name = {row.name: row for row in chain(used, stopped)}
+            elections = islice(self._walk_elections(caller.tenant, prefix, page.after), page.limit)
+            by_name = {row.name: row for row in chain(used, stopped, elections)}
             rows = [by_name[name] for name in sorted(by_name)[: page.limit]]
             items = page.fill(rows, lambda row: row.name, lambda row: self.lease_message(row, SHOWN_IN_LIST_MAX))
             return lease_pb2.ListLeasesResponse(leases=items, next_page_token=page.next_token, read=info)
@@ -206,10 +234,19 @@ class Leases(Resource):
                     lease=self._current_lease(caller.tenant, name), revision=revision
                 )
                 await writer.write(response, revision + 1)  # the revision at which a slow reader resumes
-                await changed.wait()
+                await self._wait_while_current(changed)
         finally:
             remove()
             observers.release((caller.tenant,))
+
+    async def _wait_while_current(self, changed: asyncio.Event) -> None:
+        """Wait for a change. Raise ApiError if this node loses contact with the majority, and would see none."""
+        while not changed.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(OBSERVE_CHECK_MS / 1000):
+                    await changed.wait()
+            if not 0 <= self._proposer.staleness_ms() < OBSERVE_CHECK_MS:
+                await self._reads.wait_until_current(OBSERVE_CONFIRM_MS)
 
     def _current_lease(self, tenant: str, name: str) -> lease_pb2.Lease:
         """Build a lease's message from this node's current state."""
@@ -226,12 +263,24 @@ class Leases(Resource):
             if switch.of_lease and name > after and name.startswith(prefix):
                 yield self._find_row(tenant, name)
 
+    def _walk_elections(self, tenant: str, prefix: str = "", after: str = "") -> Iterator[Lease]:
+        for name in sorted(row.name for row in self._machine.elections(tenant)):
+            if name > after and name.startswith(prefix):
+                yield self._find_row(tenant, name)
+
+    def select_troubled(self, tenants: Sequence[str]) -> list[Lease]:
+        """Return the elections that have a problem: the alerting ones first, then by the problem's age."""
+        rows = [row for tenant in tenants for row in self._machine.elections(tenant) if row.problem]
+        rows.sort(key=lambda row: (not row.alerting, row.problem_since_wall_ms, row.key))
+        return [self._find_row(*row.key) for row in rows]
+
     def select_notable(self, tenants: Sequence[str], limit: int) -> list[Lease]:
-        """Return the leases for an overview: stopped ones, then those with the longest queues, then others."""
+        """Return the leases for an overview: stopped ones, those with the longest queues, elections, then others."""
         stopped = (row for tenant in tenants for row in self._walk_stopped(tenant))
+        elections = (row for tenant in tenants for row in self._walk_elections(tenant))
         others = (row for tenant in tenants for row in self._machine.leases(tenant, "", "", limit))
         found: dict[tuple[str, str], Lease] = {}
-        for row in chain(stopped, self._machine.longest_queues(tenants, limit), others):
+        for row in chain(stopped, self._machine.longest_queues(tenants, limit), elections, others):
             found[row.tenant, row.name] = row
             if len(found) == limit:
                 break
@@ -240,6 +289,7 @@ class Leases(Resource):
     def lease_message(self, row: Lease, shown_max: int) -> lease_pb2.Lease:
         switch = self._machine.switch_over_lease(row.tenant, row.name)
         now_ms = self._proposer.cluster_now_ms()
+        election = self._machine.election(row.tenant, row.name)
         return lease_pb2.Lease(
             tenant=row.tenant,
             name=row.name,
@@ -251,6 +301,7 @@ class Leases(Resource):
             delayed_until_ms=row.delayed_until_ms,
             holder_count=len(row.holders),
             waiter_count=len(row.waiters),
+            election=election_message(election, now_ms, self._runtime.clock.wall_ms()) if election else None,
         )
 
     def _holder_message(self, row: Lease, holder: Holder, now_ms: int) -> lease_pb2.LeaseHolder:
@@ -282,9 +333,12 @@ class Leases(Resource):
 
 
 def _read_pid(labels: Sequence[tuple[str, str]]) -> int:
-    """Return the process id in a session's labels, or 0. An agent can give that label any text."""
-    text = dict(labels).get("pid", "")
-    return int(text) if re.fullmatch("[0-9]{1,9}", text) else 0
+    return parse_pid(dict(labels).get("pid", ""))
+
+
+def _check_election(spec: election_pb2.ElectionSpec) -> commands.ElectionSpec:
+    owner = check.text(spec.owner, "election.owner", field_bounds.OWNER_BYTES_MAX)
+    return commands.ElectionSpec(owner, spec.runbook_url and check.url(spec.runbook_url, "election.runbook_url"))
 
 
 def _check_actor_and_reason(

@@ -171,6 +171,43 @@ class SetUnreachableNodes(Command, frozen=True, tag=15):
         return None if valid else f"nodes must be at most {bounds.NODES_MAX} names"
 
 
+class ElectionSpec(msgspec.Struct, frozen=True, array_like=True):
+    owner: str = ""
+    runbook_url: str = ""
+
+
+_ELECTION: tuple[bounds.Check, ...] = (
+    ("owner", 0, bounds.OWNER_BYTES_MAX),
+    ("runbook_url", 0, bounds.RUNBOOK_BYTES_MAX),
+)
+
+
+class TermEnd(IntEnum):
+    """The reason why a term ended. A holder can report those up to SHUTDOWN."""
+
+    NONE = 0
+    RETURNED = 1
+    FAILED = 2
+    STALLED = 3
+    NOT_STARTED = 4
+    SHUTDOWN = 5
+    RELEASED = 6
+    SESSION_EXPIRED = 7
+    TRANSFERRED = 8
+    OPERATOR = 9
+    SWITCHED_OFF = 10
+
+
+class RetireElection(Command, frozen=True, tag=116):
+    LEVEL = Feature.ELECTIONS
+    REQUIRED = ("tenant", "name", "actor", "reason")
+
+    tenant: Tenant
+    name: Name
+    actor: Actor
+    reason: ReasonText
+
+
 class AcquireLease(Command, frozen=True, tag=20):
     REQUIRED = ("tenant", "name")
 
@@ -188,11 +225,16 @@ class AcquireLease(Command, frozen=True, tag=20):
     # A retry has a new ``waiter`` and a smaller ``wait_ms``, but still counts as the same request. It takes over the
     # original call's queue position or grant.
     waiter: Name = ""
+    # Sidecars omit the fields of ELECTIONS below its level, which can rise between a request and its retry.
+    election: Annotated[ElectionSpec | None, Since(Feature.ELECTIONS)] = None
+    steps_down: Annotated[bool, Since(Feature.ELECTIONS)] = False
 
     def normalized(self) -> Self:
-        return replace(self, wait_ms=0, waiter="")
+        return replace(self, wait_ms=0, waiter="", election=None, steps_down=False)
 
     def problem(self) -> str | None:
+        if self.election is not None and (found := bounds.texts_problem(self.election, "election.", _ELECTION)):
+            return found
         return "waiter is required when wait_ms is over 0" if self.wait_ms and not self.waiter else None
 
 
@@ -218,8 +260,15 @@ class ReleaseLease(Command, frozen=True, tag=22):
     session: SessionId = ""
     actor: Actor = ""
     reason: ReasonText = ""
+    end: Annotated[TermEnd, Since(Feature.ELECTIONS)] = TermEnd.NONE
+    error: Annotated[str, Bound(0, bounds.TERM_ERROR_BYTES_MAX), Since(Feature.ELECTIONS)] = ""
+
+    def normalized(self) -> Self:
+        return replace(self, end=TermEnd.NONE, error="")
 
     def problem(self) -> str | None:
+        if self.end > TermEnd.SHUTDOWN:
+            return "end must be one that a holder can report"
         return bounds.operator_problem(self.session, self.actor, self.reason)
 
 
@@ -231,6 +280,10 @@ class TransferLease(Command, frozen=True, tag=23):
     session: SessionId = ""
     actor: Actor = ""
     reason: ReasonText = ""
+    stop_timeout_ms: Annotated[int, Bound(0, bounds.STOP_TIMEOUT_MAX_MS), Since(Feature.ELECTIONS)] = 0
+
+    def normalized(self) -> Self:
+        return replace(self, stop_timeout_ms=0)
 
     def problem(self) -> str | None:
         return bounds.operator_problem(self.session, self.actor, self.reason)

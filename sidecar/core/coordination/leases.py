@@ -15,6 +15,10 @@ Rules
   * All concurrent users of a lease must state the same capacity.
   * A transfer atomically moves a slot to another session, with a new fencing token. If the target is queued, the
     transfer grants its wait. If the target is not queued, the slot keeps its lock delay and loses its metadata.
+  * An operator's transfer with a stop timeout is *graceful* if the holder steps down on request. The target then gets
+    the slot when the hold ends, or at the timeout. If the target cannot get it then, or a lock delay applies, the lease
+    continues as if there had been no transfer. A later transfer replaces a pending one.
+  * While an election (elections.py) is paused or draining, nothing is granted. Its holder stays, and callers can queue.
   * A fencing token is stale if no current holder has it. A token that is larger than any ever granted
     is reported as unknown.
   * While the fleet or the tenant is killed, nothing is granted. The queues are kept, and resume when the kill ends.
@@ -38,7 +42,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TransferLease
+from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TermEnd, TransferLease
+from sidecar.core.coordination.elections import FAILURES, Elections
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions, not_found
 from sidecar.core.coordination.switches import Switches
@@ -67,6 +72,16 @@ HELD_RETRY_DELAY_MAX_MS = 1_000
 _HOLD_ENDS = (Kind.LEASE_RELEASED, Kind.LEASE_EXPIRED)
 
 
+class Transfer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A graceful transfer that waits for the holder to stop."""
+
+    to_session: str
+    deadline_ms: int
+    actor: str
+    reason: str
+    identity: str
+
+
 class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     session: str
     token: int
@@ -80,6 +95,8 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     # The value of the cluster's kill counter when the slot was granted. If the lease, the tenant or the fleet is
     # killed at a higher value, the fencing token is stale.
     kill_epoch: int = 0
+    steps_down: Annotated[bool, Since(Feature.ELECTIONS)] = False
+    transfer: Annotated[Transfer | None, Since(Feature.ELECTIONS)] = None
 
 
 class Waiter(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -94,6 +111,7 @@ class Waiter(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     # The key of the waiting request. When the wait ends, the grant or the rejection is cached under this key, so that a
     # retry receives it.
     request: RequestKey | None = None
+    steps_down: Annotated[bool, Since(Feature.ELECTIONS)] = False
 
 
 class Lease(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -118,6 +136,7 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False
 
 
 LeaseKey = tuple[str, str]  # tenant, name
+HoldKey = tuple[LeaseKey, int]  # with the fencing token
 WaiterKey = tuple[str, str, str, str]  # tenant, name, session, waiter
 WaiterRow = tuple[str, str, Waiter]  # how a waiter is written to a snapshot
 QueueEntry = tuple[int, int, str, str]  # sort key in a queue: negated priority, arrival, session, waiter
@@ -139,6 +158,8 @@ class Leases(Part):
         self._sessions = context.part(Sessions)
         self._switches = context.part(Switches)
         self._requests = context.part(Requests)
+        self._elections = context.part(Elections)
+        self._transfer_ends = context.agenda.kind(Rank.LEASE_TRANSFER, self._transfer_due_ms, self._force_transfer)
         self._wait_ends = context.agenda.kind(Rank.LEASE_WAIT, self._wait_due_ms, self._end_wait)
         self._delay_ends = context.agenda.kind(Rank.LOCK_DELAY, self._delay_due_ms, self._end_delay)
         usages = context.part(Tenants).usage
@@ -164,6 +185,8 @@ class Leases(Part):
             self._holders.add(lease.tenant, len(lease.holders))
             for holder in lease.holders:
                 self.held.setdefault(holder.session, {})[key] = holder.token
+                if holder.transfer is not None:
+                    self._transfer_ends.arm((key, holder.token), holder.transfer.deadline_ms)
             if lease.delays:
                 self._delay_ends.arm(key, lease.delayed_until_ms)
 
@@ -210,6 +233,7 @@ class Leases(Part):
             lease = Lease(tenant=command.tenant, name=command.name, capacity=command.capacity)
         if lease.capacity != command.capacity:
             return _capacity_mismatch(lease, command.capacity)
+        self._declare(lease, command)
 
         # The session may already hold the lease, or this same call may already be queued.
         token = self.held.get(command.session, {}).get(key)
@@ -219,11 +243,21 @@ class Leases(Part):
         if waiting is not None:
             return self._queued_result(waiting)
 
-        if _free_slots(lease):
+        paused = self._check_pause(key)
+        if _free_slots(lease) and not paused:
             return self._acquire_now(lease, session, command, request)
         if command.wait_ms == 0:
-            return self._held_refusal(lease)
+            return paused or self._held_refusal(lease)
         return self._enqueue(lease, command, request)
+
+    def _declare(self, lease: Lease, command: AcquireLease) -> None:
+        """Declare an election if the command asks for one. An existing hold becomes its first term."""
+        if command.election is None or lease.capacity != 1:
+            return
+        key = (lease.tenant, lease.name)
+        if self._elections.declare(key, command.election, in_use=key in self.table):
+            for holder in lease.holders:
+                self._elections.start_term(key, holder.session, holder.token, holder.granted_ms)
 
     def _acquire_again(
         self, lease: Lease, token: int, session: Session, command: AcquireLease, request: RequestKey | None
@@ -236,14 +270,27 @@ class Leases(Part):
         holder = _known_holder(lease, token)
         key = (lease.tenant, lease.name)
         if not self._killed_by(lease, holder):
+            updated = replace(holder, steps_down=holder.steps_down or command.steps_down)
             if command.metadata and self._context.has(Feature.LEASE_METADATA):
-                self._rewrite(key, lease, holder, replace(holder, metadata=command.metadata))
+                updated = replace(updated, metadata=command.metadata)
+            self._rewrite(key, lease, holder, updated)
+            if updated.metadata != holder.metadata and self._context.has(Feature.ELECTIONS):
+                self._context.emit(Kind.LEASE_CHANGED, *key, session=holder.session, token=token, cause="metadata")
             return self._granted_result(session, token, already_held=True)
 
+        if paused := self._check_pause(key):
+            return paused
+        self._end_term(key, holder, TermEnd.SWITCHED_OFF)
         self._take_from(key, holder)
         self._context.emit(Kind.LEASE_RELEASED, *key, session=holder.session, token=token, cause="killed")
         new_token = self._grant(
-            self.table[key], holder.session, command.waiter, command.lock_delay_ms, command.metadata, request
+            self.table[key],
+            holder.session,
+            command.waiter,
+            command.lock_delay_ms,
+            command.metadata,
+            request,
+            steps_down=command.steps_down,
         )
         return self._granted_result(session, new_token)
 
@@ -255,7 +302,15 @@ class Leases(Part):
         refusal = self._holders.refusal(command.tenant)
         if refusal is not None:
             return refusal
-        token = self._grant(lease, command.session, command.waiter, command.lock_delay_ms, command.metadata, request)
+        token = self._grant(
+            lease,
+            command.session,
+            command.waiter,
+            command.lock_delay_ms,
+            command.metadata,
+            request,
+            steps_down=command.steps_down,
+        )
         return self._granted_result(session, token)
 
     def _enqueue(self, lease: Lease, command: AcquireLease, request: RequestKey | None) -> Result:
@@ -281,7 +336,9 @@ class Leases(Part):
             lock_delay_ms=command.lock_delay_ms,
             metadata=command.metadata,
             request=request,
+            steps_down=command.steps_down,
         )
+        self._put(key, lease)  # A paused election may have no row yet.
         self._add_waiter(key, waiter)
         return self._queued_result(waiter)
 
@@ -306,6 +363,7 @@ class Leases(Part):
         if holder is None or not command.waiter or holder.waiter != command.waiter:
             return reject(Reason.WAIT_NOT_FOUND, "no wait and no grant of that name")
         self._requests.forget(holder.request)
+        self._end_term(key, holder, TermEnd.RELEASED)
         self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="cancelled")
         return Done(revision=self._context.revision)
 
@@ -313,13 +371,16 @@ class Leases(Part):
         holder = self._authorized_holder(command.tenant, command.name, command.token, command.session)
         if isinstance(holder, Rejected):
             return holder
+        key = (command.tenant, command.name)
+        end = (command.end or TermEnd.RELEASED) if command.session else TermEnd.OPERATOR
+        self._end_term(key, holder, end, command.error)
         self._end_hold(
-            (command.tenant, command.name),
+            key,
             holder,
             Kind.LEASE_RELEASED,
             cause="released" if command.session else "operator",
             actor=command.actor,
-            reason=command.reason,
+            reason=command.reason or (command.end.name.lower() if command.end else ""),
         )
         return Done(revision=self._context.revision)
 
@@ -328,30 +389,68 @@ class Leases(Part):
         holder = self._authorized_holder(*key, command.token, command.session)
         if isinstance(holder, Rejected):
             return holder
-        # A transfer grants the lease to the target, and nothing is granted during a kill. The transfer is also rejected
-        # if a past kill has made the holder's fencing token stale.
-        if killed := self._check_kill((command.tenant, command.name)):
-            return killed
-        if self._killed_by(self.table[key], holder):
-            return self._token_stale(key, command.token)
+        target = self._find_target(key, holder, command.to_session)
+        if isinstance(target, Rejected):
+            return target
+        if command.stop_timeout_ms and holder.steps_down and not command.session:
+            return self._ask_to_step_down(key, holder, command)
+        cause = "transferred" if command.session else "operator"
+        return self._move(key, holder, target, cause=cause, actor=command.actor, reason=command.reason)
 
-        target = self._sessions.find(command.tenant, command.to_session)
+    def _find_target(self, key: LeaseKey, holder: Holder, to_session: str) -> Session | Rejected:
+        """Return the target of a transfer, if it may be granted the holder's slot now."""
+        if stopped := self._check_kill(key) or self._check_pause(key):
+            return stopped
+        if self._killed_by(self.table[key], holder):
+            return self._token_stale(key, holder.token)
+        target = self._sessions.find(key[0], to_session)
         if isinstance(target, Rejected):
             return reject(Reason.TRANSFER_TARGET_INVALID, target.message)
-        if key in self.held.get(command.to_session, {}):
-            message = f"session {command.to_session} holds the lease already"
-            return reject(Reason.TRANSFER_TARGET_INVALID, message)
+        if key in self.held.get(to_session, {}):
+            return reject(Reason.TRANSFER_TARGET_INVALID, f"session {to_session} holds the lease already")
+        return target
 
+    def _find_successor(self, key: LeaseKey, holder: Holder) -> Session | None:
+        """Return the target of the holder's graceful transfer, if it may be granted the slot now."""
+        if holder.transfer is None:
+            return None
+        target = self._find_target(key, holder, holder.transfer.to_session)
+        return target if isinstance(target, Session) and target.deadline_ms > self._context.now_ms else None
+
+    def _ask_to_step_down(self, key: LeaseKey, holder: Holder, command: TransferLease) -> LeaseTransferred:
+        context = self._context
+        deadline_ms = context.now_ms + command.stop_timeout_ms
+        transfer = Transfer(command.to_session, deadline_ms, command.actor, command.reason, context.caller_identity)
+        self._transfer_ends.arm((key, holder.token), deadline_ms)
+        self._set_transfer(key, holder, transfer, cause="step_down", actor=command.actor, reason=command.reason)
+        return LeaseTransferred(token=0, revision=context.revision)
+
+    def _set_transfer(self, key: LeaseKey, holder: Holder, transfer: Transfer | None, **facts: Any) -> None:
+        self._rewrite(key, self.table[key], holder, replace(holder, transfer=transfer))
+        self._context.emit(Kind.LEASE_CHANGED, *key, session=holder.session, token=holder.token, **facts)
+
+    def _transfer_due_ms(self, hold: HoldKey) -> int | None:
+        key, token = hold
+        holder = _holder(self.table[key], token) if key in self.table else None
+        return holder.transfer.deadline_ms if holder and holder.transfer else None
+
+    def _force_transfer(self, hold: HoldKey) -> None:
+        """Finish a graceful transfer whose holder has not stopped in time."""
+        key, token = hold
+        holder = _known_holder(self.table[key], token)
+        transfer = holder.transfer
+        assert transfer is not None
+        if target := self._find_successor(key, holder):
+            author = {"actor": transfer.actor, "reason": transfer.reason, "identity": transfer.identity}
+            self._move(key, holder, target, cause="operator", **author)
+        else:
+            self._set_transfer(key, holder, None, cause="transfer_failed")
+
+    def _move(self, key: LeaseKey, holder: Holder, target: Session, **facts: Any) -> LeaseTransferred:
+        """Take a slot from its holder, and grant it to the target."""
+        self._end_term(key, holder, TermEnd.TRANSFERRED)
         self._take_from(key, holder)
-        self._context.emit(
-            Kind.LEASE_TRANSFERRED,
-            *key,
-            session=holder.session,
-            token=holder.token,
-            cause="transferred" if command.session else "operator",
-            actor=command.actor,
-            reason=command.reason,
-        )
+        self._context.emit(Kind.LEASE_TRANSFERRED, *key, session=holder.session, token=holder.token, **facts)
         token = self._grant_to_target(key, target, holder.lock_delay_ms)
         revision = self._context.revision
         # The previous holder may also be waiting in the queue, where it was skipped while it held a slot. It can now be
@@ -386,6 +485,7 @@ class Leases(Part):
         held = self.held.get(ended.session, {})
         for key, token in sorted(held.items(), key=lambda item: item[1]):
             holder = _known_holder(self.table[key], token)
+            self._end_term(key, holder, TermEnd.SESSION_EXPIRED if ended.expired else TermEnd.SHUTDOWN)
             if ended.expired:
                 delay_ends_ms = ended.deadline_ms + holder.lock_delay_ms
                 self._end_hold(key, holder, Kind.LEASE_EXPIRED, cause="session_expired", delay_ends_ms=delay_ends_ms)
@@ -398,7 +498,7 @@ class Leases(Part):
         waiter = self.waiters[wait]
         self._remove_waiter(key, waiter)
         self._emit_wait_ended(key, waiter, "timeout")
-        refusal = self._check_kill(key) or self._held_refusal(self.table[key])
+        refusal = self._check_kill(key) or self._check_pause(key) or self._held_refusal(self.table[key])
         self._requests.amend(waiter.request, refusal)
         self._drop_if_unused(key)
 
@@ -412,7 +512,7 @@ class Leases(Part):
         self._grant_free_slots(key)
 
     def resume_after_kill(self, tenant: str) -> None:
-        """Resume granting leases to waiters after a kill of the tenant has ended. Tenant "" means the fleet."""
+        """Resume granting leases to waiters after the tenant's switch has ended. Tenant "" means the fleet."""
         for key in sorted(self._queues):
             lease_tenant, _ = key
             if tenant in ("", lease_tenant):
@@ -542,16 +642,21 @@ class Leases(Part):
 
     def _check_kill(self, key: LeaseKey) -> Rejected | None:
         """Return a rejection if the fleet, the tenant or the lease is killed. A job of the same name does not count."""
-        tenant, name = key
-        has_own_switch = self._switches.of_lease(tenant, name) is not None
+        return self._switches.check_kill(*self._switch_scope(key))
+
+    def _check_pause(self, key: LeaseKey) -> Rejected | None:
+        """Return a rejection if the lease is an election, and any switch covers it."""
+        return self._switches.refusal(*self._switch_scope(key)) if key in self._elections.table else None
+
+    def _switch_scope(self, key: LeaseKey) -> LeaseKey:
         # With the name "", only the switches of the tenant and the fleet are checked.
-        return self._switches.check_kill(tenant, name if has_own_switch else "")
+        return key if self._switches.of_lease(*key) is not None else (key[0], "")
 
     def accepts_switch(self, key: LeaseKey) -> bool:
         """Return whether the name belongs to a current or recently held lease, so that a switch can be set on it."""
         if not self._context.has(Feature.LEASE_SWITCHES):
             return False
-        if key in self.table or self._switches.of_lease(*key) is not None:
+        if key in self.table or key in self._elections.table or self._switches.of_lease(*key) is not None:
             return True
         # A lease has no row while nobody holds it, such as between the crashes of its holder. An operator must still be
         # able to stop that lease, so search the recent events for its release or expiry.
@@ -572,6 +677,7 @@ class Leases(Part):
         metadata: str,
         request: RequestKey | None,
         cause: str = "",
+        steps_down: bool = False,
     ) -> int:
         """Give a free slot to a session, and return its new fencing token."""
         assert _free_slots(lease), f"{lease.name} has no free slot"
@@ -586,11 +692,15 @@ class Leases(Part):
             waiter=waiter,
             request=request,
             kill_epoch=self._switches.kill_epoch,
+            steps_down=steps_down,
         )
         self._put(key, replace(lease, holders=(*lease.holders, holder)))
         self._holders.add(lease.tenant, 1)
         self.held.setdefault(session, {})[key] = token
         self._context.emit(Kind.LEASE_GRANTED, *key, session=session, token=token, waiter=waiter, cause=cause)
+        if lease.capacity != 1 and key in self._elections.table:
+            self._elections.remove(key, "replaced")
+        self._elections.start_term(key, session, token, holder.granted_ms)
         return token
 
     def _grant_waiter(self, key: LeaseKey, waiter: Waiter, session: Session, cause: str = "") -> int:
@@ -604,6 +714,7 @@ class Leases(Part):
             waiter.metadata,
             waiter.request,
             cause,
+            waiter.steps_down,
         )
         self._requests.amend(waiter.request, self._granted_result(session, token))
         return token
@@ -618,11 +729,11 @@ class Leases(Part):
         self._drop_if_unused(key)
 
     def _first_eligible(self, key: LeaseKey) -> tuple[Waiter, Session] | None:
-        """Return the first waiter that may be granted a slot, with its session. Return None during a kill.
+        """Return the first waiter that may be granted a slot, with its session. Return None if a switch forbids it.
 
         Skip a waiter if its session or its wait expires at the current timestamp, or if its session holds a slot.
         """
-        if self._check_kill(key) is not None:
+        if self._check_kill(key) or self._check_pause(key):
             return None
         now_ms = self._context.now_ms
         for _, _, session_id, waiter_name in self._queues.get(key, ()):
@@ -634,6 +745,16 @@ class Leases(Part):
                 return waiter, session
         return None
 
+    def _end_term(self, key: LeaseKey, holder: Holder, end: TermEnd, error: str = "") -> None:
+        """Record why an election's term ends. A kill or a transfer explains it better than the holder's own report."""
+        if key not in self._elections.table:
+            return
+        if end is not TermEnd.OPERATOR and self.killed_by(key, holder):
+            end = TermEnd.SWITCHED_OFF
+        elif holder.transfer is not None and end not in (*FAILURES, TermEnd.OPERATOR, TermEnd.SESSION_EXPIRED):
+            end = TermEnd.TRANSFERRED
+        self._elections.end_term(key, end, error)
+
     def _end_hold(self, key: LeaseKey, holder: Holder, kind: Kind, *, delay_ends_ms: int = 0, **facts: Any) -> None:
         """Free a holder's slot, either now or at ``delay_ends_ms`` if that is in the future."""
         self._take_from(key, holder)
@@ -643,6 +764,8 @@ class Leases(Part):
             delays = tuple(sorted((*lease.delays, delay_ends_ms)))
             self.table[key] = replace(lease, delays=delays)
             self._delay_ends.arm(key, delays[0])
+        elif successor := self._find_successor(key, holder):
+            self._grant_to_target(key, successor, holder.lock_delay_ms)
         self._grant_free_slots(key)
 
     def _take_from(self, key: LeaseKey, holder: Holder) -> None:
@@ -707,6 +830,7 @@ class Leases(Part):
         if key not in self.table:
             self._order.add(key)
             self._names.add(key[0], 1)
+            self._elections.set_in_use(key, in_use=True)
         self.table[key] = lease
 
     def _drop_if_unused(self, key: LeaseKey) -> None:
@@ -715,6 +839,7 @@ class Leases(Part):
             del self.table[key]
             self._order.remove(key)
             self._names.add(key[0], -1)
+            self._elections.set_in_use(key, in_use=False)
 
     # ---- results -------------------------------------------------------------------------------------------------
 

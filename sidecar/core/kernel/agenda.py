@@ -34,6 +34,8 @@ class Rank(IntEnum):
     LIMIT_REQUEST_TIMEOUT = 11
     LONG_WAIT = 12
     SWEEP = 13
+    LEASE_TRANSFER = 20
+    ELECTION = 21
 
 
 class _Kind(NamedTuple):

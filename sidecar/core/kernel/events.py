@@ -26,6 +26,7 @@ class Kind(IntEnum):
     LEASE_TRANSFERRED = 13  # followed by LEASE_GRANTED for the new holder
     LEASE_WAITING = 14
     LEASE_WAIT_ENDED = 15  # the wait ended without a grant; cause: timeout, cancelled or session_ended
+    LEASE_CHANGED = 16  # its metadata, a graceful transfer or its election; watch.proto lists the causes
     RECORD_BEGUN = 20
     RECORD_COMPLETED = 21  # reason, also of RECORD_FAILED: "late" for a late outcome
     RECORD_FAILED = 22

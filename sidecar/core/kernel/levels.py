@@ -119,6 +119,7 @@ class Feature(IntEnum):
     SWEEPS = 5
     # Release 0.6.0
     CHECKSUMS = 6
+    ELECTIONS = 6
     ORDERED_TRIMS = 6
     PROMPT_STARTS = 6
     REPLICA_BACKOFF = 6

@@ -86,6 +86,8 @@ class Reason(IntEnum):
     TOKEN_CREATOR_INVALID = 96
     TOKEN_AMBIGUOUS = 97
     APPROVAL_TARGET_MISMATCH = 98
+    ELECTION_NOT_FOUND = 99
+    ELECTION_IN_USE = 100
 
 
 # Rejections with these reasons are not cached, so a retry with the same request key runs the command again. They mean
@@ -168,7 +170,7 @@ class LeaseQueued(_Result, frozen=True, tag=21):
 
 
 class LeaseTransferred(_Result, frozen=True, tag=22):
-    token: int
+    token: int  # 0 if the holder was asked to stop first
     revision: int
 
 

@@ -2,6 +2,7 @@
 
 Features that level 5 lacks
   * CHECKSUMS: the log has no checksums of outcomes, so only the periodic comparison finds a node that has diverged.
+  * ELECTIONS: every lease is a plain one, every transfer is immediate, and new metadata causes no event.
   * ORDERED_TRIMS: a history's outcomes are trimmed in the order in which the node first saw them. A snapshot loses that
     order, so a node that has loaded one can diverge when it trims several outcomes at once.
   * PROMPT_STARTS: an apply can leave work that could start. Only a node that loads a snapshot starts it at once, and

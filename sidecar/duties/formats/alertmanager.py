@@ -1,4 +1,4 @@
-"""Alerts for Alertmanager's API v2: one for each job or budget, because Alertmanager groups them itself.
+"""Alerts for Alertmanager's API v2: one for each job, budget or election, because Alertmanager groups them itself.
 
 The labels identify an alert, so they hold only facts that cannot change while it is open.
 
@@ -26,6 +26,7 @@ from sidecar.duties.formats.wording import NAME_MAX, TEST, Sender, advice_lines,
 EXPIRY_MS = 86_400_000
 SKEW_MAX_MS = 900_000
 _JOB = ("TenureJobNeedsAttention", "critical")
+_ELECTION = ("TenureElectionNeedsAttention", "critical")
 _NAME_AND_SEVERITY = {
     BUDGET_WARNING: ("TenureBudgetWarning", "warning"),
     BUDGET_EXHAUSTED: ("TenureBudgetAtCap", "critical"),
@@ -69,9 +70,10 @@ def _times(row: Notification, sender: Sender) -> dict[str, str]:
 def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     """Return an alert's labels, annotations and link, without its times."""
     opened_by = row.ends or row.what  # A resolution needs the labels of the alert that it ends.
-    name, severity = _NAME_AND_SEVERITY.get(opened_by, _JOB)
+    name, severity = _NAME_AND_SEVERITY.get(opened_by, _ELECTION if row.election else _JOB)
     labels = {"alertname": name, "severity": severity, "tenure_cluster": sender.cluster, "tenant": row.tenant}
     labels |= {"job_name": row.job, "budget": row.budget, "unit": row.unit, "window": row.window}
+    labels["election"] = row.election
     labels["occurrence"] = row.subject.occurrence
     labels["needs"] = "review" if row.is_review else ""
 

@@ -21,6 +21,9 @@ def encode_payload(row: Notification, page_url: str = "") -> bytes:
     if row.budget:
         kind = row.what.replace("_", ".")
         facts = _budget_facts(row)
+    elif row.election:
+        kind = f"election.{row.what}"
+        facts = _election_facts(row)
     else:
         kind = TEST if row.what == TEST else f"job.{row.event}"
         facts = _job_facts(row)
@@ -52,6 +55,18 @@ def _job_facts(row: Notification) -> dict[str, object]:
     if row.link:
         facts["approval_path"] = f"/approve.html#{row.link}"
     return facts
+
+
+def _election_facts(row: Notification) -> dict[str, object]:
+    return {
+        "tenant": row.tenant,
+        "election": row.election,
+        "owner": row.owner,
+        "runbook_url": row.runbook_url,
+        "since": iso(row.since_ms),
+        "reason": row.reason,
+        "error": row.error,
+    }
 
 
 def _budget_facts(row: Notification) -> dict[str, object]:

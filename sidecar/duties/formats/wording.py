@@ -19,6 +19,7 @@ from sidecar.core.extensions.notifications.notifications import Notification, Su
 from sidecar.core.jobs.reasons import Why, parse, without_advice
 from sidecar.duties.formats.advice import advise_settling, describe_advice
 from sidecar.duties.formats.decisions import decision_lines
+from sidecar.text.elections import advise_retiring
 from sidecar.text.reasons import in_words
 
 TEST = "test"
@@ -41,6 +42,9 @@ _PHRASES = {
     kinds.BUDGET_WARNING: ("is nearly exhausted", "are nearly exhausted"),
     kinds.BUDGET_EXHAUSTED: ("is exhausted", "are exhausted"),
     kinds.BUDGET_RECOVERED: ("has capacity again", "have capacity again"),
+    kinds.NO_LEADER: ("has no leader", "have no leader"),
+    kinds.STALLED: ("has a stalled leader", "have a stalled leader"),
+    kinds.FAILING: ("is failing", "are failing"),
 }
 
 
@@ -68,7 +72,7 @@ def cause_of(row: Notification) -> str:
     """Return a notification's reason and error as one short phrase without advice, or "" if it has no cause."""
     if row.what == kinds.LATE:
         return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
-    if row.what == kinds.RECOVERED:
+    if row.what == kinds.RECOVERED and not row.election:
         return ""
     reason = without_advice(row.reason)
     error = without_advice(row.error)
@@ -87,7 +91,7 @@ def cause_of(row: Notification) -> str:
 
 
 def name_of(row: Notification) -> str:
-    return shorten("/".join(filter(None, (row.tenant, row.budget or row.job))), NAME_MAX)
+    return shorten("/".join(filter(None, (row.tenant, row.budget or row.election or row.job))), NAME_MAX)
 
 
 def headline(rows: Sequence[Notification]) -> str:
@@ -112,8 +116,10 @@ def headline(rows: Sequence[Notification]) -> str:
     return line + _time(last.wall_ms) + advise_settling([last])
 
 
-def advice_lines(rows: Iterable[Notification]) -> list[str]:
+def advice_lines(rows: Sequence[Notification]) -> list[str]:
     advice = describe_advice(rows)
+    if len(rows) == 1 and rows[0].what == kinds.NO_LEADER:
+        advice = f"What to do: Start a replica of the election or, {advise_retiring(rows[0].tenant, rows[0].election)}."
     return [shorten(advice, ADVICE_MAX)] if advice else []
 
 
@@ -122,6 +128,8 @@ def _time(wall_ms: int) -> str:
 
 
 def _noun(row: Notification) -> str:
+    if row.election:
+        return "election"
     return "budget" if row.budget else "job"
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from tenure.v1 import budget_pb2, election_pb2
 from tenure.v1 import overview_pb2 as pb
 
+from sidecar.core.coordination.leases import Lease
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.display import pluralize
 
@@ -21,6 +22,7 @@ def list_attention(
     budgets: Sequence[budget_pb2.Budget],
     approvals: int,
     sick: Sequence[election_pb2.SickReplica],
+    elections: Sequence[Lease],
 ) -> list[pb.Attention]:
     """Return a total for each kind of trouble that exists, such as "3 occurrences failed".
 
@@ -38,8 +40,10 @@ def list_attention(
     budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in sorted(exhausted)]
     down = [node.node_id for node in nodes if node.not_ready_reason or not node.connected]
     replicas = {each.replica.session_id for each in sick}
+    election_names = [f"{row.tenant}/{row.name}" for row in elections]
     totals = (
         _total(pb.ATTENTION_KIND_NODES, len(down), "node", "unavailable", down),
+        _total(pb.ATTENTION_KIND_ELECTIONS, len(elections), "election", "without a working leader", election_names),
         _total(pb.ATTENTION_KIND_HELD, held, "occurrence", "held for review"),
         _total(pb.ATTENTION_KIND_FAILED, occurrences[pb.JOB_CAUSE_FAILED], "occurrence", "failed"),
         _total(pb.ATTENTION_KIND_MISSED, occurrences[pb.JOB_CAUSE_MISSED], "occurrence", "missed"),

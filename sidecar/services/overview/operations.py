@@ -51,6 +51,7 @@ HOLDERS_MAX = 3
 LOST_MAX = 10
 RECENT_MAX = 12
 LEASES_MAX = 10
+ELECTIONS_MAX = 50
 COSTLIEST_MAX = 10
 SICK_MAX = 50
 SEARCH_BYTES_MAX = 256
@@ -210,6 +211,7 @@ class Overviews(Resource):
         shared = [(row, running) for row, running in all_limits if row.tenant in (FLEET, *tenants)]
         approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
         leases = self._leases.select_notable(tenants, LEASES_MAX + 1)  # The extra one shows that there are more.
+        elections = self._leases.select_troubled(tenants)
         shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
         return overview_pb2.GetOverviewResponse(
             troubled=[self._summary(health) for health in shown_troubled],
@@ -231,6 +233,7 @@ class Overviews(Resource):
                 for row in self._machine.longest_queues(tenants, QUEUES_MAX)
             ],
             leases=[self._leases.lease_message(row, HOLDERS_MAX) for row in leases[:LEASES_MAX]],
+            troubled_elections=[self._leases.lease_message(row, HOLDERS_MAX) for row in elections[:ELECTIONS_MAX]],
             more_leases=len(leases) > LEASES_MAX,
             lost=self._agent_history.last_lost(tenants, LOST_MAX),
             postponed=[self._summary(health) for health in postponed[:SHOWN_MAX]],
@@ -247,7 +250,7 @@ class Overviews(Resource):
                 group.message(self._summary(group.members[0]), self._scans[group.tenant].jobs)
                 for group in most_important(groups)
             ],
-            attention=list_attention(problems, held, nodes, budgets, approvals_total, sick),
+            attention=list_attention(problems, held, nodes, budgets, approvals_total, sick, elections),
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),
         )

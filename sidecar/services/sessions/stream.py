@@ -241,7 +241,7 @@ class AgentStream:
         self._outbox.reserve(attached).attached.CopyFrom(attached)
         # A killed lease keeps its slot until the agent releases it, and the agent may never have seen the grant. So
         # report each one, but only while the outbox has capacity: an overfull outbox would end every new stream.
-        for push in self._list_killed_leases():
+        for push in (*self._list_killed_leases(), *self._list_step_downs()):
             if self._outbox.has_capacity:
                 self._push(push)
         if self._runtime.draining:
@@ -470,6 +470,8 @@ class AgentStream:
             if event.cause == "transfer" and not event.waiter:
                 granted = session_pb2.LeaseGranted(name=event.subject, token=event.token)
                 self._push(session_pb2.Push(granted=granted))
+        elif event.kind is Kind.LEASE_CHANGED and event.cause == "step_down":
+            self._push(session_pb2.Push(step_down=session_pb2.StepDown(name=event.subject, token=event.token)))
         elif event.kind in LOSSES:
             self._lease_lost(event)
         elif event.kind is Kind.SESSION_EXPIRED:
@@ -482,7 +484,7 @@ class AgentStream:
                 self._end_session_lost("closed")
 
     def _reread_session(self, *, has_missed_events: bool) -> None:
-        """End the stream if its session is gone or was taken over. Otherwise catch up on any missed run events."""
+        """End the stream if its session is gone or was taken over. Otherwise catch up on any missed events."""
         row = self._machine.session(self._session)
         if row is None or self._proposer.halted:
             self._end_session_lost("expired")
@@ -490,6 +492,8 @@ class AgentStream:
             self._end(self._taken_over())
         elif has_missed_events and self._feed is not None:
             self._feed.on_gap()
+            for push in self._list_step_downs():
+                self._push(push)
 
     def _lease_lost(self, event: Event) -> None:
         """Push the loss of a lease, unless the agent released or transferred it on this stream."""
@@ -529,6 +533,13 @@ class AgentStream:
             session_pb2.Push(lease_lost=build_lease_killed(lease.name, token))
             for lease, token in self._machine.session_leases(self._session)
             if is_killed(self._machine, lease, token)
+        ]
+
+    def _list_step_downs(self) -> list[session_pb2.Push]:
+        return [
+            session_pb2.Push(step_down=session_pb2.StepDown(name=lease.name, token=token))
+            for lease, token in self._machine.session_leases(self._session)
+            if any(holder.token == token and holder.transfer for holder in lease.holders)
         ]
 
     def _end_session_lost(self, cause: str) -> None:

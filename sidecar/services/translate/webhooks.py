@@ -133,6 +133,8 @@ def describe_failure(row: Notification) -> str:
     tries = "once" if row.tries == 1 else f"{row.tries} times"
     next_step = "it will be retried" if row.next_ms >= 0 else "it will not be retried"
     about = f"{row.tenant}/{row.job}, {row.event}"
+    if row.election:
+        about = f"election {row.tenant}/{row.election}, {row.event}"
     if row.budget:
         name = f"budget {row.tenant}/{row.budget}" if row.tenant else f"fleet budget {row.budget}"
         about = f"{name}, {row.what.removeprefix('budget_')}"

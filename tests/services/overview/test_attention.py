@@ -75,7 +75,7 @@ def test_nodes_budgets_and_approvals_are_counted() -> None:
     budgets = [
         budget_pb2.Budget(tenant="t", name=use, uses=[{"cap": {"amount": 5}, use: 5}]) for use in ("spent", "reserved")
     ]
-    assert [(each.text, *each.names) for each in list_attention([], 0, nodes, budgets, 2, [])] == [
+    assert [(each.text, *each.names) for each in list_attention([], 0, nodes, budgets, 2, [], [])] == [
         ("1 node unavailable", "n2"),
         ("1 budget exhausted", "t/spent"),
         ("2 approvals pending",),

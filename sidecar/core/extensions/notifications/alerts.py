@@ -9,7 +9,7 @@ Rules
   * A job or budget has a limited number of open alerts. One more resolves its oldest, but spares that of its holds.
 
 Terms
-  * An open alert is stored as its latest notification. Its *source* is the job or budget that it is about.
+  * An open alert is stored as its latest notification. Its *source* is the job, budget or election that it is about.
   * ``shared_ms`` identifies an alert that several jobs (its *members*) share, by when it opened. It is 0 for a separate
     one.
 """
@@ -37,16 +37,16 @@ class Alerts:
 
     def __init__(self, rows: Iterable[Notification]) -> None:
         self.table: dict[int, Notification] = {}
-        # Derived: the rows by (tenant, target) and by (tenant, job, budget), and the sizes of the shared alerts.
+        # Derived: the rows by (tenant, target) and by source, and the sizes of the shared alerts.
         self.by_target: dict[tuple[str, str], dict[int, Notification]] = {}
-        self._by_source: dict[tuple[str, str, str], dict[tuple[str, Alert], Notification]] = {}
+        self._by_source: dict[tuple[str, str, str, str], dict[tuple[str, Alert], Notification]] = {}
         self._members: Counter[tuple[str, str, int]] = Counter()
         for row in rows:
             self._put(row)
 
     def open(self, row: Notification) -> tuple[Notification, list[Notification]]:
         """Open or repeat an alert. Return its notification, and the alerts to resolve because OPEN_MAX was reached."""
-        others = self._by_source.get((row.tenant, row.job, row.budget), {})
+        others = self._by_source.get(row.source, {})
         known = others.get((row.target, row.alert))
         is_full = known is None and len(others) >= OPEN_MAX
         evicted = []
@@ -64,15 +64,15 @@ class Alerts:
         return row, evicted
 
     def close(
-        self, tenant: str, job: str, budget: str, has_ended: Callable[[Notification], bool]
+        self, tenant: str, job: str, budget: str, has_ended: Callable[[Notification], bool], election: str = ""
     ) -> list[Notification]:
-        """Close some alerts of a job or budget. Return those that must be resolved in their pagers."""
-        alerts = self._by_source.get((tenant, job, budget), {}).values()
+        """Close some alerts of one source. Return those that must be resolved in their pagers."""
+        alerts = self._by_source.get((tenant, job, budget, election), {}).values()
         return self._close([alert for alert in alerts if has_ended(alert)])
 
     def _choose_shared(self, row: Notification) -> int:
         """Return the ``shared_ms`` of the alert that a new one joins or starts, or 0 if it stays separate."""
-        if row.budget or receiver_of(row.target) is not Receiver.PAGERDUTY:
+        if row.budget or row.election or receiver_of(row.target) is not Receiver.PAGERDUTY:
             return 0
         at_target = self.by_target.get((row.tenant, row.target), {})
         newest = list(islice(reversed(at_target.values()), SEPARATE_MAX))
@@ -93,17 +93,16 @@ class Alerts:
             self._members[row.tenant, row.target, row.shared_ms] += 1
         self.table[row.number] = row
         self.by_target.setdefault((row.tenant, row.target), {})[row.number] = row
-        self._by_source.setdefault((row.tenant, row.job, row.budget), {})[row.target, row.alert] = row
+        self._by_source.setdefault(row.source, {})[row.target, row.alert] = row
 
     def _close(self, rows: list[Notification]) -> list[Notification]:
         """Remove alerts, and return those to resolve in their pagers. A shared one ends with its last member."""
         resolved = []
         for row in rows:
             target = (row.tenant, row.target)
-            source = (row.tenant, row.job, row.budget)
             del self.table[row.number]
             unindex(self.by_target, target, row.number)
-            unindex(self._by_source, source, (row.target, row.alert))
+            unindex(self._by_source, row.source, (row.target, row.alert))
             shared = (*target, row.shared_ms)
             if self._members[shared] > 1:
                 self._members[shared] -= 1

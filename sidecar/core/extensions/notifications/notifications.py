@@ -18,16 +18,20 @@ HELD = "held"
 BUDGET_WARNING = "budget_warning"
 BUDGET_EXHAUSTED = "budget_exhausted"
 BUDGET_RECOVERED = "budget_recovered"
+NO_LEADER = "no_leader"
+STALLED = "stalled"
+FAILING = "failing"
 
 
 class Subject(NamedTuple):
-    """The job, cap of a budget, or approval request that a notification is about, within its tenant."""
+    """The job, cap of a budget, election or approval request that a notification is about, within its tenant."""
 
     job: str
     budget: str
     unit: str
     window: str
     occurrence: str  # only for an approval request
+    election: str
 
 
 # The identity of an alert. A budget's warning and its exhaustion are two alerts, and so are a job's holds and all
@@ -82,6 +86,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # Identifies an alert that several jobs share, by when it was opened.
     shared_ms: Annotated[int, Since(Feature.ALERTS)] = 0
     ends: Annotated[str, Since(Feature.ALERTS)] = ""  # for the end of an alert, the ``what`` that opened it
+    election: Annotated[str, Since(Feature.ELECTIONS)] = ""  # if it is set, ``job`` is empty
 
     @property
     def is_ending(self) -> bool:
@@ -90,7 +95,12 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def subject(self) -> Subject:
         occurrence = f"{self.due_ms}-{self.sequence}" if self.approval else ""
-        return Subject(self.job, self.budget, self.unit, self.window, occurrence)
+        return Subject(self.job, self.budget, self.unit, self.window, occurrence, self.election)
+
+    @property
+    def source(self) -> tuple[str, str, str, str]:
+        """The tenant, and the job, budget or election that the notification is about."""
+        return self.tenant, self.job, self.budget, self.election
 
     @property
     def alert(self) -> Alert:

@@ -1,7 +1,7 @@
 """Webhooks: the notification targets of jobs, and the outbox of undelivered notifications.
 
 A notification reports that a job failed, was missed, is late, is blocked (blocked_jobs.py), has recovered, or needs
-approval, or that a budget is running out (budget_alerts.py).
+approval, that a budget is running out (budget_alerts.py), or that an election has a problem (election_alerts.py).
 
 Rules
   * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the
@@ -152,9 +152,14 @@ class Notifications(JobListener):
 
     def of(self, job: Job) -> WebhookTargets:
         """Return a job's notification targets, falling back to the defaults of its tenant and then of the fleet."""
-        found = job.spec.hooks
-        for tenant in (job.tenant, ""):
-            scope = self.scopes.get(tenant)
+        return self._fill_defaults(job.tenant, job.spec.hooks)
+
+    def defaults_of(self, tenant: str) -> WebhookTargets:
+        return self._fill_defaults(tenant, WebhookTargets())
+
+    def _fill_defaults(self, tenant: str, found: WebhookTargets) -> WebhookTargets:
+        for owner in (tenant, ""):
+            scope = self.scopes.get(owner)
             if scope is not None:
                 found = WebhookTargets(*(own or wider for own, wider in zip(found, scope.hooks, strict=True)))
         return found
@@ -457,7 +462,7 @@ class Notifications(JobListener):
         """Queue a notification under the next number, or count it in a pending one."""
         receiver = receiver_of(row.target) if self._context.has(Feature.ALERTS) else Receiver.GENERIC
         if receiver in PAGERS and row.is_ending:
-            was_resolved_at_target = self._end_alerts(row)
+            was_resolved_at_target = self.end_alerts(row)
             if was_resolved_at_target:
                 return  # The pager already gets the alert's resolution.
             if row.budget:
@@ -494,7 +499,7 @@ class Notifications(JobListener):
         )
         self._put(merged)
 
-    def _end_alerts(self, ending: Notification) -> bool:
+    def end_alerts(self, ending: Notification) -> bool:
         """Resolve all alerts about the subject of ``ending``. Return whether any was open at ``ending.target``."""
         # Collect the targets here, because ``close`` does not return a shared alert that still has other members.
         ended_targets: list[str] = []
@@ -505,7 +510,7 @@ class Notifications(JobListener):
             ended_targets.append(alert.target)
             return True
 
-        self._resolve(self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended))
+        self._resolve(self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended, ending.election))
         return ending.target in ended_targets
 
     def _resolve(self, alerts: list[Notification]) -> None:

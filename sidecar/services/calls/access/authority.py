@@ -160,11 +160,17 @@ UNRESTRICTED: Mapping[str, str] = {
         Attach: generation socket_id
         Operation: id timeout_ms
         KeepAlive: id
-        AcquireLease: name capacity wait_ms priority lock_delay_ms metadata
-        ReleaseLease: name token
-        TransferLease: name token to_session_id
+        AcquireLease: name capacity wait_ms priority lock_delay_ms metadata steps_down
+        ReportStalls: stalls
+        Stall: cause lease job detail duration_ms
+        ReleaseLease: name token end error
+        TransferLease: name token to_session_id stop_timeout_ms
         ServeJobs: jobs slots plain_keys follows_paths
         ClaimRun: jobs wait_ms
+    """,
+    "An agent defines its tenant's elections. A declaration ends no switch, and chooses no webhook.": """
+        AcquireLease: election
+        ElectionSpec: owner runbook_url
     """,
     "Queues work, which then passes switches, approvals, limits and budgets.": """
         TriggerJob: name traceparent
@@ -215,6 +221,7 @@ UNRESTRICTED: Mapping[str, str] = {
         BackfillJob: name from_wall_ms to_wall_ms repeat_forgotten repeat_at_most_once
         ResolveOccurrence: job due_wall_ms sequence attempt resolution result error
         InterruptRun: run_id
+        RetireElection: name
         SetTenantHooks: hooks
         TestHooks: job url
         Hooks: on_failure on_missed on_recovery

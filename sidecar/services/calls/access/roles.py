@@ -52,7 +52,7 @@ _TABLE: Mapping[Role, str] = {
     """,
     Role.OPERATOR: """
         AccessService.CreateToken AccessService.RevokeToken AccessService.ListTokens
-        DedupService.ResolveRecord StoryService.GetStoredValue
+        DedupService.ResolveRecord StoryService.GetStoredValue LeaseService.RetireElection
         LimitService.SetLimit
         BudgetService.SetBudget BudgetService.RaiseBudget BudgetService.ApplyFile
         ApprovalService.DecideApproval ApprovalService.CreateApprovalLink ApprovalService.TrustApprovalTarget

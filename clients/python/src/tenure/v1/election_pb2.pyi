@@ -262,7 +262,7 @@ class Election(_message.Message):
     """One sentence with the problem, its replica and its cause. It contains no error text."""
     alerting: _builtins.bool
     """True if the problem reaches alert rules, webhooks and exit statuses. That needs an owner, and five minutes for
-    ELECTION_PROBLEM_NO_LEADER.
+    ELECTION_PROBLEM_NO_LEADER unless it follows failing terms.
     """
     failed_terms: _builtins.int
     """The number of terms in a row that have failed."""

@@ -468,7 +468,8 @@ class TransferLeaseRequest(_message.Message):
     reason: _builtins.str
     stop_timeout_ms: _builtins.int
     """If the holder has set `steps_down`, ask it to stop, and transfer when it releases the lease or after this long. The
-    call returns then. At most 3,600,000. Sidecars before 0.6.0 reject this field.
+    call returns then. At most 3,600,000. A holder's own transfer ignores it, and so does a cluster below feature
+    level 6. Sidecars before 0.6.0 reject this field.
     """
     def __init__(
         self,

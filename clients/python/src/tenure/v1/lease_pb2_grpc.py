@@ -31,6 +31,10 @@ class LeaseServiceStub:
                 '/tenure.v1.LeaseService/TransferLease',
                 request_serializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseResponse.FromString)
+        self.RetireElection = channel.unary_unary(
+                '/tenure.v1.LeaseService/RetireElection',
+                request_serializer=tenure_dot_v1_dot_lease__pb2.RetireElectionRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_lease__pb2.RetireElectionResponse.FromString)
         self.CheckLease = channel.unary_unary(
                 '/tenure.v1.LeaseService/CheckLease',
                 request_serializer=tenure_dot_v1_dot_lease__pb2.CheckLeaseRequest.SerializeToString,
@@ -74,6 +78,13 @@ class LeaseServiceServicer:
     def TransferLease(self, request, context):
         """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
         be working, unless it has stopped first (see `stop_timeout_ms`).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RetireElection(self, request, context):
+        """Forgets an election that has no candidates, and ends its alert.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -124,6 +135,11 @@ def add_LeaseServiceServicer_to_server(servicer, server):
                     servicer.TransferLease,
                     request_deserializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseResponse.SerializeToString,
+            ),
+            'RetireElection': grpc.unary_unary_rpc_method_handler(
+                    servicer.RetireElection,
+                    request_deserializer=tenure_dot_v1_dot_lease__pb2.RetireElectionRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_lease__pb2.RetireElectionResponse.SerializeToString,
             ),
             'CheckLease': grpc.unary_unary_rpc_method_handler(
                     servicer.CheckLease,
@@ -228,6 +244,32 @@ class LeaseService:
             '/tenure.v1.LeaseService/TransferLease',
             tenure_dot_v1_dot_lease__pb2.TransferLeaseRequest.SerializeToString,
             tenure_dot_v1_dot_lease__pb2.TransferLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def RetireElection(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.LeaseService/RetireElection',
+            tenure_dot_v1_dot_lease__pb2.RetireElectionRequest.SerializeToString,
+            tenure_dot_v1_dot_lease__pb2.RetireElectionResponse.FromString,
             options,
             channel_credentials,
             insecure,

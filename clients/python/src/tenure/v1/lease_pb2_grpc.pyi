@@ -47,6 +47,8 @@ class LeaseServiceStub:
     """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
     be working, unless it has stopped first (see `stop_timeout_ms`).
     """
+    RetireElection: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RetireElectionRequest, _lease_pb2.RetireElectionResponse]
+    """Forgets an election that has no candidates, and ends its alert."""
     CheckLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.CheckLeaseRequest, _lease_pb2.CheckLeaseResponse]
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]
@@ -76,6 +78,8 @@ class LeaseServiceAsyncStub(LeaseServiceStub):
     """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
     be working, unless it has stopped first (see `stop_timeout_ms`).
     """
+    RetireElection: _aio.UnaryUnaryMultiCallable[_lease_pb2.RetireElectionRequest, _lease_pb2.RetireElectionResponse]  # type: ignore[assignment]
+    """Forgets an election that has no candidates, and ends its alert."""
     CheckLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.CheckLeaseRequest, _lease_pb2.CheckLeaseResponse]  # type: ignore[assignment]
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]  # type: ignore[assignment]
@@ -120,6 +124,14 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
         be working, unless it has stopped first (see `stop_timeout_ms`).
         """
+
+    @_abc_1.abstractmethod
+    def RetireElection(
+        self,
+        request: _lease_pb2.RetireElectionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.RetireElectionResponse, _abc.Awaitable[_lease_pb2.RetireElectionResponse]]:
+        """Forgets an election that has no candidates, and ends its alert."""
 
     @_abc_1.abstractmethod
     def CheckLease(

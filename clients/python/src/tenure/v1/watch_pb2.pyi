@@ -37,6 +37,10 @@ class _EventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventKind.V
     EVENT_KIND_LEASE_TRANSFERRED: _EventKind.ValueType  # 13
     EVENT_KIND_LEASE_WAITING: _EventKind.ValueType  # 14
     EVENT_KIND_LEASE_WAIT_ENDED: _EventKind.ValueType  # 15
+    EVENT_KIND_LEASE_CHANGED: _EventKind.ValueType  # 16
+    """A lease has changed, but not its holders or its queue. `Event.cause` is metadata, step_down or transfer_failed. For
+    an election, it can also be declared, no_leader, stalled, failing, recovered, retired, forgotten or replaced.
+    """
     EVENT_KIND_RECORD_BEGUN: _EventKind.ValueType  # 20
     EVENT_KIND_RECORD_COMPLETED: _EventKind.ValueType  # 21
     EVENT_KIND_RECORD_FAILED: _EventKind.ValueType  # 22
@@ -78,6 +82,10 @@ EVENT_KIND_LEASE_EXPIRED: EventKind.ValueType  # 12
 EVENT_KIND_LEASE_TRANSFERRED: EventKind.ValueType  # 13
 EVENT_KIND_LEASE_WAITING: EventKind.ValueType  # 14
 EVENT_KIND_LEASE_WAIT_ENDED: EventKind.ValueType  # 15
+EVENT_KIND_LEASE_CHANGED: EventKind.ValueType  # 16
+"""A lease has changed, but not its holders or its queue. `Event.cause` is metadata, step_down or transfer_failed. For
+an election, it can also be declared, no_leader, stalled, failing, recovered, retired, forgotten or replaced.
+"""
 EVENT_KIND_RECORD_BEGUN: EventKind.ValueType  # 20
 EVENT_KIND_RECORD_COMPLETED: EventKind.ValueType  # 21
 EVENT_KIND_RECORD_FAILED: EventKind.ValueType  # 22

@@ -205,7 +205,7 @@ export type Election = Message<"tenure.v1.Election"> & {
 
   /**
    * True if the problem reaches alert rules, webhooks and exit statuses. That needs an owner, and five minutes for
-   * ELECTION_PROBLEM_NO_LEADER.
+   * ELECTION_PROBLEM_NO_LEADER unless it follows failing terms.
    *
    * @generated from field: bool alerting = 6;
    */

@@ -1,0 +1,175 @@
+"""Decides which problem an election has.
+
+Rules
+  * An election has at most one problem, the first of these that applies:
+      - *Stalled:* its holder reports a stall for the lease.
+      - *No leader:* nobody has had a valid fencing token for longer than a failover or a client's backoff takes.
+      - *Failing:* three terms in a row have failed.
+  * Failed terms stop counting once a term has lasted twice as long as the last of them, within bounds. A fixed time
+    would either miss leaders that take minutes to stall, or be slow to see the end of a crash loop.
+  * A switch explains a missing leader, and resets the count of failed terms. It does not hide a stall.
+  * A problem is *alerting* if the election has an owner. "No leader" must also last five minutes, unless it follows
+    failing terms.
+  * An election is forgotten a week after its last candidate has left.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.coordination.commands import StallCause, TermEnd
+from sidecar.core.coordination.elections import Election, ElectionListener, ElectionProblem, Elections, Term
+from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.stalls import Stall, StallListener, Stalls
+from sidecar.core.coordination.switches import Switch, Switches
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.ordering import Key
+
+FAILING_TERMS = 3
+NO_LEADER_MS = 45_000
+NO_LEADER_ALERT_MS = 300_000
+RECOVERY_MIN_MS = 60_000
+RECOVERY_MAX_MS = 3_600_000
+REMEMBERED_MS = 7 * 86_400_000
+
+_STALLS = {
+    StallCause.MISSED_HEARTBEAT: "has missed its heartbeat",
+    StallCause.BLOCKED_LOOP: "has a blocked event loop",
+    StallCause.IGNORED_STOP: "was asked to stop, and is still running",
+}
+_ENDS = {
+    TermEnd.NONE: "still holds the lease, although a kill has made its fencing token stale",
+    TermEnd.RETURNED: "returned",
+    TermEnd.FAILED: "ended with an error",
+    TermEnd.STALLED: "missed its heartbeat",
+    TermEnd.NOT_STARTED: "could not start its function",
+    TermEnd.SHUTDOWN: "shut down",
+    TermEnd.RELEASED: "released the lease",
+    TermEnd.SESSION_EXPIRED: "lost its session",
+    TermEnd.TRANSFERRED: "stepped down for a transfer",
+    TermEnd.OPERATOR: "was removed by an operator",
+    TermEnd.SWITCHED_OFF: "was stopped by a switch",
+}
+
+
+class ElectionHealth(StallListener):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._elections = context.part(Elections)
+        self._leases = context.part(Leases)
+        self._stalls = context.part(Stalls)
+        self._switches = context.part(Switches)
+        self._alarms = context.agenda.kind(Rank.ELECTION, self._due_ms, self._check)
+        for row in self._elections.table.values():
+            self._arm(row)
+
+    def after_request(self) -> None:
+        if self._elections.changed:
+            for key in sorted(self._elections.changed):
+                self._check(key)
+
+    def on_stalls_reported(self, session: str, before: tuple[Stall, ...]) -> None:
+        for key in sorted(self._leases.held.get(session, {}).keys() & self._elections.table.keys()):
+            self._check(key)
+
+    def on_switch_changed(self, switch: Switch) -> None:
+        for row in self._elections.of_tenant(switch.tenant):
+            if switch.job in ("", row.name):
+                self._check(row.key)
+
+    def _due_ms(self, key: Key) -> int | None:
+        row = self._elections.table.get(key)
+        return None if row is None else row.check_ms
+
+    def _arm(self, row: Election) -> None:
+        if row.check_ms is not None:
+            self._alarms.arm(row.key, row.check_ms)
+
+    def _has_passed(self, at_ms: int | None) -> bool:
+        return at_ms is not None and at_ms <= self._context.now_ms
+
+    def _check(self, key: Key) -> None:
+        """Update an election's problem, and schedule its next check."""
+        self._elections.changed.pop(key, None)
+        before = self._elections.table[key]
+        if self._has_passed(forgotten_ms(before)):
+            self._elections.remove(key, "forgotten")
+            return
+        row = self._diagnose(self._update_signs(before))
+        self._elections.put(row)
+        self._arm(row)
+        if (row.problem, row.alerting, row.stall) != (before.problem, before.alerting, before.stall):
+            self._context.emit(Kind.LEASE_CHANGED, *key, cause=row.problem.name.lower() if row.problem else "recovered")
+        for listener in self._context.parts(ElectionListener):
+            listener.on_election_checked(row)
+
+    def _update_signs(self, row: Election) -> Election:
+        """Return the row with its current stall, vacancy and count of failed terms."""
+        term = row.current_term
+        stalls = self._stalls.table.get(term.session, ()) if term else ()
+        row = replace(row, stall=next((each for each in stalls if each.lease == row.name), None))
+        # Clients also stop campaigning for the switch of a job with the election's name.
+        is_switched_off = self._switches.effective(*row.key) is not None
+        if is_switched_off or (term is not None and self._leases.is_current(*row.key, term.token)):
+            row = replace(row, vacant_since_ms=None)
+        elif row.vacant_since_ms is None:
+            row = replace(row, vacant_since_ms=self._context.now_ms)
+        if is_switched_off or self._has_passed(_recovery_ms(row)):
+            row = replace(row, failed_terms=0, last_failure=None)
+        return row
+
+    def _diagnose(self, row: Election) -> Election:
+        now_ms = since_ms = self._context.now_ms
+        is_failing = row.failed_terms >= FAILING_TERMS
+        no_leader_ms = _after(row.vacant_since_ms, NO_LEADER_MS)
+        alert_ms = _after(row.vacant_since_ms, NO_LEADER_ALERT_MS)
+        if row.stall is not None:
+            problem, since_ms = ElectionProblem.STALLED, row.stall.since_ms
+        elif row.vacant_since_ms is not None and self._has_passed(no_leader_ms):
+            problem, since_ms = ElectionProblem.NO_LEADER, row.vacant_since_ms
+        else:
+            problem = ElectionProblem.FAILING if is_failing else ElectionProblem.NONE
+        if problem is not row.problem:
+            since_wall_ms = self._context.stamp.wall_ms - (now_ms - since_ms) if problem else 0
+            row = replace(row, problem=problem, problem_since_wall_ms=since_wall_ms)
+
+        is_urgent = row.stall is not None or is_failing or (bool(problem) and self._has_passed(alert_ms))
+        times = (no_leader_ms, alert_ms, _recovery_ms(row), forgotten_ms(row))
+        check_ms = min((at_ms for at_ms in times if at_ms is not None and at_ms > now_ms), default=None)
+        return replace(row, alerting=is_urgent and bool(row.spec.owner), check_ms=check_ms)
+
+
+def _after(since_ms: int | None, duration_ms: int) -> int | None:
+    return None if since_ms is None else since_ms + duration_ms
+
+
+def forgotten_ms(row: Election) -> int | None:
+    """Return the cluster time at which the election is forgotten, or None while it has a candidate."""
+    return _after(row.unused_since_ms, REMEMBERED_MS)
+
+
+def _recovery_ms(row: Election) -> int | None:
+    """Return the cluster time at which the current term resets the count of failed terms, if it can."""
+    term = row.current_term
+    if term is None or row.last_failure is None or row.stall is not None:
+        return None
+    return term.started_ms + min(max(2 * row.last_failure.duration_ms, RECOVERY_MIN_MS), RECOVERY_MAX_MS)
+
+
+def describe_cause(row: Election) -> str:
+    """Name the replica and the cause of an election's problem. Notifications store this, so it is replicated state."""
+    if row.stall is not None:
+        return f"{_describe_replica(row.terms[0])} {_STALLS[row.stall.cause]}"
+    is_failing = row.failed_terms >= FAILING_TERMS
+    term = row.last_failure if is_failing else next(iter(row.terms), None)
+    if term is None:
+        return "the lease was never granted"
+    last = f"the last leader, {_describe_replica(term)}, {_ENDS[term.end]}"
+    return f"{row.failed_terms} terms in a row have failed, and {last}" if is_failing else last
+
+
+def _describe_replica(term: Term) -> str:
+    place = f" on {term.host}" if term.host else ""
+    return f"{term.agent or 'an agent'}{place} (session {term.session})"

@@ -1,0 +1,200 @@
+"""Elections: the leases that a client has declared to elect a leader, with their latest terms.
+
+Rules
+  * An acquire declares an election, and the latest declaration sets its owner and runbook. From then on, every grant
+    is a term, whether or not its holder has declared anything.
+  * An election outlives its lease's row, until it is retired or forgotten (election_health.py). It also ends when its
+    name is granted with another capacity than 1.
+  * At a limit, a new election replaces the tenant's longest abandoned one that has no owner. If there is none, the
+    lease stays a plain one.
+  * A term that fails, stalls or does not start adds to ``failed_terms``. One whose function returns, or whose holder
+    gives no reason, resets the count. Other ends, such as those of a deploy, leave it unchanged.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.coordination.commands import ElectionSpec, RetireElection, TermEnd
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.stalls import Stall
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key, unindex
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Rejected, reject
+from sidecar.core.kernel.snapshot import Saved, Table
+
+ELECTIONS_MAX = 2_000
+ELECTIONS_PER_TENANT_MAX = 200
+TERMS_MAX = 10
+FAILURES = (TermEnd.FAILED, TermEnd.STALLED, TermEnd.NOT_STARTED)
+SUCCESSES = (TermEnd.RETURNED, TermEnd.RELEASED)
+
+
+class ElectionProblem(IntEnum):
+    NONE = 0
+    NO_LEADER = 1
+    STALLED = 2
+    FAILING = 3
+
+
+class Term(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    session: str
+    agent: str
+    host: str
+    pid: str  # the session's label, which can be any text
+    token: int
+    started_ms: int
+    started_wall_ms: int
+    end: TermEnd = TermEnd.NONE
+    duration_ms: int = 0  # set at the end
+    error: str = ""
+
+
+class Election(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    tenant: str
+    name: str
+    spec: ElectionSpec
+    terms: tuple[Term, ...] = ()  # newest first
+    failed_terms: int = 0
+    last_failure: Term | None = None  # set while ``failed_terms`` is not 0
+    unused_since_ms: int | None = None  # None while the lease has a holder, a waiter or a lock delay
+    # election_health.py maintains the remaining fields.
+    vacant_since_ms: int | None = None  # None while there is a leader or a switch
+    stall: Stall | None = None  # of the holder
+    problem: ElectionProblem = ElectionProblem.NONE
+    problem_since_wall_ms: int = 0
+    alerting: bool = False
+    check_ms: int | None = None  # when time alone next changes the row
+
+    @property
+    def key(self) -> Key:
+        return self.tenant, self.name
+
+    @property
+    def current_term(self) -> Term | None:
+        return self.terms[0] if self.terms and not self.terms[0].end else None
+
+
+ELECTIONS = Table(45, list[Election], since=Feature.ELECTIONS)
+
+
+class ElectionListener(Part):
+    def on_election_checked(self, row: Election) -> None:
+        """React to an election whose problem may have changed."""
+
+    def on_election_removed(self, row: Election, cause: str) -> None:
+        """React to the end of an election. ``cause`` is retired, forgotten or replaced."""
+
+
+class Elections(Part):
+    """The table of elections. ``Leases`` reports the changes of every lease, and those of plain ones are ignored."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._sessions = context.part(Sessions)
+        self.table: dict[Key, Election] = {}
+        self._by_tenant: dict[str, dict[str, Election]] = {}
+        # The elections that must be checked before this apply ends.
+        self.changed: dict[Key, None] = {}
+        for row in context.stored.rows(ELECTIONS):
+            self.put(row)
+
+    def handlers(self) -> Handlers:
+        return {RetireElection: self.retire}
+
+    def collect_state(self) -> Saved:
+        return {ELECTIONS: list(self.table.values())}
+
+    def of_tenant(self, tenant: str) -> list[Election]:
+        """Return a tenant's elections, oldest first. Tenant "" means the fleet."""
+        return list(self._by_tenant.get(tenant, {}).values() if tenant else self.table.values())
+
+    def declare(self, key: Key, spec: ElectionSpec, *, in_use: bool) -> bool:
+        """Create or update an election. Return whether it was created."""
+        tenant, name = key
+        known = self.table.get(key)
+        if known is not None and known.spec != spec:
+            self._change(replace(known, spec=spec))
+        elif known is None and self._ensure_capacity(tenant):
+            unused_since_ms = None if in_use else self._context.now_ms
+            self._change(Election(tenant=tenant, name=name, spec=spec, unused_since_ms=unused_since_ms))
+        else:
+            return False
+        self._context.emit(Kind.LEASE_CHANGED, *key, cause="declared")
+        return known is None
+
+    def _ensure_capacity(self, tenant: str) -> bool:
+        rows = self.of_tenant(tenant)
+        if len(rows) < ELECTIONS_PER_TENANT_MAX and len(self.table) < ELECTIONS_MAX:
+            return True
+        abandoned = [
+            (row.unused_since_ms, row.key)
+            for row in rows
+            if row.unused_since_ms is not None and row.problem is ElectionProblem.NO_LEADER and not row.spec.owner
+        ]
+        if abandoned:
+            _, key = min(abandoned)
+            self.remove(key, "forgotten")
+        return bool(abandoned)
+
+    def retire(self, command: RetireElection) -> Done | Rejected:
+        row = self.table.get((command.tenant, command.name))
+        if row is None:
+            return reject(Reason.ELECTION_NOT_FOUND, f"there is no election {command.name}")
+        if row.unused_since_ms is None:
+            message = f"election {command.name} still has a leader or a standby; stop its replicas first"
+            return reject(Reason.ELECTION_IN_USE, message)
+        self.remove(row.key, "retired", command.actor, command.reason)
+        return Done(revision=self._context.revision)
+
+    def set_in_use(self, key: Key, *, in_use: bool) -> None:
+        if row := self.table.get(key):
+            self._change(replace(row, unused_since_ms=None if in_use else self._context.now_ms))
+
+    def start_term(self, key: Key, session_id: str, token: int, granted_ms: int) -> None:
+        row = self.table.get(key)
+        if row is None:
+            return
+        session = self._sessions.table[session_id]
+        term = Term(
+            session=session_id,
+            agent=session.agent,
+            host=session.host,
+            pid=dict(session.labels).get("pid", ""),
+            token=token,
+            started_ms=granted_ms,
+            started_wall_ms=self._context.stamp.wall_ms - (self._context.now_ms - granted_ms),
+        )
+        self._change(replace(row, terms=(term, *row.terms)[:TERMS_MAX]))
+
+    def end_term(self, key: Key, end: TermEnd, error: str) -> None:
+        row = self.table[key]
+        current, *earlier = row.terms
+        term = replace(current, end=end, error=error, duration_ms=self._context.now_ms - current.started_ms)
+        if end in FAILURES:
+            row = replace(row, failed_terms=row.failed_terms + 1, last_failure=term)
+        elif end in SUCCESSES:
+            row = replace(row, failed_terms=0, last_failure=None)
+        self._change(replace(row, terms=(term, *earlier)))
+
+    def _change(self, row: Election) -> None:
+        self.put(row)
+        self.changed[row.key] = None
+
+    def put(self, row: Election) -> None:
+        self.table[row.key] = row
+        self._by_tenant.setdefault(row.tenant, {})[row.name] = row
+
+    def remove(self, key: Key, cause: str, actor: str = "", reason: str = "") -> None:
+        row = self.table.pop(key)
+        unindex(self._by_tenant, *key)
+        self.changed.pop(key, None)
+        self._context.emit(Kind.LEASE_CHANGED, *key, cause=cause, actor=actor, reason=reason)
+        for listener in self._context.parts(ElectionListener):
+            listener.on_election_removed(row, cause)

@@ -1,0 +1,60 @@
+"""Builds the API's messages about elections."""
+
+from __future__ import annotations
+
+import re
+
+from tenure.v1 import election_pb2 as pb
+
+from sidecar.core.coordination.election_health import describe_cause, forgotten_ms
+from sidecar.core.coordination.elections import Election, ElectionProblem, Term
+from sidecar.text.elections import advise_retiring
+
+
+def election_message(row: Election, now_ms: int, wall_ms: int) -> pb.Election:
+    """Build an election's message. ``now_ms`` is the cluster time at ``wall_ms``."""
+    ends_ms = forgotten_ms(row)
+    message = pb.Election(
+        spec=pb.ElectionSpec(owner=row.spec.owner, runbook_url=row.spec.runbook_url),
+        terms=[_term_message(term, now_ms) for term in row.terms],
+        problem=pb.ElectionProblem.ValueType(row.problem),
+        problem_since_wall_ms=row.problem_since_wall_ms,
+        explanation=_explain(row),
+        alerting=row.alerting,
+        failed_terms=row.failed_terms,
+        forgotten_wall_ms=0 if ends_ms is None else wall_ms + ends_ms - now_ms,
+    )
+    if stall := row.stall:
+        cause = pb.StallCause.ValueType(stall.cause)
+        duration_ms = max(0, now_ms - stall.since_ms)
+        message.stall.CopyFrom(pb.Stall(cause=cause, lease=stall.lease, detail=stall.detail, duration_ms=duration_ms))
+    return message
+
+
+def _term_message(term: Term, now_ms: int) -> pb.Term:
+    return pb.Term(
+        replica=pb.Replica(session_id=term.session, agent=term.agent, host=term.host, pid=parse_pid(term.pid)),
+        token=term.token,
+        started_wall_ms=term.started_wall_ms,
+        duration_ms=term.duration_ms if term.end else max(0, now_ms - term.started_ms),
+        end=pb.TermEnd.ValueType(term.end),
+        error=term.error,
+    )
+
+
+def _explain(row: Election) -> str:
+    if not row.problem:
+        return ""
+    cause = describe_cause(row)
+    if row.problem is ElectionProblem.FAILING:
+        return cause
+    if row.problem is ElectionProblem.STALLED:
+        return f"its leader is stalled: {cause}"
+    if row.unused_since_ms is None:
+        return f"it has no leader: {cause}"
+    return f"it has no leader and no standby: {cause}; {advise_retiring(*row.key)}"
+
+
+def parse_pid(label: str) -> int:
+    """Return the process id in a session's label ``pid``, or 0. An agent can give that label any text."""
+    return int(label) if re.fullmatch("[0-9]{1,9}", label) else 0
