@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 import os
 import threading
 import time
@@ -30,6 +31,7 @@ from tenure import durations, errors
 from tenure._api.agent_calls import AgentCalls
 from tenure._api.idempotent import Idempotency, decorate, decorate_sync
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
+from tenure._api.jobs.checks import election_spec
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime import forks
@@ -356,14 +358,14 @@ class Agent(AgentCalls):
         if opened is not None:
             await opened.client.close()
 
-    async def _shut_down(self) -> None:
+    async def _shut_down(self, finish_timeout: float = FINISH_TIMEOUT) -> None:
         """Close this loop's client. Unless another loop still serves, also interrupt the leases of other threads."""
         this_loop = asyncio.get_running_loop()
         others = [opened for loop, opened in list(self._opened.items()) if loop is not this_loop and opened.usable]
         another_loop_serves = bool(self._lifespans) or any(opened.state.worker.busy for opened in others)
         if not another_loop_serves:
             for opened in others:
-                opened.connection.io_thread.post(opened.state.leases.interrupt)
+                opened.connection.io_thread.post(opened.state.leases.shut_down_blocks, finish_timeout)
         await self.close()
 
     # ---- jobs --------------------------------------------------------------------------------------------------
@@ -443,12 +445,13 @@ class Agent(AgentCalls):
 
     def run(self, *, slots: int | None = None, finish_timeout: Seconds | None = FINISH_TIMEOUT) -> None:
         """Serve the jobs and leaders in a new event loop, and block until SIGTERM or Ctrl-C. See `work`."""
+        finish_s = durations.seconds(finish_timeout, "finish_timeout")
 
         async def work() -> None:
             try:
                 await self.work(slots=slots, finish_timeout=finish_timeout)
             finally:
-                await self._shut_down()
+                await self._shut_down(finish_s)
 
         with ShortTraceback(only_rejections=True):
             asyncio.run(work())
@@ -504,7 +507,14 @@ class Agent(AgentCalls):
 
     # ---- leases, switches and idempotency keys -------------------------------------------------------------------
 
-    def leader(self, name: str) -> JobDecorator:
+    def leader(
+        self,
+        name: str,
+        *,
+        heartbeat_timeout: Seconds | None = None,
+        owner: str | None = None,
+        runbook_url: str | None = None,
+    ) -> JobDecorator:
         """Decorate a function that runs on one replica at a time, while that replica holds the lease ``name``.
 
         `run`, `work` and `lifespan` wait for the lease, and call the function with it. Pass ``lease.token`` along with
@@ -513,16 +523,28 @@ class Agent(AgentCalls):
 
         A plain function gets a `SyncLease` and runs in a thread, which cannot be cancelled. It must return by itself:
         ``while not lease.wait_cancelled(5): ...``. The function is returned unchanged.
+
+        With ``heartbeat_timeout``, the function is also stopped if it does not call ``lease.heartbeat()`` for that many
+        seconds. If it is still running a TTL later and a standby waits, the lease passes on, and only the fencing token
+        protects its writes. Without the option, a function that hangs keeps its lease.
+
+        Operators see ``owner`` and ``runbook_url``. With an owner, the election's problems reach alerts and webhooks.
         """
         name = leader_name(name)
+        election = election_spec(owner, runbook_url)
+        heartbeat_timeout_s = math.inf
+        if heartbeat_timeout is not None:
+            heartbeat_timeout_s = durations.seconds(heartbeat_timeout, "heartbeat_timeout", zero=False)
 
         def register(function: Handler) -> None:
             with _opening_lock:
                 check_function(name, function, self._leaders.get(name))
                 # A redefinition, as after a module reload, keeps the `Leader` that the clients already have, and only
-                # replaces its function.
+                # replaces its function and options.
                 leader = self._leaders.setdefault(name, Leader(name, function, _make_lease_handle))
                 leader.function = function
+                leader.election = election
+                leader.heartbeat_timeout_s = heartbeat_timeout_s
                 for loop, opened in list(self._opened.items()):
                     is_for_plain_threads = loop is None  # That client serves no leaders.
                     if not is_for_plain_threads and opened.usable:

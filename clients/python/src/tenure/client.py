@@ -447,7 +447,11 @@ class Client(JobCalls):
         return Watch(self._connection, tenant, from_revision, tuple(kind.value for kind in kinds), subject_prefix)
 
     def observe(self, name: str) -> AsyncIterator[LeaseInfo]:
-        """Yield the current state of a lease, and then its state after every change. Reconnects automatically."""
+        """Yield the current state of a lease, and then its state after every change.
+
+        If its sidecar fails or is partitioned, the iterator reconnects, to the next address if there are several. It
+        raises Unavailable once that has failed for the session's TTL, and for at least the client's ``timeout``.
+        """
         self._connection.check_usable()
         return self._connection.io_thread.iterate(lambda: observe(self._connection, self.tenant, normalize_name(name)))
 

@@ -348,6 +348,7 @@ class LeaseLost(TenureError):
     * "expired", "session_ended", "released", "transferred", "operator" or "client_closed".
     * "killed": a kill switch ended the lease.
     * "lost": the lease ended for an unknown reason while the client was disconnected.
+    * "stalled": a leader missed its heartbeat and did not stop, so the lease passed on.
     * "interrupted": the block was cancelled in time, and the lease was released.
 
     ``current_token`` is the next holder's fencing token, or 0 if unknown.

@@ -84,6 +84,10 @@ class Lease:
         if (lost := self.lost) is not None:
             raise lost
 
+    def heartbeat(self) -> None:
+        """Restart a leader's ``heartbeat_timeout``. The call is local, cheap and safe from any thread."""
+        self._state.heartbeat()
+
     def __repr__(self) -> str:
         return f"<Lease {self.name!r} token={self.token} {self._state.phase} remaining={self.remaining():.3f}s>"
 

@@ -81,7 +81,7 @@ class SyncLease:
     @property
     def valid(self) -> bool:
         """True if the holder may act now. The check is cheap and works from any thread."""
-        # A dismissal asks a leader function to stop, even if its lease is still held.
+        # A dismissal asks a thread to stop, even if its lease is still held.
         return self._lease.valid and state_of(self._lease).dismissal is None
 
     @property
@@ -105,7 +105,7 @@ class SyncLease:
 
     @property
     def lost(self) -> errors.LeaseLost | None:
-        # A leader function that was asked to stop (a dismissal) sees its lease as lost, even if it is still held.
+        # A thread that was asked to stop (a dismissal) sees its lease as lost, even if it is still held.
         return self._lease.lost or state_of(self._lease).dismissal
 
     def raise_if_lost(self) -> None:
@@ -113,6 +113,10 @@ class SyncLease:
         self._io_thread.owner.check()
         if (lost := self.lost) is not None:
             raise lost
+
+    def heartbeat(self) -> None:
+        """Restart a leader's ``heartbeat_timeout``. The call is local, cheap and safe from any thread."""
+        self._lease.heartbeat()
 
     def on_jeopardy(self, callback: Callable[[SyncLease], object]) -> None:
         """Call ``callback`` in a callback thread each time that session renewals stop being confirmed."""

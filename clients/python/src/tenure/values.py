@@ -35,6 +35,8 @@ class LeaseWaiter:
     priority: int
     queued_ms: int
     deadline_ms: int
+    agent: str = ""
+    host: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -146,6 +146,10 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
     """Yield the current state of a lease, and then its state after every change."""
     request = lease_pb2.ObserveLeaseRequest(tenant=tenant, name=name)
     backoff = _Backoff(connection)
+    options = connection.options
+    patience_s = max(options.timing.ttl_ms / 1000, options.timeout)
+    clock = asyncio.get_running_loop().time
+    failing_since = 0.0
     while True:
         connection.check_usable()
         channel = connection.channel()
@@ -153,7 +157,7 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
         forks.keep_from_child(wire_object=call)
         error: errors.TenureError = errors.Unavailable("the sidecar ended the observation")
         try:
-            async for response in call:
+            while (response := await _read_state(connection, channel, request, call)) is not None:
                 backoff.failures = 0
                 yield lease_info(response.lease, response.revision)
         except grpc.aio.AioRpcError as failure:
@@ -166,4 +170,35 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
         finally:
             if connection.owner.is_current:  # A forked child must not use the parent's call.
                 call.cancel()
+        if not backoff.failures:
+            failing_since = clock()
+        elif backoff.failures >= len(options.addresses) and clock() - failing_since >= patience_s:
+            message = f"no sidecar has confirmed the state of {name!r} for {patience_s:g} s: {error.message}"
+            raise errors.Unavailable(message, reason=error.reason)
         await backoff.wait_after(error)
+
+
+async def _read_state(
+    connection: Connection,
+    channel: grpc.aio.Channel,
+    request: lease_pb2.ObserveLeaseRequest,
+    call: grpc.aio.UnaryStreamCall[lease_pb2.ObserveLeaseRequest, lease_pb2.ObserveLeaseResponse],
+) -> lease_pb2.ObserveLeaseResponse | None:
+    """Return the next response, or None at the end of the stream.
+
+    A frozen sidecar leaves the stream open, and so does a partitioned one before 0.6.0. So while the stream is silent,
+    linearizable reads check the sidecar, and their errors are raised.
+    """
+    options = connection.options
+    probe = lease_pb2.GetLeaseRequest(tenant=request.tenant, name=request.name)
+    reading = asyncio.ensure_future(call.read())
+    forks.keep_from_child(task=reading)
+    try:
+        while not (await asyncio.wait({reading}, timeout=options.timing.keep_alive_ms / 1000))[0]:
+            connection.check_usable()
+            await lease_pb2_grpc.LeaseServiceStub(channel).GetLease(probe, timeout=options.timeout)
+        response = reading.result()
+    finally:
+        if connection.owner.is_current:
+            reading.cancel()
+    return response if isinstance(response, lease_pb2.ObserveLeaseResponse) else None

@@ -1,4 +1,4 @@
-"""The job calls of `Agent`. Each connects if necessary, and calls the method of `Client` that has the same name."""
+"""The calls that `Agent` forwards. Each connects if necessary, and calls the method of `Client` with its name."""
 
 from __future__ import annotations
 
@@ -92,3 +92,5 @@ class AgentCalls:
     occurrences = _forward(Client.occurrences)
     list_approvals = _forward(Client.list_approvals)
     decide_approval = _forward(Client.decide_approval)
+    get_lease = _forward(Client.get_lease)
+    observe = _forward_iterator(Client.observe)

@@ -15,6 +15,7 @@ from tenure._base.runtime import forks
 from tenure._runs.every_replica import EveryReplica
 from tenure._runs.worker import Worker
 from tenure._session.connection.connection import CALL_MAX, Connection
+from tenure._session.leases.candidacy import Candidacy
 from tenure._session.leases.leases import Leases
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.attempts import Owner
@@ -78,6 +79,7 @@ class ClientState:
         metadata: str,
         timeout: Seconds | None,
         stop_block: Callable[[], None] | None = None,
+        candidacy: Candidacy | None = None,
     ) -> LeaseState:
         """Acquire a lease. For a ``with`` block, ``stop_block`` is the function that stops the block."""
         self.need_session()
@@ -87,7 +89,7 @@ class ClientState:
         request = lease_pb2.AcquireLeaseRequest(name=name, capacity=capacity, priority=priority, metadata=metadata)
         if lock_delay_ms:
             request.lock_delay_ms = durations.parse_milliseconds(lock_delay_ms, "lock_delay_ms", LOCK_DELAY_MAX_MS)
-        return await self.leases.acquire(request, wait_s, response_timeout, stop_block)
+        return await self.leases.acquire(request, wait_s, response_timeout, stop_block, candidacy)
 
     def begin_close(self, closer: Owner | None = None) -> asyncio.Future[None]:
         """Start closing, on the I/O thread. Closing continues even if the caller stops waiting."""

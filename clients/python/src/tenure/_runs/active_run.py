@@ -78,6 +78,7 @@ class ActiveRun(RunState):
         self.extensions = extensions
         # The call log keeps this function. A method would form a reference cycle, and keep the payload in memory.
         self.is_deferred = functools.partial(is_deferred, unwrap=extensions.unwrap)
+        self.starting = False  # set before the last check of an async handler, so a later cancellation may be too late
         self.started = False  # true once the handler has been called
         self.running_commands: set[object] = set()
         self.reporting = False  # true once the worker has stopped waiting for the handler's leftovers

@@ -20,8 +20,10 @@ from typing import Any
 from tenure import errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
+from tenure._base.runtime.host_process.inspection import awaiting_line, current_line
 from tenure._base.runtime.mailbox import Mailbox
 from tenure._base.runtime.spawned import SpawnTracker
+from tenure._base.runtime.stalls import STALL_THRESHOLD_S
 from tenure._base.serialization import yields
 from tenure._runs import deadlines
 from tenure._runs.active_run import ActiveRun
@@ -70,6 +72,9 @@ class CallerContext:
         self.mailbox = mailbox
         self.context = contextvars.copy_context()
 
+    def is_blocked_for(self, seconds: float) -> bool:
+        return self.mailbox is not None and self.mailbox.stall_detector.blocked_s >= seconds
+
 
 class HandlerCall:
     """One call of a handler, as tracked by the I/O thread."""
@@ -83,7 +88,19 @@ class HandlerCall:
         if caller.mailbox is not None:
             self.tracker.set_loop(caller.mailbox.loop)
         self.task: asyncio.Task[Any] | None = None  # set if the handler runs in an event loop
+        self.thread: threading.Thread | None = None  # set if it starts in a thread
         self._is_cancel_requested = False
+
+    def find_line(self) -> str:
+        """Return the line at which the handler waits, or the executor calls that it has left, or ""."""
+        if self.outcome.done():
+            return ", ".join(self.tracker.calls())
+        if self.task is None:
+            return "" if self.thread is None else current_line(self.thread.ident or 0)
+        mailbox = self.caller.mailbox
+        if mailbox is not None and mailbox.stall_detector.blocked_s >= STALL_THRESHOLD_S:
+            return mailbox.stall_detector.find_line()
+        return awaiting_line(self.task)
 
     def cancel(self) -> None:
         """Cancel the handler's task. If the handler has already finished, cancel the tasks that it left running.
@@ -146,6 +163,7 @@ class Handlers:
 
     def __init__(self) -> None:
         self._by_name: dict[str, Handler] = {}
+        self._async_names: set[str] = set()
         # The threads of running synchronous handlers. They are daemons, so a stuck one does not block process exit.
         self._threads: set[threading.Thread] = set()
         self._unstarted: deque[tuple[threading.Thread, ActiveRun, HandlerCall]] = deque()
@@ -154,11 +172,24 @@ class Handlers:
     def names(self) -> tuple[str, ...]:
         return tuple(self._by_name)
 
+    @property
+    def plain_names(self) -> tuple[str, ...]:
+        """The names of the handlers that need no event loop."""
+        return tuple(name for name in self.names if name not in self._async_names)
+
+    @property
+    def needs_loop(self) -> bool:
+        return bool(self._async_names)
+
     def add(self, name: str, handler: Handler) -> None:
         check_handler(handler, name)
         if name in self._by_name and not is_redefinition(self._by_name[name], handler):
             raise ValueError(f"job {name!r} has a handler already")
         self._by_name[name] = handler
+        if returns_awaitable(handler):
+            self._async_names.add(name)
+        else:
+            self._async_names.discard(name)
 
     def of(self, job: str) -> Handler | None:
         """Return the handler with the job's name, or else the one with the longest matching prefix."""
@@ -201,6 +232,7 @@ class Handlers:
                 state_of(run).connection.io_thread.post(call.settle, value, failure)
 
         thread = threading.Thread(target=work, name=f"tenure-run-{state_of(run).run_id}", daemon=True)
+        call.thread = thread
         self._queue_thread(thread, state_of(run), call)
 
     def _queue_thread(self, thread: threading.Thread, run: ActiveRun, call: HandlerCall) -> None:
@@ -272,6 +304,7 @@ async def _run_async(handler: Callable[[RunView], Awaitable[Any]], run: RunView)
         while deadlines.needs_confirmation(state):
             await state.connection.io_thread.run_async(lambda: deadlines.confirm(state))
         with in_span(run):
+            state.starting = True
             deadlines.check_start(state)
             state.started = True
             return await handler(run)

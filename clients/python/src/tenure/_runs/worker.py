@@ -13,7 +13,10 @@ Rules:
 * A run is reported after its handler has finished and the wait for its leftover tasks and calls is over (leftovers.py,
   requirement 8). A failure report lists the work that is still running.
 * A handler that ignores cancellation, such as a thread that never checks ``run.cancelled``, keeps its local slot and is
-  not reported. The cluster ends the run when the grace period expires.
+  not reported. The cluster ends the run when the grace period expires. A TTL later the handler is *stuck*, and a spare
+  slot replaces its own. The spare slots are limited, and one occurrence can take only ``STUCK_ATTEMPTS_MAX`` of them.
+* While the event loop has been blocked for a TTL, the worker offers only its plain handlers, and hands back the runs
+  that have not started.
 * The worker announces its jobs and slots whenever they change, and again for each new session. If the cluster rejects
   the announcement permanently, `work` raises the error.
 * `work` shuts down gracefully. It stops taking new runs, gives running handlers time to finish, and then cancels them.
@@ -47,6 +50,7 @@ from tenure._runs.leaders import Leaders
 from tenure._runs.leftovers import Leftovers
 from tenure._runs.reports import Reports
 from tenure._runs.slot_warning import Load, SlotWarning
+from tenure._runs.stall_reports import StallReports, build_stall
 from tenure._runs.undefined_jobs import log_unknown
 from tenure._runs.views import CreateView, state_of
 from tenure._session.connection import causes
@@ -56,7 +60,7 @@ from tenure._session.leases.leases import Leases
 from tenure._session.older_sidecars import Feature
 from tenure.durations import Seconds, seconds
 from tenure.switches import Guard
-from tenure.v1 import job_pb2, session_pb2
+from tenure.v1 import election_pb2, job_pb2, session_pb2
 
 __all__ = ["Worker"]
 
@@ -84,6 +88,13 @@ KEEPALIVES_PER_STALENESS = 4
 STARTED_REMEMBERED_MAX = 4_096
 # The first request to stop is graceful, and the second cancels the handlers.
 STOP_REQUESTS_MAX = 2
+# A worker has as many spare slots as slots, and at least this many.
+SPARE_SLOTS_MIN = 16
+# One retry may start beside a stuck attempt, because a request that hangs often succeeds the next time.
+STUCK_ATTEMPTS_MAX = 2
+# Later attempts wait for a blocked loop until their timeout. The cluster fails an occurrence that is handed back ten
+# times in a row, which could happen to the last ones in a burst of handlers that each block for a while.
+HAND_BACK_ATTEMPTS_MAX = 5
 
 Define = Callable[[], Awaitable[None]]
 
@@ -106,6 +117,9 @@ class _Running:
     task: asyncio.Task[None] | None = None
     sparing: asyncio.Task[None] | None = None  # cancels the handler once its begun effects have ended
     lost: bool = False  # the run or its session has ended in the cluster
+    overdue_since: float | None = None  # the first check that found its handler running, although lost and cancelled
+    stuck: bool = False
+    handed_back: bool = False  # its handler never starts, because the event loop was blocked
     stuck_logged: bool = False  # the log already reports that the handler ignores cancellation
     # Set when the handler has ended and the worker has stopped waiting for the tasks and calls that it left running.
     over: asyncio.Event = field(default_factory=asyncio.Event)
@@ -123,6 +137,7 @@ class Worker(Feed):
         self._create_view = create_view
         self._connection = connection
         self._switches = connection.switches
+        self._leases = leases
         self.handlers = Handlers()
         self.leaders = Leaders(connection, leases)
         self._definitions: dict[str, Define] = {}
@@ -158,6 +173,8 @@ class Worker(Feed):
         self._cancel_deadline: float | None = None
         self._switches.on_change = self._check_guards
         self.slot_warning = SlotWarning(connection, self._get_load)
+        self._is_loop_blocked = False
+        self._stall_reports = StallReports(connection, self._check_stalls, lambda: self._serving or bool(self._runs))
 
     @property
     def in_owner_process(self) -> bool:
@@ -169,7 +186,9 @@ class Worker(Feed):
         return self._serving or bool(self._runs) or bool(self.guards)
 
     def _get_load(self) -> Load:
-        return Load(self._slots, [running.run.job for running in self._runs.values()], self.handlers.names)
+        return Load(
+            self._slots, [running.run.job for running in self._runs.values() if not running.stuck], self.handlers.names
+        )
 
     def has_ended(self, run_id: str) -> bool:
         """Return whether a run was started here and has been reported."""
@@ -310,6 +329,7 @@ class Worker(Feed):
         self._undefined = dict(self._definitions)
         self._adjust_keepalives(self._connection.session)
         self._announce()
+        self._stall_reports.start()
         await self._stopping.wait()
 
         self._begin_shutdown(finish_timeout)
@@ -481,9 +501,14 @@ class Worker(Feed):
     # ---- announcing jobs ---------------------------------------------------------------------------------------
 
     def _build_announcement(self, session: Session) -> _Announcement:
-        # The cluster no longer counts a lost run, but its handler keeps a slot until it has stopped.
-        stuck = sum(each.lost for each in self._runs.values())
-        return _Announcement(session.id, self.handlers.names, max(self._slots - stuck, 0), self._follows_paths)
+        # The cluster no longer counts a lost run, but its handler keeps a slot until it has stopped or is replaced.
+        lost = sum(each.lost for each in self._runs.values())
+        replaced = min(sum(each.stuck for each in self._runs.values()), max(self._slots, SPARE_SLOTS_MIN))
+        slots = max(self._slots - lost + replaced, 0)
+        startable = self.handlers.plain_names if self._is_loop_blocked else self.handlers.names
+        return _Announcement(
+            session.id, startable or self.handlers.names, slots if startable else 0, self._follows_paths
+        )
 
     def _announce(self) -> None:
         """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
@@ -565,6 +590,7 @@ class Worker(Feed):
     def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
         self._switches.update(session, attached.switches if attached.HasField("switches") else None)
         self._follows_paths = Feature.PATHS.is_in(attached.switches)
+        self._leases.declare_candidacies()
         self._adjust_keepalives(session)
         listed = {message.run_id for message in attached.runs}
         for (_, run_id), running in list(self._runs.items()):
@@ -590,8 +616,11 @@ class Worker(Feed):
             self._switches.update(session, push.switches)
             # This push also shows the cluster's features. After an upgrade, the announcement may have to change.
             self._follows_paths = Feature.PATHS.is_in(push.switches)
+            self._leases.declare_candidacies()
             if self._slots:
                 self._announce()
+        elif kind == "step_down":
+            self._leases.step_down(session, push.step_down.name, push.step_down.token)
         elif kind == "run_interrupted":
             if running := self._runs.get((session, push.run_interrupted.run_id)):
                 deadlines.interrupt(running.run, push.run_interrupted)
@@ -658,6 +687,55 @@ class Worker(Feed):
         within = self._switches.staleness / KEEPALIVES_PER_STALENESS if needed else float("inf")
         session.renew_within(within)
 
+    # ---- stalls ------------------------------------------------------------------------------------------------
+
+    def _check_stalls(self) -> list[election_pb2.Stall]:
+        """Adapt the announcement to a blocked loop and to stuck handlers, and return all stalls."""
+        stalls = self.leaders.check_stalls() + self._check_loop()
+        now = time.monotonic()
+        for running in self._runs.values():
+            run = running.run
+            if not running.lost or not running.active or run.stopping.spares_effects:
+                continue
+            if running.overdue_since is None:
+                running.overdue_since = now
+            overdue_s = now - running.overdue_since
+            if overdue_s >= run.session.ttl_s:
+                line = running.call.find_line()
+                stalls.append(build_stall(election_pb2.STALL_CAUSE_IGNORED_STOP, overdue_s, line, job=run.job))
+                if not running.stuck:
+                    running.stuck = True
+                    log.error("the handler of run %s of %s is stuck in %s", run.run_id, run.job, line or "unknown code")
+                    self._announce()
+        return stalls
+
+    def _check_loop(self) -> list[election_pb2.Stall]:
+        mailbox = self._caller.mailbox
+        if mailbox is None:
+            return []
+        detector = mailbox.stall_detector
+        if self.handlers.needs_loop or self.leaders.needs_loop:
+            detector.ping()
+        is_blocked = self.handlers.needs_loop and self._caller.is_blocked_for(self._connection.session.ttl_s)
+        if is_blocked != self._is_loop_blocked:
+            self._is_loop_blocked = is_blocked
+            self._announce()
+        if not is_blocked:
+            return []
+        for running in self._runs.values():
+            _hand_back_if_waiting(running)
+        task = asyncio.current_task(mailbox.loop)
+        job = next((each.run.job for each in self._runs.values() if task is not None and each.call.task is task), "")
+        return [build_stall(election_pb2.STALL_CAUSE_BLOCKED_LOOP, detector.blocked_s, detector.find_line(), job=job)]
+
+    def _has_stuck_attempts(self, message: job_pb2.Run) -> bool:
+        """Return whether this occurrence already occupies as many slots as it may."""
+        if message.attempt <= STUCK_ATTEMPTS_MAX:
+            return False
+        occurrence = (message.job, message.due_wall_ms, message.sequence)
+        lost = (each.run.message for each in self._runs.values() if each.lost and each.active)
+        return sum((each.job, each.due_wall_ms, each.sequence) == occurrence for each in lost) >= STUCK_ATTEMPTS_MAX
+
     # ---- runs --------------------------------------------------------------------------------------------------
 
     def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
@@ -688,6 +766,11 @@ class Worker(Feed):
         handler = self.handlers.of(message.job)
         if message.interrupted or handler is None or not self._taking:
             self._decline_run(run, has_handler=handler is not None)
+            return
+        if self._has_stuck_attempts(message):
+            _record_zero_cost(run)
+            text = f"not started: {STUCK_ATTEMPTS_MAX} earlier attempts have ignored their stop on this replica"
+            self._spawn(self._reports.report_failure(run, text, disturbed=True, nothing_done=True))
             return
 
         log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, message.attempt, run.due.isoformat())
@@ -728,7 +811,7 @@ class Worker(Feed):
         call = running.call
         try:
             await asyncio.wait({call.outcome})
-            leftover_names = await running.leftovers.wait(lambda: running.lost)
+            leftover_names = [] if running.handed_back else await running.leftovers.wait(lambda: running.lost)
             # A delayed cancellation is still waiting for the run's begun effects.
             if running.sparing is not None:
                 await running.sparing
@@ -761,6 +844,8 @@ class Worker(Feed):
             _log_lost(run, outcome, not_started=not_started)
             run.account.settle_lost()
         elif not_started:
+            if running.handed_back:  # The cluster must not assign the next attempt to this replica.
+                await self._wait_for_announcement(deadline=float("inf"))
             await self._reports.report_not_started(run)
         else:
             if run.stopping.stopped_before:  # The cluster must not assign the next attempt to this replica.
@@ -808,9 +893,21 @@ class Worker(Feed):
         if running.active and running.run.started and not running.stuck_logged:
             running.stuck_logged = True
             log.error(
-                "the handler of run %s of %s has not stopped (%s); it keeps its slot",
+                "the handler of run %s of %s has not stopped (%s); it keeps its slot for now",
                 running.run.run_id, running.run.job, running.run.interrupt_cause,
             )  # fmt: skip
+
+
+def _hand_back_if_waiting(running: _Running) -> None:
+    """End a run that waits for a blocked event loop, so that another replica can take it."""
+    run = running.run
+    if running.call.thread is not None or run.starting:
+        return
+    if run.message.attempt <= HAND_BACK_ATTEMPTS_MAX:
+        run.cancel(causes.LOOP_BLOCKED)
+    if run.interrupt_cause is not None and not run.starting:  # The loop may have resumed just now.
+        running.handed_back = True
+        running.call.settle(value=None, failure=None, cancelled=True)
 
 
 def _enforce_deadlines(session: Session, runs: list[ActiveRun], now: float) -> float:

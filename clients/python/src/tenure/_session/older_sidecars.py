@@ -41,6 +41,8 @@ class Feature(IntEnum):
     NOTICES = 5
     OUTAGES = 5
     READ_AHEAD = 5
+    ELECTIONS = 6
+    STALLS = 6
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

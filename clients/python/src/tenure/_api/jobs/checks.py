@@ -18,10 +18,10 @@ from tenure._api.jobs.messages import format_duration, option_of, reword
 from tenure._api.jobs.zones import describe_unknown_zone, is_surely_unknown_zone
 from tenure._base.marks import Mark
 from tenure._base.text import format_value
-from tenure.v1 import job_pb2
+from tenure.v1 import election_pb2, job_pb2
 from tenure.v1._job_ranges import INTERVAL_MS, RANGES, SELECTOR_VALUES_MAX, WALL_MAX_MS
 
-__all__ = ["Problem", "find_problems", "reword_rejection"]
+__all__ = ["Problem", "election_spec", "find_problems", "reword_rejection"]
 
 NAME_FIELD = "jobs[0].name"
 FIELD_PREFIX = "jobs[0].spec."
@@ -102,6 +102,20 @@ def _check_required(spec: job_pb2.JobSpec) -> Iterator[Problem]:
         yield Problem("runbook_url", "runbook_url is required: the page to read when the job fails", "FIELD_REQUIRED")
     elif not _is_url(spec.runbook_url):
         yield _wrong("runbook_url", spec.runbook_url, "an http or https URL")
+
+
+def election_spec(owner: str | None, runbook_url: str | None) -> election_pb2.ElectionSpec:
+    """Check the labels of an election, which are optional and have the limits of a job's."""
+    for field, text in (("owner", owner), ("runbook_url", runbook_url)):
+        if text is None:
+            continue
+        size = RANGES[field][1]
+        is_url = field == "runbook_url"
+        fits = isinstance(text, str) and text.isprintable() and text.strip() and len(text.encode()) <= size
+        if not fits or (is_url and not _is_url(text)):
+            allowed = f"{'an http or https URL' if is_url else 'printable text'} of 1 to {size:,} bytes"
+            raise errors.InvalidArgument(f"{field} must be {allowed}, not {format_value(text)}", facts={"field": field})
+    return election_pb2.ElectionSpec(owner=owner or "", runbook_url=runbook_url or "")
 
 
 def _is_url(text: str) -> bool:

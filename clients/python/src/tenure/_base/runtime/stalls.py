@@ -1,4 +1,4 @@
-"""Warns when an application's event loop is blocked while it runs a handler or a ``with`` block."""
+"""Warns when an application's event loop is blocked while it serves handlers or leaders, or runs a ``with`` block."""
 
 from __future__ import annotations
 
@@ -17,35 +17,45 @@ log = logging.getLogger("tenure")
 PING_INTERVAL_S = 0.25
 STALL_THRESHOLD_S = 1.0
 STALL_WARNING = (
-    "the application's event loop was blocked for %.1f s%s. Leases and runs were still renewed, but nothing could be "
-    "cancelled. Wrap blocking calls in `await asyncio.to_thread(...)`, or make the handler a plain function, which "
+    "the application's event loop has been blocked for %.1f s%s. Leases and runs are still renewed, but nothing can "
+    "start or be cancelled. Wrap blocking calls in `await asyncio.to_thread(...)`, or use a plain function, which "
     "runs in a thread"
 )
 
 
 class StallDetector:
-    """Detects a blocked event loop by pinging it from the I/O thread. Logs a warning when the loop resumes."""
+    """Detects a blocked event loop by pinging it from the I/O thread. Warns then, and when the loop resumes."""
 
     def __init__(self, post: Callable[[Callable[[], None]], object]) -> None:
         """Create a detector in the loop's own thread. ``post`` schedules a function in that loop."""
         self._post = post
         self._pinged_at: float | None = None
         self._thread = threading.get_ident()
-        self._where = ""
+        self._has_warned = False
+
+    @property
+    def blocked_s(self) -> float:
+        """The time for which the latest ping has been unanswered."""
+        pinged_at = self._pinged_at
+        return 0.0 if pinged_at is None else time.monotonic() - pinged_at
+
+    def find_line(self) -> str:
+        return current_line(self._thread)
 
     def ping(self) -> None:
-        """Send a ping, or record where the loop is blocked if the last ping is overdue. Runs on the I/O thread."""
+        """Send a ping, or warn if the last one is overdue. Runs on the I/O thread."""
         if self._pinged_at is None:
+            self._has_warned = False
             self._pinged_at = time.monotonic()
             self._post(self._pong)
-        elif not self._where and time.monotonic() - self._pinged_at >= STALL_THRESHOLD_S:
-            self._where = current_line(self._thread)
+        elif not self._has_warned and (blocked_s := self.blocked_s) >= STALL_THRESHOLD_S:
+            self._has_warned = True
+            line = self.find_line()
+            log.warning(STALL_WARNING, blocked_s, f" in {line}" if line else "")
 
     def _pong(self) -> None:
         """Answer a ping in the application's event loop, and warn if it has waited too long."""
-        blocked_for = time.monotonic() - (self._pinged_at or 0)
-        where = self._where
-        self._where = ""
+        blocked_s = self.blocked_s
         self._pinged_at = None
-        if blocked_for >= STALL_THRESHOLD_S:
-            log.warning(STALL_WARNING, blocked_for, f" in {where}" if where else "")
+        if blocked_s >= STALL_THRESHOLD_S:
+            log.warning("the application's event loop was blocked for %.1f s, and is running again", blocked_s)

@@ -15,6 +15,8 @@ LOST = "lost"
 # A lease was released, or its block was cancelled in time.
 RELEASED = "released"
 INTERRUPTED = "interrupted"
+# A leader has missed its heartbeat and ignored its stop, so its lease has passed on.
+STALLED = "stalled"
 # The cluster interrupts a run.
 TIMEOUT = "timeout"
 OPERATOR = "operator"
@@ -24,3 +26,4 @@ JOB_DELETED = "job_deleted"
 STOPPED = "stopped"
 SESSION_IN_DANGER = "session_in_danger"
 SWITCH_STATE_UNKNOWN = "switch_state_unknown"
+LOOP_BLOCKED = "loop_blocked"

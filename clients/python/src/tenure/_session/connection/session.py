@@ -75,6 +75,7 @@ COMPLETE: Kind[dedup_pb2.CompleteRecordRequest, dedup_pb2.CompleteRecordResponse
 FAIL: Kind[dedup_pb2.FailRecordRequest, dedup_pb2.FailRecordResponse] = Kind("fail_record", True)
 GET_RECORD: Kind[dedup_pb2.GetRecordRequest, dedup_pb2.GetRecordResponse] = Kind("get_record", False)
 CLOSE: Kind[session_pb2.CloseSessionRequest, session_pb2.CloseSessionResponse] = Kind("close_session", True)
+REPORT_STALLS: Kind[session_pb2.ReportStallsRequest, session_pb2.ReportStallsResponse] = Kind("report_stalls", True)
 SERVE: Kind[job_pb2.ServeJobsRequest, job_pb2.ServeJobsResponse] = Kind("serve_jobs", True)
 CHECKPOINT: Kind[job_pb2.CheckpointRunRequest, job_pb2.CheckpointRunResponse] = Kind("checkpoint_run", True)
 SAVE_STEP: Kind[job_pb2.SaveStepRequest, job_pb2.SaveStepResponse] = Kind("save_step", True)
@@ -525,6 +526,10 @@ class Session:
     @property
     def valid(self) -> bool:
         return self.ended is None and self.clock() < self.validity.safe_until
+
+    @property
+    def ttl_s(self) -> float:
+        return self.validity.ttl_ms / 1000
 
     # ---- timers ------------------------------------------------------------------------------------------------
 

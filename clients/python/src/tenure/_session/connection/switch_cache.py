@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 from tenure import errors
 from tenure._session.connection.session import Session
+from tenure._session.older_sidecars import Feature
 from tenure.clock import Clock
 from tenure.switches import SwitchInfo, SwitchState, switch_info
 from tenure.v1 import session_pb2
@@ -46,6 +47,7 @@ class Switches:
         self.fail_open = fail_open
         self._lasts_with_session = staleness is None
         self.epoch = 0
+        self._feature_level = 0
         self.on_change: Callable[[], None] = lambda: None
         self._clock = clock
         self._known: list[SwitchInfo] = []
@@ -56,6 +58,7 @@ class Switches:
 
     def update(self, session: Session, message: session_pb2.SwitchesChanged | None) -> None:
         """Replace the cached switches. Pass None for a sidecar without switch support, to make the state UNKNOWN."""
+        self._feature_level = 0 if message is None else message.feature_level
         if message is None:
             self._session = None
         else:
@@ -63,6 +66,10 @@ class Switches:
             self._known = [switch_info(each) for each in message.switches]
             self.epoch = message.kill_epoch
         self.on_change()
+
+    def has(self, feature: Feature) -> bool:
+        """Return whether the cluster has a feature. Its level arrives with the switches."""
+        return self._feature_level >= feature
 
     def stale_at(self) -> float:
         """Return the time at which the cache becomes stale, or minus infinity if no switch state was received."""

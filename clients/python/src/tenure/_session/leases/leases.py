@@ -13,16 +13,20 @@ from typing import Any
 from tenure import errors
 from tenure._session.connection.connection import WAIT_MAX, Connection
 from tenure._session.connection.session import ACQUIRE, Session
+from tenure._session.leases.candidacy import Candidacy
 from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
 from tenure._session.leases.unclaimed import UnclaimedLeases
 from tenure._session.leases.waits import Waits
+from tenure._session.older_sidecars import Feature
 from tenure.durations import LONGEST
 from tenure.v1 import lease_pb2
 
 __all__ = ["Leases"]
 
 log = logging.getLogger("tenure")
+
+DECLARE_RETRY_S = 1.0
 
 
 class Leases:
@@ -33,6 +37,10 @@ class Leases:
         self.block_tasks: set[asyncio.Task[Any]] = set()
         self._block_leases: set[LeaseState] = set()
         self.waits = Waits()
+        self._candidacies: dict[LeaseState, Candidacy] = {}  # of the holders that were not yet asked to step down
+        # The grants that were requested below feature level 6, with the requests that will declare them.
+        self._undeclared: dict[LeaseState, lease_pb2.AcquireLeaseRequest] = {}
+        self._early_step_downs: dict[str, tuple[str, int]] = {}  # the session's id and the fencing token, by name
         self.on_granted: Callable[[LeaseState], object] | None = None
         self._unclaimed = UnclaimedLeases(connection, self._queue)
         connection.on_granted = self._accept_transfer
@@ -44,6 +52,17 @@ class Leases:
         for lease in list(self._block_leases):
             lease.interrupt()
 
+    def shut_down_blocks(self, finish_timeout: float) -> None:
+        """Interrupt the ``with`` blocks, and dismiss those that still run after ``finish_timeout`` seconds."""
+        self.interrupt()
+        for lease in list(self._block_leases):
+            self._connection.spawn(self._dismiss_later(lease, finish_timeout))
+
+    async def _dismiss_later(self, lease: LeaseState, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        if lease in self._block_leases:
+            lease.dismiss()
+
     async def stop_blocks(self) -> None:
         """Stop the ``with`` blocks of all leases, and wait until they have ended."""
         self.interrupt()
@@ -52,31 +71,49 @@ class Leases:
                 await lease.block_done.wait()
 
     async def acquire(
-        self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
+        self,
+        wanted: lease_pb2.AcquireLeaseRequest,
+        wait: float,
+        timeout: float,
+        stop_block: Callable[[], None] | None,
+        candidacy: Candidacy | None = None,
     ) -> LeaseState:
         """Wait up to ``wait`` seconds for a lease. For a ``with`` block, ``stop_block`` stops the block."""
         if not wait:
-            return await self._acquire(wanted, wait, timeout, stop_block)
+            return await self._acquire(wanted, wait, timeout, stop_block, candidacy)
         async with self.waits.until_shutdown():
-            return await self._acquire(wanted, math.inf if wait >= LONGEST else wait, timeout, stop_block)
+            return await self._acquire(wanted, math.inf if wait >= LONGEST else wait, timeout, stop_block, candidacy)
 
     async def _acquire(
-        self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
+        self,
+        wanted: lease_pb2.AcquireLeaseRequest,
+        wait: float,
+        timeout: float,
+        stop_block: Callable[[], None] | None,
+        candidacy: Candidacy | None,
     ) -> LeaseState:
         """Wait for the name among this client's own tasks, and then in the cluster."""
         name = wanted.name
         wait_until = time.monotonic() + wait
+        is_declared = False
 
         def wait_left() -> float:
             return max(wait_until - time.monotonic(), 0.0)
 
         def request() -> lease_pb2.AcquireLeaseRequest:
+            nonlocal is_declared
             each = lease_pb2.AcquireLeaseRequest(wait_ms=round(min(wait_left(), WAIT_MAX) * 1000))
             each.MergeFrom(wanted)
+            is_declared = self._connection.switches.has(Feature.ELECTIONS)
+            if candidacy is not None and is_declared:
+                candidacy.declare_in(each)
             return each
 
         def accept(session: Session, response: lease_pb2.AcquireLeaseResponse) -> LeaseState:
-            return self._new_lease(session, name, response.token, response.already_held, stop_block)
+            lease = self._new_lease(session, name, response.token, response.already_held, stop_block)
+            if candidacy is not None:
+                self._add_candidacy(lease, candidacy, wanted.capacity, is_declared=is_declared)
+            return lease
 
         def undo(leave: Callable[[], None], lease: LeaseState | None) -> None:
             """Clean up after a call that has raised or was cancelled."""
@@ -127,6 +164,8 @@ class Leases:
 
     def _forget_lease(self, lease: LeaseState) -> None:
         self._block_leases.discard(lease)
+        self._candidacies.pop(lease, None)
+        self._undeclared.pop(lease, None)
         self._queue.leave(lease.name)
 
     def _locally_held_error(self, name: str) -> errors.LeaseHeld:
@@ -157,3 +196,42 @@ class Leases:
             lease.start_release()
         else:
             self.on_granted(lease)
+
+    # ---- candidacies -------------------------------------------------------------------------------------------
+
+    def _add_candidacy(self, lease: LeaseState, candidacy: Candidacy, capacity: int, *, is_declared: bool) -> None:
+        self._candidacies[lease] = candidacy
+        if not is_declared:
+            self._undeclared[lease] = lease_pb2.AcquireLeaseRequest(name=lease.name, capacity=capacity)
+            candidacy.declare_in(self._undeclared[lease])
+            self.declare_candidacies()
+        if self._early_step_downs.pop(lease.name, None) == (lease.session.id, lease.token):
+            self.step_down(lease.session, lease.name, lease.token)
+
+    def step_down(self, session: Session, name: str, token: int) -> None:
+        """Handle a StepDown push, which can be a repeat, or arrive before the response that grants the lease."""
+        lease = session.leases.get((name, token))
+        if not isinstance(lease, LeaseState):
+            self._early_step_downs[name] = (session.id, token)
+        elif (candidacy := self._candidacies.pop(lease, None)) is not None:
+            candidacy.on_step_down()
+
+    def declare_candidacies(self) -> None:
+        """Acquire the undeclared grants again, if the cluster's feature level has risen far enough."""
+        while self._undeclared and self._connection.switches.has(Feature.ELECTIONS):
+            self._connection.spawn(self._declare(*self._undeclared.popitem()))
+
+    async def _declare(self, lease: LeaseState, request: lease_pb2.AcquireLeaseRequest) -> None:
+        def accept(session: Session, response: lease_pb2.AcquireLeaseResponse) -> None:
+            # If the lease has ended meanwhile, the request has acquired it anew.
+            if response.token != lease.token and (lease.name, response.token) not in session.leases:
+                self._unclaimed.add(session, lease.name, response.token)
+
+        connection = self._connection
+        while lease.valid:
+            try:
+                await connection.call(ACQUIRE, lambda: request, timeout=WAIT_MAX, session=lease.session, accept=accept)
+            except errors.TenureError:
+                await asyncio.sleep(DECLARE_RETRY_S)
+            else:
+                return

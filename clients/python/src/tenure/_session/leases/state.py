@@ -30,11 +30,13 @@ from typing import Any, TypeVar
 from tenure import errors
 from tenure._base.runtime.mailbox import Dispatcher, for_callback
 from tenure._base.runtime.spawned import SpawnTracker
+from tenure._base.text import shorten
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import RELEASE, TRANSFER, UNKNOWN_TOKEN, LeaseEvent, Operation, Session
+from tenure._session.older_sidecars import Feature
 from tenure.durations import Seconds, resolve_timeout
-from tenure.v1 import lease_pb2
+from tenure.v1 import election_pb2, lease_pb2
 
 __all__ = ["LeaseState"]
 
@@ -47,6 +49,7 @@ ENDING = "ending"
 ENDED = "ended"
 LOST = "lost"
 RELEASE_RETRY_DELAY = 0.2
+TERM_ERROR_BYTES_MAX = 1_024
 # After a lease is lost for one of these causes, the cluster may keep the holder's slot reserved until the client
 # releases the lease. "killed" means that a kill switch ended the lease. "lost" means that the lease ended while the
 # client was disconnected, possibly because of a kill switch.
@@ -81,7 +84,11 @@ class LeaseState:
         self.block_done = None if stop_block is None else asyncio.Event()
         self._stop_block = stop_block
         self.cancel_event = threading.Event()  # set once the holder must stop, for a thread to wait on
-        self.dismissal: errors.LeaseLost | None = None  # set once a leader must stop, although it may still hold this
+        self.dismissal: errors.LeaseLost | None = None  # set by `dismiss`
+        # The release of an election's lease reports these two.
+        self.term_end = election_pb2.TERM_END_UNSPECIFIED
+        self.term_error = ""
+        self._heartbeat_at = time.monotonic()
         self._releasing = False
         self._was_held: bool | None = None  # once the release has finished: whether the lease was still held
         self._waiting: tuple[Callable[[bool | None], object], ...] = ()  # the replies that wait for the release
@@ -108,6 +115,19 @@ class LeaseState:
                 self.connection.io_thread.post(self.session.end, causes.EXPIRED)
         return self._expired
 
+    def heartbeat(self) -> None:
+        """Record a sign of progress. Any thread may call this."""
+        self._heartbeat_at = time.monotonic()
+
+    @property
+    def since_heartbeat_s(self) -> float:
+        return time.monotonic() - self._heartbeat_at
+
+    def dismiss(self) -> None:
+        """Make a thread see the lease as lost. It stays held until that thread has stopped."""
+        self.dismissal = errors.LeaseLost(self.name, self.token, causes.INTERRUPTED)
+        self.cancel_event.set()
+
     # ---- callbacks ---------------------------------------------------------------------------------------------
 
     def call_back(self, event: LeaseEvent, callback: Callable[[T], object], handle: T, dispatcher: Dispatcher) -> None:
@@ -116,7 +136,7 @@ class LeaseState:
         self.connection.io_thread.post(self._register, event, call)
 
     def _register(self, event: LeaseEvent, callback: Callable[[], object]) -> None:
-        if event == "lost" and self.phase == LOST:
+        if event == "lost" and self._lost is not None:
             callback()
         else:
             self._callbacks += ((event, callback),)
@@ -239,6 +259,14 @@ class LeaseState:
         self.start_release()
         self._mark_block_done()  # Its ``with`` block will never start, so a shutdown must not wait for one.
 
+    def take_from_holder(self) -> None:
+        """Release the lease of a stalled leader whose code is still running. For that code, the lease is lost."""
+        if self.valid:
+            self._lost = errors.LeaseLost(self.name, self.token, causes.STALLED)
+            self.start_release()
+            self.notify("lost")
+        self.give_up()
+
     def leave_to_expire(self) -> None:
         """Let the lease expire instead of releasing it when the client closes.
 
@@ -331,7 +359,11 @@ class LeaseState:
             reply(was_held)
 
     def _release_request(self) -> lease_pb2.ReleaseLeaseRequest:
-        return lease_pb2.ReleaseLeaseRequest(name=self.name, token=self.token)
+        request = lease_pb2.ReleaseLeaseRequest(name=self.name, token=self.token)
+        if self.term_end and self.connection.switches.has(Feature.ELECTIONS):
+            request.end = self.term_end
+            request.error = shorten(self.term_error, TERM_ERROR_BYTES_MAX)
+        return request
 
     async def _retry_release(self, is_needed: Callable[[], bool]) -> bool:
         """Retry the release while ``is_needed()`` is true. Return whether the lease was still held."""

@@ -243,7 +243,10 @@ class FakeLeases(FakeSwitches):
                 holder.host = session.info.host
                 holder.remaining_ms = session.ttl_ms
         for waiter in self.waiting.get(name, []):
-            lease.waiters.add(session_id=waiter.session.session_id, priority=waiter.request.priority)
+            info = waiter.session.info
+            lease.waiters.add(
+                session_id=waiter.session.session_id, priority=waiter.request.priority, agent=info.agent, host=info.host
+            )
         lease.holder_count = len(lease.holders)
         lease.waiter_count = len(lease.waiters)
         return lease

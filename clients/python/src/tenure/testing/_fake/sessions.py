@@ -230,6 +230,9 @@ class FakeSessions:
             assert body is not None
             self._perform(session, operation.id, body, getattr(operation, body))
 
+    def _report_stalls(self, session: Session, number: int, request: session_pb2.ReportStallsRequest) -> Any:
+        return session_pb2.ReportStallsResponse()
+
     def _perform(self, session: Session, number: int, body: str, request: Any) -> None:
         """Call the method of the operation named ``body``. Send its response or error, unless it responds later."""
         try:

@@ -17,6 +17,7 @@ from tenure._base.runtime.host_process.techniques import enabled
 
 __all__ = [
     "anyio_calls",
+    "awaiting_line",
     "current_line",
     "find_in_callers",
     "find_main_task",
@@ -121,11 +122,24 @@ def current_line(thread_id: int) -> str:
     """Return the innermost line of application code that a thread is running, or "" if it is not known."""
     frame = sys._current_frames().get(thread_id) if enabled("inspection") else None
     while frame is not None:
-        path = frame.f_code.co_filename
-        is_application_code = (
-            not path.startswith(("<frozen", sys.prefix, sys.base_prefix)) and "site-packages" not in path
-        )
-        if is_application_code:
-            return f"{frame.f_code.co_name} ({path}:{frame.f_lineno})"
+        if line := _application_line(frame):
+            return line
         frame = frame.f_back
     return ""
+
+
+def awaiting_line(task: asyncio.Task[Any]) -> str:
+    """Return the innermost line of application code at which a task waits, or "" if it is not known."""
+    line = ""
+    coroutine: Any = task.get_coro() if enabled("inspection") else None
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        line = _application_line(frame) or line
+        coroutine = coroutine.cr_await
+    return line
+
+
+def _application_line(frame: FrameType) -> str:
+    path = frame.f_code.co_filename
+    is_library = path.startswith(("<frozen", sys.prefix, sys.base_prefix)) or "site-packages" in path
+    is_client = frame.f_globals.get("__name__", "").startswith("tenure.")
+    return "" if is_library or is_client else f"{frame.f_code.co_name} ({path}:{frame.f_lineno})"
