@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 
 import pytest
 import tenure
@@ -77,3 +78,21 @@ async def test_observe_yields_lease_changes(sidecar: Process) -> None:
             await lease.release()
             while (await anext(seen)).held:
                 pass
+
+
+async def test_observer_leaves_a_silent_sidecar_or_raises(nodes: list[Process]) -> None:
+    addresses = [node.address for node in nodes]
+    async with (
+        tenure.connect(addresses, session=False, keep_alive_ms=200, timeout=1) as mobile,
+        tenure.connect(addresses[0], session=False, ttl_ms=1_000, timeout=1) as bound,
+        tenure.connect(addresses[1], timeout=30) as holder,
+        asyncio.timeout(60),
+    ):
+        moving, staying = mobile.observe("job"), bound.observe("job")
+        assert not (await anext(moving)).held
+        assert not (await anext(staying)).held
+        nodes[0].signal(signal.SIGSTOP)
+        await holder.acquire("job")
+        assert (await anext(moving)).held
+        with pytest.raises(tenure.Unavailable, match="no sidecar has confirmed"):
+            await anext(staying)

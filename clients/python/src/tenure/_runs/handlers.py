@@ -98,7 +98,9 @@ class HandlerCall:
         if self.task is None:
             return "" if self.thread is None else current_line(self.thread.ident or 0)
         mailbox = self.caller.mailbox
-        if mailbox is not None and mailbox.stall_detector.blocked_s >= STALL_THRESHOLD_S:
+        if mailbox is not None and (
+            self.caller.is_blocked_for(STALL_THRESHOLD_S) or asyncio.current_task(mailbox.loop) is self.task
+        ):
             return mailbox.stall_detector.find_line()
         return awaiting_line(self.task)
 

@@ -261,9 +261,10 @@ class LeaseState:
 
     def take_from_holder(self) -> None:
         """Release the lease of a stalled leader whose code is still running. For that code, the lease is lost."""
-        if self.valid:
+        was_held = self.phase == HELD
+        self.start_release()  # This comes first, because a lease that is both held and lost ends its session.
+        if was_held and self._lost is None:
             self._lost = errors.LeaseLost(self.name, self.token, causes.STALLED)
-            self.start_release()
             self.notify("lost")
         self.give_up()
 
