@@ -130,7 +130,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--inbox", type=Path, required=True, help="directory of documents")
     parser.add_argument("--ledger", type=Path, required=True, help="the SQLite file that all replicas write to")
     parser.add_argument("--history", type=Path, required=True, help="file to log this agent's events to, as JSON lines")
-    parser.add_argument("--ttl-ms", type=int, default=15_000, help="how long an agent that hangs keeps the lease")
+    parser.add_argument("--ttl-ms", type=int, default=15_000, help="how long a frozen agent keeps the lease")
     parser.add_argument("--grace-ms", type=int, default=1_000, help="how long an agent that died keeps the lease")
     parser.add_argument("--every-ms", type=int, default=2_000, help="pause before each document")
     parser.add_argument("--step-ms", type=int, default=200, help="pause before each step within a document")

@@ -106,6 +106,19 @@ groups:
           next: "tenure job ls --tenant {{ $labels.tenant }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureObjectiveMissed"
 
+  - name: tenure-elections
+    rules:
+      # The sidecars decide what alerts: only an election with an owner does, and "no_leader" only after five minutes.
+      - alert: TenureElectionUnhealthy
+        expr: max by (tenant, election, owner, runbook_url, problem) (tenure_election_alerting) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'election {{ $labels.election }} of {{ $labels.owner }}: {{ $labels.problem | reReplaceAll "_" " " }}'
+          next: >-
+            tenure lease get --tenant {{ $labels.tenant }} -- '{{ $labels.election | reReplaceAll "'" `'"'"'` }}'
+          page: "http://127.0.0.1:8322/#/election/{{ $labels.tenant }}/{{ $labels.election }}"
+          runbook_url: "http://127.0.0.1:8322/#/runbook/TenureElectionUnhealthy"
+
   - name: tenure-spending
     rules:
       - alert: TenureBudgetNearlySpent

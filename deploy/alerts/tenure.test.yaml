@@ -47,6 +47,28 @@ tests:
               page: "http://127.0.0.1:8322/#/job/t/ann's $bill"
               runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobFailed"
 
+  - name: an election with an owner fires once for all nodes, until it recovers
+    interval: 15s
+    input_series:
+      - series: tenure_election_alerting{instance="n1",tenant="t",election="ann's",owner="mail",runbook_url="https://r.example/p",problem="no_leader"}
+        values: _x20 1x20 stale
+      - series: tenure_election_alerting{instance="n2",tenant="t",election="ann's",owner="mail",runbook_url="https://r.example/p",problem="no_leader"}
+        values: _x20 1x20 stale
+      - series: tenure_election_problem{instance="n1",tenant="t",election="ownerless",problem="failing"}
+        values: 1x60
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TenureElectionUnhealthy, exp_alerts: []}
+      - eval_time: 6m
+        alertname: TenureElectionUnhealthy
+        exp_alerts:
+          - exp_labels: {tenant: t, election: ann's, owner: mail, runbook_url: "https://r.example/p", problem: no_leader, severity: critical}
+            exp_annotations:
+              summary: "election ann's of mail: no leader"
+              next: tenure lease get --tenant t -- 'ann'"'"'s'
+              page: "http://127.0.0.1:8322/#/election/t/ann's"
+              runbook_url: "http://127.0.0.1:8322/#/runbook/TenureElectionUnhealthy"
+      - {eval_time: 11m, alertname: TenureElectionUnhealthy, exp_alerts: []}
+
   - name: a job that nobody works for fires within minutes, unless it is stopped or never due
     interval: 15s
     input_series:

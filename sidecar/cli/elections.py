@@ -10,6 +10,7 @@ from sidecar.cli.terminal.stubs import election_pb2, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.elections import advise_retiring
 from sidecar.text.redacted import HIDDEN
 
 # Every other end of a term is shown by its name.
@@ -30,7 +31,10 @@ def evidence(label: str, text: str) -> Iterator[tuple[str, str]]:
 def describe_problem(target: Target, lease: lease_pb2.Lease) -> Iterator[tuple[str, str]]:
     """Yield (label, text) pairs: the cause, its evidence, what to do, and the command for that if there is one."""
     election = lease.election
-    yield "cause", display.one_line(election.explanation)
+    # The sidecar's own advice lacks the connection flags, so the command below replaces it.
+    yield "cause", display.one_line(election.explanation.removesuffix(f"; {advise_retiring(lease.tenant, lease.name)}"))
+    if election.failed_terms and not election.HasField("stall"):
+        yield from evidence("error", next((term.error for term in election.terms if term.error), ""))
     if election.problem == election_pb2.ELECTION_PROBLEM_STALLED:
         yield from evidence("detail", election.stall.detail)
         if lease.holders and lease.waiter_count and not lease.switch_id:
@@ -40,10 +44,9 @@ def describe_problem(target: Target, lease: lease_pb2.Lease) -> Iterator[tuple[s
         else:
             yield "action", "restart that process. No standby can take over now"
     elif election.problem == election_pb2.ELECTION_PROBLEM_FAILING:
-        yield from evidence("error", next((term.error for term in election.terms if term.error), ""))
         yield "action", "fix the cause, or roll back the agents. They keep trying"
-    elif lease.waiter_count:
-        yield "action", "restart the replicas that wait"
+    elif not election.forgotten_wall_ms:
+        yield "action", "restart the replicas that hold the lease or wait for it"
     else:
         yield "action", "start a replica, or retire the election if it is no longer needed"
         yield "retire", format_command(target, "retire", lease.tenant, lease.name, " --reason 'no longer needed'")

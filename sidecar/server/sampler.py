@@ -19,6 +19,7 @@ from sidecar.observability.logs import Log
 from sidecar.runtime import Runtime
 from sidecar.server.budget_metrics import BudgetMetrics
 from sidecar.server.cert_reload import CertReload
+from sidecar.server.election_metrics import ElectionMetrics
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
 from sidecar.version import VERSION
@@ -70,7 +71,7 @@ class Sampler:
         self._register_peer_counters(peers)
 
     def _register_collectors(self) -> None:
-        """Register the series of each job, shared limit and budget."""
+        """Register the series of each job, election, shared limit and budget."""
         runtime = self._runtime
         jobs = JobMetrics(
             runtime.metrics.registry,
@@ -78,6 +79,7 @@ class Sampler:
             runtime.settings.metrics_jobs_max,
             since_ms=runtime.clock.wall_ms(),
         )
+        elections = ElectionMetrics(runtime.metrics.registry, lambda: runtime.proposer.machine)
         limits = LimitMetrics(runtime.metrics.registry, lambda: runtime.proposer.machine)
         budgets = BudgetMetrics(
             runtime.metrics.registry,
@@ -85,7 +87,7 @@ class Sampler:
             runtime.clock.wall_ms,
             runtime.settings.metrics_jobs_max,
         )
-        runtime.metrics.before_scrape += [jobs.refresh, limits.refresh, budgets.refresh]
+        runtime.metrics.before_scrape += [jobs.refresh, elections.refresh, limits.refresh, budgets.refresh]
         runtime.proposer.subscribe(jobs.count, kinds=_JOB_EVENT_KINDS)
 
     def _register_peer_counters(self, peers: TransportCounters) -> None:

@@ -17,6 +17,7 @@ from sidecar.core.commands import Limits
 from sidecar.core.machine import Machine
 from sidecar.observability.metrics import Metrics
 from sidecar.server.budget_metrics import BudgetMetrics
+from sidecar.server.election_metrics import ElectionMetrics
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
 from tests.services.work import definition
@@ -90,6 +91,7 @@ async def measured(nodes: list[Process]) -> None:
 def test_rules_and_grafana_dashboard_use_existing_metrics() -> None:
     registry = Metrics().registry
     JobMetrics(registry, lambda: Machine(Limits()), jobs_max=1, since_ms=0)
+    ElectionMetrics(registry, Machine)
     LimitMetrics(registry, Machine)
     BudgetMetrics(registry, Machine, lambda: 0, jobs_max=1).refresh()
     exported = {family.name for family in registry.collect()}

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from sidecar.cli.programs.cluster_wait import raise_if_not_ready, wait_for_cluster
+from sidecar.cli.programs.lease_claim import LeaseClaim
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError
 from sidecar.cli.terminal.target import Target
 
@@ -44,7 +45,7 @@ class LeaseWait:
             raise CliError(message, reason="NO_SIDECAR", status=UNREACHABLE, todo=todo) from error
 
     @asynccontextmanager
-    async def hold(self, client: tenure.Client, *, capacity: int, priority: int) -> AsyncIterator[tenure.Lease]:
+    async def hold(self, client: tenure.Client, claim: LeaseClaim) -> AsyncIterator[tenure.Lease]:
         """Hold the lease during a ``with`` block. Until the deadline, wait for other holders and switches to end."""
         from tenure import errors
 
@@ -52,8 +53,7 @@ class LeaseWait:
             await self._wait_for_switches(client)
             async with AsyncExitStack() as held:
                 try:
-                    context = client.lease(self._name, wait=self._left_s(), capacity=capacity, priority=priority)
-                    lease = await held.enter_async_context(context)
+                    lease = await held.enter_async_context(claim.hold(client, self._left_s()))
                     # If a pause has started during the wait in the queue, release the lease and wait again.
                     if self._find_switch(client) is not None:
                         await held.aclose()

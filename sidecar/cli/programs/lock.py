@@ -21,12 +21,14 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 from tenure._extensions.commands.child import GuardedChild, NotStarted
 
 from sidecar.cli.programs.cluster_wait import raise_if_not_ready
+from sidecar.cli.programs.lease_claim import LeaseClaim, parse_election, report_end
 from sidecar.cli.programs.lease_wait import LeaseWait
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.options import DEFAULT_ADDRESS, AgentAddress, duration
 from sidecar.cli.terminal.signals import CLEANUP_S, Signals
+from sidecar.cli.terminal.stubs import election_pb2
 from sidecar.cli.terminal.target import Target
 
 if TYPE_CHECKING:
@@ -48,7 +50,11 @@ GRACE_S = 3.0
 HELP = f"""Run a command while holding a lease, so that only one replica runs it at a time.
 
 The command receives TENURE_FENCING_TOKEN and TENURE_LEASE in its environment. \
-If the lease is about to be lost, the command gets SIGTERM, then SIGKILL before another holder can acquire it.
+If the lease is about to be lost, the command gets SIGTERM, then SIGKILL before another holder can acquire it. \
+For 'tenure lease transfer', it gets SIGTERM and --stop-wait to clean up. A command that hangs keeps the lease.
+
+--election is for a command that should always run. The cluster then keeps its terms, and reports when it runs \
+nowhere or keeps failing.
 
 --wait also covers a sidecar that starts late, an outage, and a pause, drain or kill of NAME, its tenant or the fleet. \
 A kill of the lease, its tenant or the fleet ends a running command at once. \
@@ -61,7 +67,7 @@ Signals are forwarded to the command. If it is still running --stop-wait after S
 Ctrl-C at a terminal reaches the command directly.
 
 Exit statuses: the command's own (128 + n when signal n ended it); \
-{NOT_ACQUIRED} the lease was not acquired in time; {LOST} the lease was lost and the command ended; \
+{NOT_ACQUIRED} the lease was not acquired in time; {LOST} the lease was lost or transferred, and the command ended; \
 {NOT_EXECUTABLE} and {NOT_FOUND} the command cannot be run or does not exist; 4 no sidecar, leader or majority.
 """
 
@@ -96,6 +102,9 @@ async def lock(
     keep_background: Annotated[
         bool, Option("--keep-background", help="Leave the command's background processes running.")
     ] = False,
+    election: Annotated[bool, Option("--election", help="Report when nobody leads, or terms keep failing.")] = False,
+    owner: Annotated[str, Option("--owner", help="The election's owner. With one, its problems raise alerts.")] = "",
+    runbook_url: Annotated[str, Option("--runbook-url", metavar="URL", help="The election's runbook.")] = "",
     address: AgentAddress = DEFAULT_ADDRESS,
 ) -> None:
     program = find(command[0])
@@ -105,6 +114,8 @@ async def lock(
         raise CliError(f"--grace {grace:g} must be at most a third of --ttl {ttl:g}", reason="USAGE", status=USAGE)
     with Signals(FORWARDED_SIGNALS) as signals:
         import tenure
+
+        claim = LeaseClaim(name, capacity, priority, parse_election(election, owner, runbook_url, capacity))
 
         def connect() -> Awaitable[tenure.Client]:
             # The cancel margin leaves time for the grace period and SIGKILL before the lease can expire.
@@ -118,13 +129,13 @@ async def lock(
         if wait:
             waiting = LeaseWait(target, name, wait)
             client = await waiting.connect(connect)
-            context = waiting.hold(client, capacity=capacity, priority=priority)
+            context = waiting.hold(client, claim)
         else:
             client = await connect_once(target, connect)
-            context = client.lease(name, capacity=capacity, priority=priority)
+            context = claim.hold(client, 0)
         async with client:
             under = LeasedCommand(target, signals, [program, *command[1:]], stop_wait, keep_background=keep_background)
-            status = await run_under_lease(context, under, wait)
+            status = await run_under_lease(context, claim, under, wait)
     sys.exit(status)
 
 
@@ -149,13 +160,19 @@ def find(program: str) -> str:
     raise CliError(f"{program}: no such command", reason="NOT_FOUND", status=NOT_FOUND)
 
 
-async def run_under_lease(context: AbstractAsyncContextManager[Lease], under: LeasedCommand, wait: float) -> int:
+async def run_under_lease(
+    context: AbstractAsyncContextManager[Lease], claim: LeaseClaim, under: LeasedCommand, wait: float
+) -> int:
     """Acquire the lease, run the command, and return its exit status. Map failures to the statuses in HELP."""
     from tenure import errors
 
     try:
         async with context as lease:
-            return await under.run(lease)
+            try:
+                return await under.run(lease, claim.step_down)
+            except NotStarted as error:
+                report_end(lease, election_pb2.TERM_END_FAILED, f"the command was not started: {error}")
+                raise
     except NotStarted as error:
         raise CliError(f"the command was not started: {error}", reason="NOT_STARTED", status=NOT_EXECUTABLE) from error
     except errors.SwitchedOff as error:
@@ -167,12 +184,12 @@ async def run_under_lease(context: AbstractAsyncContextManager[Lease], under: Le
     except errors.LeaseLost as error:
         if under.own_status is not None:
             return under.own_status  # The command had already finished when the lease was lost.
-        raise CliError(
-            f"{error.message}; the command was ended",
-            reason="LEASE_LOST",
-            status=LOST,
-            todo="it may have done part of its work",
-        ) from error
+        raise lost_error(error.message) from error
+
+
+def lost_error(cause: str) -> CliError:
+    todo = "it may have done part of its work"
+    return CliError(f"{cause}; the command was ended", reason="LEASE_LOST", status=LOST, todo=todo)
 
 
 def not_acquired(error: tenure.TenureError, wait: float) -> NoReturn:
@@ -195,8 +212,9 @@ class LeasedCommand:
         self._with_terminal = sys.stdin.isatty()
         # The exit status, if the command exited by itself. As in a shell, signal n is reported as 128 + n.
         self.own_status: int | None = None
+        self._is_shutting_down = False
 
-    async def run(self, lease: Lease) -> int:
+    async def run(self, lease: Lease, step_down: asyncio.Event) -> int:
         """Run the command, wait for it and all its descendants to exit, and return its exit status."""
         variables = {"TENURE_FENCING_TOKEN": str(lease.token), "TENURE_LEASE": lease.name}
         async with GuardedChild(
@@ -204,12 +222,15 @@ class LeasedCommand:
             with_terminal=self._with_terminal, keep_background=self._keep,
         ) as child:  # fmt: skip
             self._signals.forward_to(lambda number: self._forward(child, number))
+            stopper = asyncio.create_task(self._stop_for_transfer(child, step_down))
             try:
                 code = await child.wait()
+                is_transferred = stopper.done()
                 status = code if code >= 0 else 128 - code  # Signal n is code -n. Report it as a shell does.
                 # An overdue command did not exit by itself: its guard killed it before the lease could expire.
-                if not child.overdue:
+                if not child.overdue and not is_transferred:
                     self.own_status = status
+                    self._report_exit(lease, status)
 
                 await child.wait_descendants()
                 await self._handle_leftovers(child)
@@ -219,7 +240,23 @@ class LeasedCommand:
                 if child.stuck:
                     log.error("these processes may still be running without the lease: %s", "; ".join(child.stuck))
                 raise
-            return status
+            finally:
+                stopper.cancel()
+        if is_transferred:
+            raise lost_error(f"an operator is transferring the lease {lease.name!r}")
+        return status
+
+    async def _stop_for_transfer(self, child: GuardedChild, step_down: asyncio.Event) -> None:
+        await step_down.wait()
+        child.stop(self._stop_wait_s)
+
+    def _report_exit(self, lease: Lease, status: int) -> None:
+        if self._is_shutting_down:
+            report_end(lease, election_pb2.TERM_END_SHUTDOWN)
+        elif status:
+            report_end(lease, election_pb2.TERM_END_FAILED, f"the command exited with status {status}")
+        else:
+            report_end(lease, election_pb2.TERM_END_RETURNED)
 
     async def _handle_leftovers(self, child: GuardedChild) -> None:
         """Report the processes that outlived the command, and wait for those that could not be ended."""
@@ -232,9 +269,11 @@ class LeasedCommand:
 
     def _forward(self, child: GuardedChild, number: signal.Signals) -> None:
         """Pass a signal on to the command. After a stop signal, kill the command if it outlasts --stop-wait."""
+        is_stop = number in (signal.SIGTERM, signal.SIGINT)
+        self._is_shutting_down |= is_stop
         if number == signal.SIGINT and self._with_terminal:
             return  # The terminal has already sent this signal to the command.
         child.send(number)
-        if number in (signal.SIGTERM, signal.SIGINT):
+        if is_stop:
             asyncio.get_running_loop().call_later(self._stop_wait_s, child.stop, 0.0)
             self._signals.end_within(self._stop_wait_s + CLEANUP_S, number)

@@ -82,19 +82,19 @@ function adviseOnElection(lease, reload) {
     if (!lease.holders || !lease.waiterCount || lease.switchId) return ['Restart that process. No standby can take over now.']
     return ['Restart that process, or revoke its lease so that a standby leads.', button('Revoke…', () => revokeLease(lease, lease.holders[0], reload), subject)]
   }
-  if (lease.waiterCount) return ['Restart the replicas that wait.']
+  if (!lease.election.forgottenWallMs) return ['Restart the replicas that hold the lease or wait for it.']
   return ['Start a replica, or retire the election if it is no longer needed.', button('Retire…', () => retireElection(lease, reload), subject)]
 }
 
 export function electionRow(lease, reload) {
-  const { spec = {}, stall = {}, terms = [], explanation, problemSinceWallMs } = lease.election
+  const { spec = {}, stall, terms = [], failedTerms, explanation, problemSinceWallMs } = lease.election
   const [advice, action] = adviseOnElection(lease, reload)
-  const error = problemOf(lease) === 'FAILING' && terms.map(withoutHidden).find(term => term.error)?.error
+  const error = failedTerms && terms.map(withoutHidden).find(term => term.error)?.error
   return row({
     key: `election ${lease.tenant}/${lease.name}`,
     status: [problemState(lease), soft(renderTime(problemSinceWallMs, ''))],
     subject: ['Election ', leaseLink(lease), soft(spec.owner ? `owner ${spec.owner}` : 'no owner')],
-    diagnosis: [h('div', null, explanation), evidence(error || withoutHidden(stall).detail), soft(advice)],
+    diagnosis: [h('div', null, explanation), evidence(stall ? withoutHidden(stall).detail : error), soft(advice)],
     actions: [canAct() && action, h('p', { class: 'links' }, whatToDo('#/oncall/a-leader-or-a-replica-is-sick'), link(spec.runbookUrl, 'Election runbook'))],
   })
 }

@@ -5,7 +5,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from tenure.v1 import job_pb2
+from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.cli.app import run
 from sidecar.cli.terminal import prompts
@@ -52,6 +52,10 @@ async def test_command_of_the_page_works(scene, command, monkeypatch):
         words["ID"] = offered((await scene.tell()).story)[0].subject
     if "FROM" in command:
         await scene.apply(schedule={"cron": "0 0 1 1 *"})
+    if command.startswith("lease retire"):
+        lease = {"tenant": "default", "name": scene.name, "session_id": scene.worker.session}
+        grant = await scene.send(lease_pb2.AcquireLeaseRequest(**lease, election={}))
+        await scene.send(lease_pb2.ReleaseLeaseRequest(**lease, token=grant.token))
     if command.startswith("dashboard"):
         command += " --at http://127.0.0.1:25499"  # The scene's sidecar serves no dashboard.
     if command.startswith("resume --fleet"):

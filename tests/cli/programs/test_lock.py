@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import tenure
 
+from tests.cli.console import Console
 from tests.cli.containers import Container
 from tests.support import sidecars
 from tests.support.waiting import wait_until
@@ -170,3 +171,54 @@ def test_ignored_sighup_stays_ignored(settings: dict[str, str], tmp_path: Path) 
         lock.send_signal(signal.SIGHUP)
         go.touch()
         assert lock.wait(WAIT_S) == 0
+
+
+@pytest.mark.parametrize("options", [[], ["--election", "--wait", "60"]])
+def test_transfer_waits_for_the_commands_cleanup(settings: dict[str, str], tmp_path: Path, options: list[str]) -> None:
+    console = Console(settings["TENURE_ADDRESS"], "default", tmp_path)
+    seen = tmp_path / "seen"
+    script = f"trap 'sleep 0.3; echo flushed >> {seen}; exit' TERM; touch {seen}; while :; do sleep 0.02; done"
+
+    def get_lease() -> Any:
+        return console.tenure("lease get moved --json").json()["lease"]
+
+    with start(settings, ["moved", *options, "--", "sh", "-c", script]) as first:
+        try:
+            wait_until(seen.exists, WAIT_S)
+            with start(settings, ["moved", "--wait", "60", "--", "sh", "-c", f"echo next >> {seen}"]) as second:
+                wait_until(lambda: get_lease()["waiters"], WAIT_S)
+                token, standby = get_lease()["holders"][0]["token"], get_lease()["waiters"][0]["session_id"]
+                text = console.tenure(f"lease transfer moved --token {token} --to {standby} --reason x").text
+                assert (first.wait(WAIT_S), second.wait(WAIT_S)) == (76, 0)
+        finally:
+            first.kill()
+    assert "warning" not in text
+    assert seen.read_text().split() == ["flushed", "next"]
+    assert ("election" in get_lease()) == bool(options)
+
+
+@pytest.mark.parametrize(
+    ("script", "status", "end", "error"),
+    [
+        ("true", 0, "returned", ""),
+        ("exit 3", 3, "failed", "the command exited with status 3"),
+        ("echo ready; exec sleep 600", 143, "shutdown", ""),
+    ],
+)
+def test_election_records_why_the_command_ended(
+    settings: dict[str, str], tmp_path: Path, script: str, status: int, end: str, error: str
+) -> None:
+    with start(settings, [end, "--election", "--owner", "mail", "--", "sh", "-c", script]) as lock:
+        if lock.stdout and lock.stdout.readline():
+            lock.terminate()
+        assert lock.wait(WAIT_S) == status
+    console = Console(settings["TENURE_ADDRESS"], "default", tmp_path)
+    election = console.tenure(f"lease get {end} --json").json()["lease"]["election"]
+    assert election["spec"]["owner"] == "mail"
+    assert [(term["end_text"], term["error"]) for term in election["terms"]] == [(end, error)]
+
+
+@pytest.mark.parametrize("options", ["--owner mail", "--runbook-url https://example.org", "--election --capacity 2"])
+def test_option_without_effect_is_rejected(address: str, tmp_path: Path, options: str) -> None:
+    line = f"tenure lock a --address {address} {options} -- true"
+    assert "--election" in Console(address, "default", tmp_path).paste(line, status=2).text

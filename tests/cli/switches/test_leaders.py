@@ -78,7 +78,10 @@ def test_killed_leader_stays_visible_until_resume(console: Console) -> None:
 def test_leader_can_be_stopped_between_terms(console: Console) -> None:
     with connect(console) as client:
         client.acquire("poller").release()
-    assert "no standby takes over" in console.tenure("pause poller").text
+    text = console.tenure("pause poller").text
+    assert "no standby takes over" in text and "a plain lease is still granted" in text
+    with connect(console) as client:
+        assert client.acquire("poller").release()
     console.tenure("kill poller")
     assert console.switches() == {"poller": "kill"}
 

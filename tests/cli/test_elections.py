@@ -1,0 +1,98 @@
+"""The commands name each sickness with its replica and cause, and their actions work when pasted."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.cli.console import Console
+from tests.services.api import acquire, get_lease
+from tests.services.cluster import Cluster, running_cluster
+from tests.services.overview.sickness import (
+    RUNBOOK,
+    abandon,
+    fail_on_one_replica,
+    fail_terms,
+    report_stall,
+    stalled_leader,
+    start_replica,
+)
+from tests.services.work import apply, definition
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with running_cluster(tmp_path) as running:
+        yield running
+
+
+async def tenure(cluster: Cluster, arguments: str, status: int = 0) -> str:
+    console = Console(cluster[0].address, "default", Path())
+    return (await asyncio.to_thread(console.tenure, arguments, status=status)).text
+
+
+async def paste(cluster: Cluster, text: str, label: str) -> str:
+    """Run the only command that an entry of ``text`` has under ``label``."""
+    [command] = re.findall(rf"^ +{label} +(tenure .*)", text, re.M)
+    return (await asyncio.to_thread(Console(cluster[0].address, "default", Path()).paste, command)).text
+
+
+@pytest.mark.parametrize(("owner", "status"), [("", 0), ("mail", 1)])
+async def test_only_owned_election_changes_exit_status(cluster: Cluster, owner: str, status: int) -> None:
+    await fail_terms(cluster, "poller", "KeyError: \x1b[2J'inbox'", owner)
+    await tenure(cluster, "status --all --json", status)
+    for text in (await tenure(cluster, "status"), await tenure(cluster, "status --all", status)):
+        assert "FAILING   election default/poller" in text
+        assert "web-1" in text and "KeyError" in text and "\x1b" not in text
+    for history in (await paste(cluster, text, "next"), await tenure(cluster, "explain poller")):
+        assert history.count("failed: KeyError") == 3 and RUNBOOK in history and "\x1b" not in history
+    assert (await tenure(cluster, "lease ls")).split()[-2:] == ["failing", owner or "-"]
+
+
+@pytest.mark.parametrize("name", ["poller", "-ann's/$poller"])
+async def test_pasted_release_replaces_stalled_leader(cluster: Cluster, name: str) -> None:
+    async with stalled_leader(cluster, name, "poller.py:12") as standby:
+        text = await tenure(cluster, "status --all", 1)
+        assert "STALLED" in text and "web-1" in text and "poller.py:12" in text
+        await paste(cluster, text, "release")
+        await standby
+
+
+async def test_pasted_retirement_forgets_the_election(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    await abandon(cluster, "poller", monkeypatch)
+    text = await tenure(cluster, "status --all")
+    assert "NO LEADER election default/poller, owner mail" in text and text.count("tenure lease retire") == 1
+    await paste(cluster, text, "retire")
+    assert not (await get_lease(cluster.stubs(), "poller")).HasField("election")
+
+
+@pytest.mark.parametrize("work", [{}, {"job": "digest"}, {"lease": "poller"}])
+async def test_stuck_replica_gets_a_working_command(cluster: Cluster, work: dict[str, str]) -> None:
+    stubs, session = await start_replica(cluster)
+    await apply(stubs, definition("digest"))
+    await report_stall(stubs, session, detail="digest.py:7", **work)
+    text = await tenure(cluster, "status --all")
+    assert f"STUCK     replica {session} (inbox on web-1, pid 4711)" in text and "digest.py:7" in text
+    await paste(cluster, text, "next")
+
+
+async def test_failing_replica_is_named_with_its_error(cluster: Cluster) -> None:
+    await fail_on_one_replica(cluster, "disk full")
+    text = await tenure(cluster, "status")
+    assert "FAILING   replica" in text and "error   disk full" in text
+    assert "disk full" in await paste(cluster, text, "next")
+
+
+@pytest.mark.parametrize("steps_down", [False, True])
+async def test_transfer_from_running_holder_warns(cluster: Cluster, steps_down: bool) -> None:
+    stubs, holder = await start_replica(cluster)
+    _, other = await start_replica(cluster)
+    grant = await acquire(stubs, holder, "poller", steps_down=steps_down)
+    deadline = "100ms" if steps_down else "1h"
+    command = f"lease transfer poller --token {grant.token} --to {other} --reason x --stop-wait {deadline}"
+    assert "both may work at once" in await tenure(cluster, command)
+    assert (await get_lease(stubs, "poller")).holders[0].session_id == other

@@ -1,0 +1,48 @@
+"""The dashboard names each sickness with its cause and its action, and shows an election's terms."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.async_api import Browser, expect
+
+from sidecar.web.server import DashboardServer
+from tests.page.test_dashboard import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, server
+from tests.services.cluster import Cluster
+from tests.services.overview.sickness import abandon, fail_terms, stalled_leader
+
+__all__ = ["browser", "cluster", "server"]
+
+
+@pytest.mark.parametrize(("token", "width"), [(TOKEN, 1_440), (TOKEN, 375), ("", 1_440)])
+async def test_terms_show_errors_only_to_operators(
+    browser: Browser, server: DashboardServer, cluster: Cluster, token: str, width: int
+) -> None:
+    await fail_terms(cluster, "mail/poller", f"KeyError: {HOSTILE}", owner=HOSTILE)
+    page = await open_dashboard(browser, server, token, width)
+    await page.locator(".attention").get_by_role("link", name="default/mail/poller").click()
+    await expect(page.locator("li.term .state")).to_have_text(["Failed"] * 3)
+    text = await page.locator("main").inner_text()
+    assert text.count(f"KeyError: {HOSTILE}") == (4 if token else 0)
+    assert f"owner {HOSTILE}" in text and "(a value)" not in text and not await page.locator("main img").count()
+    starts = await page.locator(".span").evaluate_all("bars => bars.map(bar => bar.offsetLeft)")
+    assert starts[0] > starts[-1]
+    assert await page.evaluate("document.documentElement.scrollWidth") <= width
+    await page.get_by_role("link", name="What to do").click()
+    await expect(page.locator("[data-here]")).to_have_text("A leader or a replica is sick")
+
+
+async def test_buttons_retire_and_revoke(
+    browser: Browser, server: DashboardServer, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await abandon(cluster, "old", monkeypatch)
+    async with stalled_leader(cluster, "poller", HOSTILE) as standby:
+        page = await open_dashboard(browser, server, TOKEN)
+        rows = page.locator(".attention li")
+        await expect(rows.filter(has_text="Stalled")).to_contain_text(HOSTILE)
+        await rows.get_by_role("button", name="Revoke…").click()
+        await confirm(page, "Revoke", "it hangs")
+        await standby
+    await expect(rows.filter(has_text="Stuck")).to_contain_text("Replica inbox on web-1")
+    await rows.get_by_role("button", name="Retire…").click()
+    await confirm(page, "Retire", "obsolete")
+    await expect(rows.filter(has_text="default/old")).to_have_count(0)

@@ -1,0 +1,86 @@
+"""Elections with each problem, and sick replicas, for the tests of what people see."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+from tenure.v1 import election_pb2 as pb
+from tenure.v1 import lease_pb2, session_pb2
+
+from sidecar.core.coordination import election_health
+from sidecar.core.kernel.levels import LEVEL
+from tests.cli.agent import Agent
+from tests.services.api import DEADLINE_S, acquire, get_lease, open_session, release
+from tests.services.cluster import Cluster, Stubs
+from tests.services.work import apply, definition, trigger
+from tests.support.waiting import eventually
+
+RUNBOOK = "https://example.org/poller"
+
+
+async def start_replica(cluster: Cluster, host: str = "web-1") -> tuple[Stubs, str]:
+    await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    info = {"agent": "inbox", "host": host, "labels": {"pid": "4711"}}
+    return stubs, await open_session(stubs, info=info, ttl_ms=600_000)
+
+
+async def report_stall(stubs: Stubs, session: str, **stall: Any) -> None:
+    stalls = [pb.Stall(cause=pb.STALL_CAUSE_BLOCKED_LOOP, duration_ms=20_000, **stall)]
+    request = session_pb2.ReportStallsRequest(tenant="default", session_id=session, stalls=stalls)
+    await stubs.session.ReportStalls(request, timeout=DEADLINE_S)
+
+
+async def fail_on_one_replica(cluster: Cluster, error: str) -> None:
+    """Let a handler succeed on web-2, and then fail three jobs on web-1."""
+    for host, names in (("web-2", ["sync-a"]), ("web-1", ["sync-b", "sync-c", "sync-d"])):
+        stubs, session = await start_replica(cluster, host)
+        agent = Agent(stubs.job, session, "default", stubs.dedup)
+        for name in names:
+            await apply(stubs, definition(name, retry={"attempts_max": 1}))
+            await trigger(stubs, name)
+            run = await agent.claim("sync-*")
+            await (agent.complete(run) if host == "web-2" else agent.fail(run, error, retryable=True))
+
+
+async def fail_terms(cluster: Cluster, name: str, error: str, owner: str = "") -> None:
+    stubs, session = await start_replica(cluster)
+    for _ in range(3):
+        grant = await acquire(stubs, session, name, election={"owner": owner, "runbook_url": RUNBOOK})
+        await release(stubs, session, name, grant.token, end=pb.TERM_END_FAILED, error=error)
+
+
+async def abandon(cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave an election with an owner and without candidates, and skip the wait until that is a problem."""
+    stubs, session = await start_replica(cluster)
+    await acquire(stubs, session, name, election={"owner": "mail"})
+    request = session_pb2.CloseSessionRequest(tenant="default", session_id=session)
+    with monkeypatch.context() as patch:
+        patch.setattr(election_health, "NO_LEADER_MS", 0)
+        await stubs.session.CloseSession(request, timeout=DEADLINE_S)
+
+
+@asynccontextmanager
+async def stalled_leader(
+    cluster: Cluster, name: str, detail: str
+) -> AsyncIterator[asyncio.Task[lease_pb2.AcquireLeaseResponse]]:
+    """Stall a leader on web-1, and yield the pending acquisition of its standby on web-2."""
+    stubs, leader = await start_replica(cluster)
+    _, standby = await start_replica(cluster, "web-2")
+    spec = {"owner": "mail"}
+    await acquire(stubs, leader, name, election=spec)
+    waiting = asyncio.create_task(acquire(stubs, standby, name, 200, wait_ms=200_000, election=spec))
+
+    async def is_queued() -> int:
+        return (await get_lease(stubs, name)).waiter_count
+
+    try:
+        await eventually(is_queued)
+        await report_stall(stubs, leader, lease=name, detail=detail)
+        yield waiting
+    finally:
+        waiting.cancel()
