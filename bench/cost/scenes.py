@@ -201,7 +201,8 @@ async def sessions_and_leases(agent: Agent) -> None:
     await node.command(c.AttachSession(tenant=tenant, session=other, connection="c", node="n1"))
     await agent.call("GetSession", session_id=other)
     await node.command(c.RenewSessions(sessions=(other,)))
-    token = (await agent.work("AcquireLease", name="lock")).token
+    token = (await agent.work("AcquireLease", name="lock", election={"owner": "bench"})).token
+    await agent.call("ReportStalls", session_id=other, stalls=[{"cause": "STALL_CAUSE_BLOCKED_LOOP", "lease": "lock"}])
     await agent.call("CheckLease", name="lock", token=token)
     await agent.call("GetLease", name="lock")
     node.apply(c.AcquireLease(tenant=tenant, name="lock", session=other, waiter="w", wait_ms=1_000))
@@ -209,6 +210,8 @@ async def sessions_and_leases(agent: Agent) -> None:
     await agent.work("TransferLease", name="lock", token=token, to_session_id=other)
     token = node.machine.session_leases(other)[0][1]
     await agent.call("ReleaseLease", name="lock", token=token, session_id=other)
+    await agent.operate("RetireElection", name="lock")
+    await node.command(c.ReportStalls(tenant=tenant, session=other))
     await agent.operate("TriggerJob", name=agent.job, payload=b"work")
     await agent.call("ServeJobs", session_id=other, jobs=[agent.job], slots=1, plain_keys=True, follows_paths=True)
     (run,) = node.machine.session_runs(other)

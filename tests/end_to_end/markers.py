@@ -46,7 +46,7 @@ NOT_FREE_TEXT = words("""
 # Fields that the viewers of the same tenant may read.
 NOT_SECRET = words("""
     name job jobs key lease_name actor reason request_id source owner runbook_url description labels label value values
-    agent version host metadata limits budget parent stands_for function effect
+    agent version host metadata limits budget parent stands_for function effect lease
 """)
 # The client sends a provider's error as the reason for a hold.
 SECRET_DESPITE_NAME = words("HoldLimitRequest.reason")
@@ -192,6 +192,7 @@ def plant(p: Planter) -> None:
     _plant_settings(p)
     _plant_holds(p)
     _plant_leases_and_records(p)
+    _plant_elections(p)
     _plant_failures(p)
     _plant_runs(p)
     _plant_decisions(p)
@@ -255,6 +256,20 @@ def _plant_leases_and_records(p: Planter) -> None:
             p.call("ResolveRecord", key=record["key"], attempt=1, resolution=outcome, **{unused: None})
     p.call("ServeJobs", session_id=second, slots=1)
     p.call("CloseSession", session_id=second)
+
+
+def _plant_elections(p: Planter) -> None:
+    """Three elections fail. One is then retired, and one gets a stalled leader."""
+    session = p.session()
+    retired, stalled, _ = names = [p.name("lease") for _ in range(3)]
+    for name in names * 3:
+        held = {"name": name, "session_id": session}
+        token = p.call("AcquireLease", **held, election={}).token
+        p.call("ReleaseLease", **held, token=token, end="TERM_END_FAILED", actor=None, reason=None)
+    p.call("RetireElection", name=retired)
+    p.call("AcquireLease", name=stalled, session_id=session)
+    stall = {"cause": "STALL_CAUSE_BLOCKED_LOOP"}
+    p.call("ReportStalls", session_id=session, stalls=[stall, stall | {"lease": stalled}])
 
 
 def _plant_failures(p: Planter) -> None:

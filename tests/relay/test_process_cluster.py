@@ -319,6 +319,27 @@ async def test_partitioned_agent_stops_before_successor_starts(one):
 # ---- without a voter, and from one to the next ----------------------------------------------------------------------
 
 
+async def test_step_down_during_voter_outage_is_pushed_afterwards(one):
+    async with agent(one.near, **BRITTLE) as holder:
+        token = (await holder.acquire(1, "elected", election={}, steps_down=True)).token
+        await holder.do(2, report_stalls={"stalls": [{"cause": "STALL_CAUSE_BLOCKED_LOOP", "lease": "elected"}]})
+        assert "blocked event loop" in (await get_lease(one.near, "elected")).election.explanation
+        request = lease_pb2.TransferLeaseRequest(
+            tenant="default", name="elected", token=token, to_session_id=await open_session(one.far, ttl_ms=600_000),
+            stop_timeout_ms=600_000, actor="ann", reason="test",
+        )  # fmt: skip
+        observer = one.far.lease.ObserveLease(lease_pb2.ObserveLeaseRequest(tenant="default", name="elected"))
+        await observer.read()
+        async with cut_off(one):
+            await holder.push("jeopardy")
+            call = one.far.lease.TransferLease(request, timeout=WAIT_S)
+            await observer.read()
+            observer.cancel()
+        await eventually(lambda: holder.pushed("step_down"), WAIT_S)
+        await holder.do(3, release_lease={"name": "elected", "token": token})
+        assert (await call).holder_stopped
+
+
 async def test_events_during_voter_outage_are_pushed_afterwards(one):
     operator = one.operator
     await operator.apply_job("gap", **ABOUT)

@@ -38,6 +38,12 @@ REQUESTS: dict[str, Any] = {
     TRANSFER: lambda **f: lease_pb2.TransferLeaseRequest(
         **{"tenant": "default", "name": "job", "session_id": "s", "token": 1, "to_session_id": "t", **f}
     ),
+    "RetireElection": lambda **f: lease_pb2.RetireElectionRequest(
+        **{"tenant": "default", "name": "job", "actor": "me", "reason": "why", **f}
+    ),
+    "ReportStalls": lambda count=1, **f: session_pb2.ReportStallsRequest(
+        tenant="default", session_id="s", stalls=[{"cause": 1, **f}] * count
+    ),
     "CheckLease": lambda **f: lease_pb2.CheckLeaseRequest(**{"tenant": "default", "name": "job", "token": 1, **f}),
     "GetLease": lambda **f: lease_pb2.GetLeaseRequest(**{"tenant": "default", "name": "job", **f}),
     "ListLeases": lambda **f: lease_pb2.ListLeasesRequest(**{"tenant": "default", **f}),
@@ -108,6 +114,20 @@ CASES: list[tuple[str, str, dict[str, Any], grpc.StatusCode, str, str]] = [
     (L, ACQUIRE, {"priority": 101}, INVALID, "VALUE_OUT_OF_RANGE", "priority"),
     (L, ACQUIRE, {"lock_delay_ms": -1}, INVALID, "VALUE_OUT_OF_RANGE", "lock_delay_ms"),
     (L, ACQUIRE, {"metadata": "x" * 1_025}, INVALID, "FIELD_TOO_LARGE", "metadata"),
+    (L, ACQUIRE, {"election": {"owner": "x" * 257}}, INVALID, "FIELD_TOO_LARGE", "election.owner"),
+    (L, ACQUIRE, {"election": {"runbook_url": "wiki"}}, INVALID, "FIELD_INVALID", "election.runbook_url"),
+    (L, RELEASE, {"end": "TERM_END_OPERATOR"}, INVALID, "FIELD_INVALID", "end"),
+    (L, RELEASE, {"error": "x" * 1_025}, INVALID, "FIELD_TOO_LARGE", "error"),
+    (L, TRANSFER, {"stop_timeout_ms": -1}, INVALID, "VALUE_OUT_OF_RANGE", "stop_timeout_ms"),
+    (L, TRANSFER, {"stop_timeout_ms": 3_600_001}, INVALID, "VALUE_OUT_OF_RANGE", "stop_timeout_ms"),
+    (L, "RetireElection", {"name": ""}, INVALID, "NAME_INVALID", "name"),
+    (L, "RetireElection", {"reason": ""}, INVALID, "FIELD_REQUIRED", "reason"),
+    (S, "ReportStalls", {"count": 33}, INVALID, "VALUE_OUT_OF_RANGE", "stalls"),
+    (S, "ReportStalls", {"cause": 0}, INVALID, "FIELD_INVALID", "cause"),
+    (S, "ReportStalls", {"lease": "/a"}, INVALID, "NAME_INVALID", "lease"),
+    (S, "ReportStalls", {"job": "a/b"}, INVALID, "NAME_INVALID", "job"),
+    (S, "ReportStalls", {"detail": "x" * 257}, INVALID, "FIELD_TOO_LARGE", "detail"),
+    (S, "ReportStalls", {"duration_ms": -1}, INVALID, "VALUE_OUT_OF_RANGE", "duration_ms"),
     (L, RELEASE, {"token": 0}, INVALID, "VALUE_OUT_OF_RANGE", "token"),
     (L, RELEASE, {"token": -1}, INVALID, "VALUE_OUT_OF_RANGE", "token"),
     (L, RELEASE, {"session_id": ""}, INVALID, "FIELD_REQUIRED", "actor"),

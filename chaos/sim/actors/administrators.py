@@ -2,6 +2,7 @@
 
 It manages tokens, webhooks, trust and the cluster's limits, and deploys jobs from files and from code. It also reports
 deliveries and late jobs in place of the leader's notifier. Its calls have an author, so they fill the audit log.
+In every fourth seed, it also plays the replicas of a few elections.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, WebhookTargets
 from sidecar.core.kernel.costs import Unit
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.levels import LEVEL, as_of_level
-from sidecar.core.kernel.results import Done, SessionOpened
+from sidecar.core.kernel.levels import LEVEL, Feature, as_of_level
+from sidecar.core.kernel.results import Done, LeaseGranted, SessionOpened
 
 _TARGETS = ("https://hooks.example/sim", f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}")
 _JOBS = ("deployed1", "deployed2")  # They are never due, and nobody triggers them.
@@ -44,6 +45,8 @@ class Administrator(Operator):
         # A few chores that recur reach deeper states than all of them once.
         chores = [*world.rng.sample(chores, 4), self._deliver]
         self._run(self._lower_limits(), self._life, background=True)
+        if world.seed % 4 == 3:
+            chores += [self._hold_election] * 3
         yield from self._set_webhooks()
         while not world.calm:
             yield self._sleep(world.between(0, SECOND))
@@ -154,6 +157,42 @@ class Administrator(Operator):
         for name in _JOBS:
             blocks = self._world.chance(500)
             yield from self._call(c.DeleteJob(tenant=TENANT, name=name, blocks_definitions=blocks, **self._signed))
+
+    # ---- elections
+
+    def _record_request(self, command: c.Command) -> int:
+        return -1  # The linearizability checker models only transfers that take effect at once.
+
+    def _hold_election(self) -> Step:
+        """Campaign as two replicas that live until their sessions expire, and then try to retire the election."""
+        world = self._world
+        if ((yield from self._read_state(lambda machine: machine.level)) or 0) < Feature.ELECTIONS:
+            return
+        lease: dict[str, Any] = {"tenant": TENANT, "name": f"election{world.between(1, 3)}"}
+        self._ttl_ms = world.between(1_000, 3_000)
+        leader = yield from self._call(self._open_command(""))
+        standby = yield from self._call(self._open_command(""))
+        if isinstance(leader, SessionOpened) and isinstance(standby, SessionOpened):
+            for _ in range(world.between(1, 4)):
+                yield from self._lead(lease, leader.session, standby.session)
+        if world.chance(500):
+            yield from self._call(c.RetireElection(**lease, **self._signed))
+
+    def _lead(self, lease: dict[str, Any], session: str, standby: str) -> Step:
+        world = self._world
+        spec = c.ElectionSpec(owner="sim" if world.chance(800) else "")
+        granted = yield from self._call(c.AcquireLease(**lease, session=session, election=spec, steps_down=True))
+        if not isinstance(granted, LeaseGranted):
+            return
+        held = lease | {"token": granted.token}
+        stall = c.ReportedStall(world.rng.choice(list(c.StallCause)), lease["name"])
+        yield from self._call(c.ReportStalls(tenant=TENANT, session=session, stalls=(stall,) * world.between(0, 1)))
+        if world.chance(250):
+            stop_ms = world.between(1, 2_000)
+            yield from self._call(c.TransferLease(**held, to_session=standby, stop_timeout_ms=stop_ms, **self._signed))
+        if world.chance(850):
+            end = c.TermEnd(world.between(0, c.TermEnd.SHUTDOWN))
+            yield from self._call(c.ReleaseLease(**held, session=session, end=end))
 
     # ---- notifications
 

@@ -290,7 +290,9 @@ def dashboard_url(rows: Sequence[Notification], page_url: str) -> str:
     """Return the URL of the narrowest view that covers all notifications of a message."""
     last = rows[-1]
     start = f"{page_url.rstrip('/')}/#/"
-    has_several_subjects = len({(row.job, row.budget) for row in rows}) > 1
+    has_several_subjects = len({(row.job, row.budget, row.election) for row in rows}) > 1
+    if last.election and not has_several_subjects:
+        return f"{start}election/{quote(last.tenant, safe='')}/{quote(last.election, safe='')}"
     if has_several_subjects or not last.job:
         return f"{start}budgets" if all(row.budget for row in rows) else start
     job = f"{quote(last.tenant, safe='')}/{quote(last.job, safe='')}"

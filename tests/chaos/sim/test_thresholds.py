@@ -69,6 +69,21 @@ NAMED = {
     "chaos/sim/test_rare_thresholds.py::test_triggers_hide_overtaking_occurrence": [
         "jobs.occurrences.OVERTAKING_SEARCH_MAX"
     ],
+    "core/coordination/test_election_health.py::test_abandoned_election_alerts_and_is_forgotten": [
+        "coordination.election_health.NO_LEADER_ALERT_MS",
+        "coordination.election_health.NO_LEADER_MS",
+        "coordination.election_health.REMEMBERED_MS",
+    ],
+    "core/coordination/test_election_health.py::test_failing_ends_with_a_lasting_term": [
+        "coordination.election_health.FAILING_TERMS",
+        "coordination.election_health.RECOVERY_MAX_MS",
+        "coordination.election_health.RECOVERY_MIN_MS",
+        "coordination.elections.TERMS_MAX",
+    ],
+    "core/coordination/test_elections.py::test_lease_beyond_a_limit_stays_plain": [
+        "coordination.elections.ELECTIONS_MAX",
+        "coordination.elections.ELECTIONS_PER_TENANT_MAX",
+    ],
     "core/coordination/test_step_space.py::test_held_results_go_last_and_effects_stay": ["step_bytes_max"],
     "core/extensions/test_access.py::test_cascading_revoke_distinguishes_tokens_with_same_name": [
         "extensions.access.tokens.ENDED_MAX"

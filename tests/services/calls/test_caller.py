@@ -228,6 +228,7 @@ async def test_caller_is_identified_by_socket_address_or_certificate(monkeypatch
 SIGNED: dict[str, dict[str, Any]] = {
     "ReleaseLease": {"name": "a", "token": 1},
     "TransferLease": {"name": "a", "token": 1, "to_session_id": "s"},
+    "RetireElection": {"name": "a"},
     "ResolveRecord": {"key": "a", "attempt": 1, "resolution": 1},
     "ApplyJobs": {"jobs": [definition("a")]},
     "DeleteJob": {"name": "a"},
