@@ -50,7 +50,7 @@ from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import Running, WaitingCall, is_from_ended_switch, propose_until_decided
-from sidecar.services.transfers import TransferCall
+from sidecar.services.sessions.transfers import TransferCall
 from sidecar.services.translate.election_views import election_message, parse_pid
 from sidecar.stream_quotas import StreamsFullError
 

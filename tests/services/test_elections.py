@@ -22,7 +22,10 @@ from tests.services.api import (
     release,
 )
 from tests.services.cluster import Cluster, Stubs
+from tests.services.test_levels import upgraded, voters
 from tests.support.waiting import eventually
+
+__all__ = ["upgraded", "voters"]
 
 in_module_loop = pytest.mark.asyncio(loop_scope="module")
 BY: dict[str, Any] = {"tenant": "default", "actor": "ann", "reason": "test"}
@@ -125,6 +128,15 @@ async def test_observer_sees_metadata_and_stalls(shared: Cluster) -> None:
         await holder.do(4, report_stalls={})
         assert not (await stream.read()).lease.election.problem
         stream.cancel()
+
+
+async def test_new_fields_are_ignored_below_level_six(upgraded: Cluster) -> None:
+    stubs = upgraded.stubs()
+    target = await open_session(stubs)
+    token = (await acquire(stubs, await open_session(stubs), "old", election={"owner": "team"}, steps_down=True)).token
+    moved = await transfer(stubs, "old", token, target)
+    assert not moved.holder_stopped and not (await get_lease(stubs, "old")).HasField("election")
+    await release(stubs, target, "old", moved.token, end="TERM_END_FAILED", error="KeyError")
 
 
 @pytest.mark.gate

@@ -126,9 +126,11 @@ class ElectionHealth(StallListener):
         no_leader_ms = _after(row.vacant_since_ms, NO_LEADER_MS)
         alert_ms = _after(row.vacant_since_ms, NO_LEADER_ALERT_MS)
         if row.stall is not None:
-            problem, since_ms = ElectionProblem.STALLED, row.stall.since_ms
+            problem = ElectionProblem.STALLED
+            since_ms = row.stall.since_ms
         elif row.vacant_since_ms is not None and self._has_passed(no_leader_ms):
-            problem, since_ms = ElectionProblem.NO_LEADER, row.vacant_since_ms
+            problem = ElectionProblem.NO_LEADER
+            since_ms = row.vacant_since_ms
         else:
             problem = ElectionProblem.FAILING if is_failing else ElectionProblem.NONE
         if problem is not row.problem:
