@@ -718,6 +718,20 @@ PROFILES: dict[str, Profile] = {
         nodes=(1,) * 9 + (3,),
         seconds=(9, 9),
     ),
+    "sick-leaders": Profile(
+        "real leaders and standbys that hang, fail or return at once, under pauses, transfers and deploys",
+        Shape(
+            application="election",
+            programs=3,
+            faults=(("transfer", 10), ("snapshot", 10)),
+            gap_us=(5 * SECOND, 20 * SECOND),
+            slow_latency_us=8_000,
+            heartbeat_ms=250,
+            healthy=True,
+        ),
+        nodes=(1, 1, 3),
+        seconds=(60, 80),
+    ),
     "upgrade": Profile(
         "the previous feature level's release beside the current code: hosts are upgraded and rolled back under load",
         _UPGRADE,

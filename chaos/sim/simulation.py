@@ -33,6 +33,7 @@ from chaos.sim.world.timeline import StopSimulation
 from chaos.sim.world.world import Host, HostClock, HostState, Process, World
 
 if TYPE_CHECKING:
+    from chaos.sim.elections import SickElection
     from chaos.sim.restores import RestoredWork
 
 _POPULATION = ("clients", "agents", "workers", "programs", "job_count")
@@ -93,7 +94,7 @@ class Simulation:
         self.core = self.shape.application != "register"
         self.checker: HistoryChecker | None = None  # set only for the applications "core" and "jobs"
         self.population: JobPopulation | None = None
-        self.work: RestoredWork | None = None
+        self.work: RestoredWork | SickElection | None = None
         self._set_epoch()
         boot = self._make_process_factory()
         if self.shape.recovery == "restore":
@@ -130,6 +131,11 @@ class Simulation:
             from chaos.sim.restores import RestoredWork
 
             self.work = RestoredWork(self.world)
+            return self.work.boot
+        if self.shape.application == "election":
+            from chaos.sim.elections import SickElection
+
+            self.work = SickElection(self.world)
             return self.work.boot
         if self.core:
             checker = self.checker = HistoryChecker(self.world)

@@ -54,6 +54,14 @@ _AGENTS = {
     "cluster-time": "cluster time never runs ahead of real time",
     "revision": "event and job revisions have no gaps",
 }
+_ELECTIONS = {
+    "lease-taken": "running code keeps its lease until a TTL after a missed heartbeat, or a transfer's deadline",
+    "late-leader": "a leader function never starts with a grant that has passed on",
+    "leads-twice": "a replica gets no new grant while its leader function still runs",
+    "led-while-paused": "a paused election grants nothing",
+    "wrong-transfer": "a transfer reaches its target, and reports truly whether the old leader had stopped",
+    "false-alarm": "a healthy leader is not stopped, and nothing needs attention without a sign of sickness",
+}
 _JOBS = {
     "due-lost": "every due time becomes an occurrence or is counted as missed",
     "due-doubled": "a due time becomes at most one occurrence",
@@ -110,6 +118,8 @@ _JOBS = {
     "history": "the state machine's tables match the log and respect their retention limits",
 }
 _LIVENESS = {
+    "no-takeover": "leadership moves to a healthy replica within a minute, where that is safe",
+    "sickness-unreported": "the cluster names the election, the sick replica and the cause within a minute",
     "no-convergence": "the cluster accepts a new command within seconds after all faults end",
     "leak": "agents that have exited leave nothing behind, and every request gets a response",
     "storm": "duplicate proposals do not outnumber the requests that are applied",
@@ -121,7 +131,7 @@ _CODE = {
     "stopped": "a node stops itself only because of an injected fault",
 }
 
-GUARANTEES: dict[str, str] = _CONSENSUS | _AGENTS | _JOBS | _LIVENESS | _CODE
+GUARANTEES: dict[str, str] = _CONSENSUS | _AGENTS | _ELECTIONS | _JOBS | _LIVENESS | _CODE
 
 
 def severity(kind: str) -> int:
