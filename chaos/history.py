@@ -148,6 +148,17 @@ class StoreWrite(Record, frozen=True, kw_only=True):
     accepted: bool = False
 
 
+class SickWorker(Record, frozen=True, kw_only=True):
+    """The outcome of the work that was triggered while the handler of one replica was sick."""
+
+    client: str
+    job: str
+    at_us: int
+    triggered: int
+    succeeded: int
+    explanation: str = ""  # the cluster's sentence about the replica, or "" if it never named it
+
+
 class Effect(effects.Effect, frozen=True, kw_only=True, tag_field="type", tag="effect"):
     """One part of an occurrence's work, as its agent recorded it."""
 
@@ -243,7 +254,21 @@ class End(Record, frozen=True, kw_only=True, omit_defaults=False):
     lines: int
 
 
-Line = Header | Operation | Belief | Leadership | StoreWrite | Effect | DueTime | Fault | Process | Sample | Event | End
+Line = (
+    Header
+    | Operation
+    | Belief
+    | Leadership
+    | StoreWrite
+    | SickWorker
+    | Effect
+    | DueTime
+    | Fault
+    | Process
+    | Sample
+    | Event
+    | End
+)
 _decoder = msgspec.json.Decoder(Line)
 _encoder = msgspec.json.Encoder()
 
@@ -261,6 +286,8 @@ def identity(line: Line) -> tuple[object, ...]:
             return ("leadership", line.client, line.from_us)
         case StoreWrite():
             return ("write", line.number)
+        case SickWorker():
+            return ("sick worker", line.at_us)
         case Effect():
             return ("effect", line.job, line.due_ms, line.attempt, line.part, line.at_us)
         case DueTime():
@@ -289,6 +316,7 @@ class History(msgspec.Struct, kw_only=True):
     beliefs: list[Belief] = []
     leaderships: list[Leadership] = []
     store_writes: list[StoreWrite] = []
+    sick_workers: list[SickWorker] = []
     effects: list[Effect] = []
     due_times: list[DueTime] = []
     faults: list[Fault] = []
@@ -343,6 +371,7 @@ def join(lines: Iterable[Line]) -> History:
         beliefs=sorted(beliefs, key=lambda each: (each.from_us, each.token)),
         leaderships=sorted(by_kind.get(Leadership, []), key=lambda each: each.from_us),
         store_writes=sorted(by_kind.get(StoreWrite, []), key=lambda each: each.number),
+        sick_workers=sorted(by_kind.get(SickWorker, []), key=lambda each: each.at_us),
         effects=sorted(by_kind.get(Effect, []), key=lambda each: each.at_us),
         due_times=sorted(by_kind.get(DueTime, []), key=lambda each: (each.due_ms, each.job)),
         faults=sorted(by_kind.get(Fault, []), key=lambda each: each.from_us),
@@ -412,6 +441,7 @@ def save(history: History, path: Path) -> None:
         history.beliefs,
         history.leaderships,
         history.store_writes,
+        history.sick_workers,
         history.effects,
         history.due_times,
         history.samples,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chaos.checking import election, grants, guarantees, measures, nodes
+from chaos.checking import election, grants, guarantees, measures, nodes, sickness
 from chaos.checking.models import LeaseModel, RecordModel, SwitchModel, answered_calls, last_signs_of_life
 from chaos.checking.search import EFFORT_MAX, Call, Model, Stuck, TooHard, is_read, order
 from chaos.formatting import format_operation
@@ -55,6 +55,7 @@ def check_history(history: History) -> Verdict:
     findings += grants.check_grants(operations, beliefs, history.events)
     findings += guarantees.check_due_times(history)
     findings += election.check_election(history)
+    findings += sickness.check_sick_replicas(history)
     findings += nodes.check_nodes(history)
     if failure := history.header.failed_check:
         findings.append(Finding(kind="own-check", count="other", subject="agents", at_us=history.end_us, text=failure))
@@ -82,6 +83,7 @@ def count_checked(history: History) -> dict[str, int]:
         "switches": sum(subject.startswith("switch/") for subject in subjects),
         "times as a holder": len(history.beliefs),
         "writes to the fenced store": len(history.store_writes),
+        "occurrences beside a sick worker": sum(each.triggered for each in history.sick_workers),
         "due times": len(history.due_times),
         "effects": len(history.effects),
         "states of nodes": len(history.samples),

@@ -1,6 +1,6 @@
 """Checks and measures an election among ``@agent.leader`` replicas, from their own records and the store's.
 
-A replica leads from the first line of its function to the last, whatever its lease says. A frozen leader therefore
+A replica leads from the first line of its function to the last, whatever its lease says. A frozen or hung leader
 overlaps with its successor. That overlap is counted, but it is a violation only if the function goes on afterwards.
 """
 
@@ -12,10 +12,12 @@ from itertools import pairwise
 
 from chaos.formatting import format_seconds
 from chaos.history import ELECTED, History, Leadership
+from chaos.sickness import UNSTOPPABLE
 from chaos.verdict import Count, Election, Failover, Finding
 
 SUBJECT = f"lease/{ELECTED}"
-FREEZES = ("agent-pause", "agent-block")
+HANGS = tuple(f"{role}-{sickness}" for role in ("leader", "standby") for sickness in UNSTOPPABLE)
+FREEZES = ("agent-pause", "agent-block", *HANGS)
 # A resumed function may write this often before its stop arrives. Unlike a time, a count suits a slow machine too.
 WRITES_AFTER_FREEZE_MAX = 10
 
@@ -118,6 +120,7 @@ def measure_election(history: History) -> Election | None:
             rejected=rejected.count(place),
         )
         for place, fault in enumerate(history.faults)
+        if not fault.kind.startswith("worker-")
     ]
     return Election(
         ttl_ms=history.header.election_ttl_ms,

@@ -309,6 +309,11 @@ class Agents:
 
     # ---- fault injection ---------------------------------------------------------------------------------------
 
+    @property
+    def replicas(self) -> Replicas:
+        assert self._replicas is not None
+        return self._replicas
+
     def names(self) -> list[str]:
         """Return the names of the live agent processes, including paused ones."""
         return [name for name, process in self._processes.items() if process.running]

@@ -70,7 +70,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "scenarios",
         nargs="*",
         metavar="SCENARIO",
-        help="scenario names, files, or groups: election, regression, exploratory, single, smoke, against "
+        help="scenario names, files, or groups: election, failover, regression, exploratory, single, smoke, against "
         "(default: regression; single with --mistakes; against with --against)",
     )
     add("--list", action="store_true", help="list the built-in scenarios")

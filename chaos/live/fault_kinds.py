@@ -32,17 +32,23 @@ import grpc.aio
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from chaos.live.cluster import Cluster
+from chaos.live.election.replicas import Replicas
 from chaos.live.launcher import BLOCK_BOTH, BLOCK_FROM_AGENTS, BLOCK_TO_AGENTS, DROP_CONNECTIONS, OwnDisks
+from chaos.sickness import DESCRIPTIONS, Sickness
 from sidecar.dev.errors import DevError
 from sidecar.dev.links import Direction, LinkConditions
 
 TRANSFER_TIMEOUT_S = 5.0
 MEMBER_TIMEOUT_S = 120.0
 MEMBER_RETRY_S = 0.1
+ONSET_S = 0.3  # the time for a standby to notice its sickness
 
 
 class Agents(Protocol):
     """The operations that faults need on the agent processes. ``chaos.live.agents`` implements them."""
+
+    @property
+    def replicas(self) -> Replicas: ...
 
     def names(self) -> list[str]:
         """Return the names of the live agent processes."""
@@ -516,6 +522,17 @@ async def _agent_kill(at: Strike) -> AsyncIterator[None]:
     yield
 
 
+@fault("pod-kill", "{targets} and its leading agent killed together; restarted when the fault ends", "holder")
+async def _pod_kill(at: Strike) -> AsyncIterator[None]:
+    holders = [name for name in at.agents.names() if at.agents.node_of(name) in at.targets and at.agents.holds(name)]
+    for node in at.targets:
+        at.cluster.pause(node)  # A sidecar that saw its agent die would shorten the failover.
+    await asyncio.gather(*map(at.agents.kill, holders))
+    await at.each(at.cluster.kill)
+    yield
+    await at.each(at.cluster.start)
+
+
 @fault("agent-pause", "agent {targets} paused (SIGSTOP) until the fault ends", "holder", of_agents=True)
 async def _agent_pause(at: Strike) -> AsyncIterator[None]:
     for name in at.targets:
@@ -556,6 +573,35 @@ register_agent_partition(
 register_agent_partition("agent-deaf", "agents of {targets} can send to their sidecar but not receive", BLOCK_TO_AGENTS)
 register_agent_partition("agent-forgotten", "agent connections to {targets} dropped; only the sidecar notices",
         DROP_CONNECTIONS)  # fmt: skip
+
+
+# ---- sick replicas -------------------------------------------------------------------------------------------------
+
+
+def register_sickness(role: str, sickness: Sickness) -> str:
+    name = f"{role}-{sickness}"
+    target = "holder" if role == "leader" else "standby"
+
+    @fault(name, f"{role} {{targets}} {DESCRIPTIONS[sickness]}", target, of_agents=True)
+    async def _sicken(at: Strike) -> AsyncIterator[None]:
+        replicas = at.agents.replicas
+        with replicas.sicken(at.targets[0], name):
+            if role == "standby":
+                await asyncio.sleep(ONSET_S)
+                await at.agents.deploy(replicas.holder)  # The sick standby is next in the queue.
+            elif role == "worker":
+                await replicas.run_batches(at.targets[0], sickness)
+            yield
+
+    return name
+
+
+SICKNESS_FAULTS = [
+    register_sickness(role, sickness)
+    for role in ("leader", "standby", "worker")
+    for sickness in Sickness
+    if (role, sickness) != ("worker", Sickness.RETURNS)  # A handler that returns has succeeded.
+]
 
 
 # ---- operator actions ----------------------------------------------------------------------------------------------

@@ -230,6 +230,8 @@ class Faults:
             return [word]
         if word == "all":
             return names
+        if word == "standby":
+            return [self._agents.replicas.first_standby]
         if word == "volunteer":
             return (await self._wait_for_name(lambda: self._agents.holder(word), VOLUNTEER_S)).split()
         if word == "holder" and (holder := await self._wait_for_name(self._agents.holder)):

@@ -106,7 +106,7 @@ class Run:
                     store = FencedStore(self._writer)
                     await stack.enter_async_context(await store.listen())
                     addresses = {node: cluster.address(node) for node in cluster.nodes}
-                    self._replicas = Replicas(scenario.election, addresses, store, self._started_us)
+                    self._replicas = Replicas(scenario.election, addresses, store, self._writer, self._started_us)
                 return await self._work(cluster, f"{len(cluster.nodes)} local sidecars (network: {network})")
 
     async def _measure(self, cluster: Cluster, load_percent: float) -> None:

@@ -3,6 +3,7 @@
 The built-in scenarios are in these subdirectories of ``scenarios/``:
 
 * ``election``: ``@agent.leader`` replicas under partitions, freezes and deploys.
+* ``failover``: the same replicas with default settings, for measurements.
 * ``regression``: fixed sequences of faults that must always pass.
 * ``exploratory``: faults that are chosen by the seed, so that each run is different.
 * ``single``: one kind of fault per scenario.
@@ -43,6 +44,7 @@ import msgspec
 
 from chaos.live import faults
 from chaos.live.election.replicas import ElectionPlan
+from chaos.live.fault_kinds import SICKNESS_FAULTS
 from chaos.live.user_agents import Program
 from chaos.live.workload import Workload
 from sidecar.dev.errors import DevError
@@ -50,7 +52,7 @@ from sidecar.files import formats, yaml_nodes
 from sidecar.files.times import parse_duration, write_duration
 
 SCENARIOS = Path(__file__).with_name("scenarios")
-LISTS = ("election", "regression", "exploratory", "single", "smoke", "against")
+LISTS = ("election", "failover", "regression", "exploratory", "single", "smoke", "against")
 STRIKES_MAX = 10_000
 
 
@@ -186,6 +188,10 @@ def _problem(scenario: Scenario) -> str:
         if (plan.at or plan.every or 0) >= scenario.duration:
             return f"{place} would start after the run ends: duration is {write_duration(scenario.duration)}"
         for kind in plan.kinds():
+            if kind in SICKNESS_FAULTS and not (scenario.election and scenario.election.heartbeat_ms):
+                return f"{place}: {kind} needs replicas with heartbeats; add election: {{heartbeat_ms: 2000}}"
+            if kind in SICKNESS_FAULTS and (plan.target or scenario.cluster.nodes == 1):
+                return f"{place}: {kind} takes no target, and needs at least 3 nodes"
             try:
                 faults.resolve_options(kind, plan.options)
                 faults.check_target(kind, plan.target, scenario.cluster.nodes)

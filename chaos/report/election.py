@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
 
+from chaos.checking.election import FREEZES
 from chaos.verdict import Election, Failover, Verdict
 
 HEADS = ("fault", "times", "two leaders", "no leader: median", "longest", "stale writes rejected")
@@ -19,6 +20,7 @@ LABELS = {
     "agent-pause": "frozen",
     "agent-deploy": "SIGTERM",
     "agent-kill": "SIGKILL",
+    "pod-kill": "SIGKILL with its sidecar",
 }
 
 
@@ -66,8 +68,8 @@ def _notes(elections: Sequence[Election]) -> Iterator[str]:
         f"Faults that targeted the Raft leader's node: {sum(each.hit_raft_leader for each in failovers)}."
     )
     yield "Two leaders: a function started before another had ended. No leader: the longest pause in accepted writes."
-    if any(each.overlaps and each.kind == "agent-pause" for each in failovers):
-        yield "A frozen leader cannot be stopped, so it overlaps with its successor. Only fencing rejects its writes."
+    if any(each.overlaps and each.kind in FREEZES for each in failovers):
+        yield "A frozen or hung leader cannot be stopped, so it overlaps with the next. Only fencing rejects its writes."
 
 
 def format_elections(verdicts: Iterable[Verdict]) -> list[str]:

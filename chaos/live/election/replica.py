@@ -16,18 +16,32 @@ from pathlib import Path
 
 import msgspec
 import tenure
-from tenure.sync import SyncLease
+from tenure.sync import SyncLease, SyncRun
 
 from chaos.history import ELECTED, Leadership, StoreWrite, Writer
 from chaos.live import mutants
+from chaos.live.election.symptoms import Symptoms
+from chaos.sickness import Sickness
 
 WORK_S = 0.025
+RUN_S = 0.3
+JOB: tenure.jobs.JobOptions = {
+    "owner": "chaos",
+    "runbook_url": "https://wiki.example/chaos",
+    "overlap_policy": "allow",
+    "concurrent_max": 10,
+    "timeout": 2,
+    "interrupt_grace": 1,
+    "retry_initial": 0.1,
+}
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     is_sync: bool
     ttl_ms: int
+    heartbeat_ms: int
+    fault_file: str
     store_port: int
     history: str  # the path of this process's history file
     started_us: int
@@ -37,19 +51,30 @@ class Replica:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._history = Writer(Path(settings.history), settings.started_us)
+        self._as_leader = Symptoms(Path(settings.fault_file), "leader", "standby")
+        self._as_worker = Symptoms(Path(settings.fault_file), "worker")
         self._store = socket.create_connection(("127.0.0.1", settings.store_port))
         self._store.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     async def lead(self, lease: tenure.Lease) -> None:
         with self._record(lease.token) as leadership:
-            while True:
+            while await self._as_leader.suffer():
                 self._work(lease, leadership)
                 await asyncio.sleep(0)
 
     def lead_sync(self, lease: SyncLease) -> None:
         with self._record(lease.token) as leadership:
-            while not lease.wait_cancelled(0):
+            while not lease.wait_cancelled(0) and self._as_leader.suffer_sync(lease.wait_cancelled):
                 self._work(lease, leadership)
+
+    async def handle(self, run: tenure.Run) -> None:
+        await self._as_worker.suffer()
+        await asyncio.sleep(RUN_S)
+
+    def handle_sync(self, run: SyncRun) -> None:
+        self._as_worker.suffer_sync(run.wait_cancelled)
+        run.raise_if_cancelled()
+        time.sleep(RUN_S)
 
     @contextlib.contextmanager
     def _record(self, token: int) -> Iterator[Leadership]:
@@ -69,17 +94,34 @@ class Replica:
             client=leadership.client, since_us=leadership.from_us, token=lease.token, sent_us=sent_us, valid=lease.valid
         )
         self._store.sendall(msgspec.json.encode(write) + b"\n")
+        lease.heartbeat()
+
+
+async def serve(agent: tenure.Agent, settings: Settings) -> None:
+    Symptoms(Path(settings.fault_file), "standby").block_loop_when_sick()
+    try:
+        await agent.work()
+    finally:
+        await agent.close()
 
 
 def main(settings: Settings) -> None:
     mutants.apply_selected("replica")
     replica = Replica(settings)
     agent = tenure.Agent(settings.name, ttl_ms=settings.ttl_ms)
+    leader = agent.leader(ELECTED, heartbeat_timeout=settings.heartbeat_ms / 1_000 or None)
     if settings.is_sync:
-        agent.leader(ELECTED)(replica.lead_sync)
+        leader(replica.lead_sync)
     else:
-        agent.leader(ELECTED)(replica.lead)
-    agent.run()
+        leader(replica.lead)
+    # Each sickness has its own job, so that the backoff from one fault does not hide the next.
+    for sickness in set(Sickness) - {Sickness.RETURNS}:
+        job = agent.job(f"worker-{sickness}", **JOB)
+        if settings.is_sync:
+            job(replica.handle_sync)
+        else:
+            job(replica.handle)
+    asyncio.run(serve(agent, settings))
 
 
 if __name__ == "__main__":

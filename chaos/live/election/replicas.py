@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -11,36 +12,61 @@ import grpc.aio
 import msgspec
 from tenure.v1 import lease_pb2, lease_pb2_grpc
 
-from chaos.history import ELECTED
-from chaos.live.election import replica
+from chaos.history import ELECTED, Writer
+from chaos.live.election import batches, replica
 from chaos.live.election.store import FencedStore
+from chaos.sickness import Sickness
 
 CALL_S = 1.0
 
 
 class ElectionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ttl_ms: Annotated[int, msgspec.Meta(ge=1_000, le=600_000)] = 2_000
+    # The leaders' `heartbeat_timeout`, or 0 for none.
+    heartbeat_ms: Annotated[int, msgspec.Meta(ge=0, le=600_000)] = 0
 
 
 class Replicas:
     """One replica beside each sidecar. Every second one has a plain function, and the others an async one."""
 
-    def __init__(self, plan: ElectionPlan, addresses: Mapping[str, str], store: FencedStore, started_us: int) -> None:
+    def __init__(
+        self, plan: ElectionPlan, addresses: Mapping[str, str], store: FencedStore, history: Writer, started_us: int
+    ) -> None:
         self.store = store
+        # The holder and the head of the queue, as of the last time that the election was settled.
+        self.holder = ""
+        self.first_standby = ""
+        self._history = history
+        self._fault_files: dict[str, Path] = {}
         self._plan = plan
         self._addresses = addresses
         self._started_us = started_us
 
     def command(self, name: str, node: str, history: Path) -> list[str]:
+        fault_file = self._fault_files[name] = history.with_suffix(".fault").absolute()
+        fault_file.touch()
         settings = replica.Settings(
             name=name,
             is_sync=list(self._addresses).index(node) % 2 == 1,
             ttl_ms=self._plan.ttl_ms,
+            heartbeat_ms=self._plan.heartbeat_ms,
+            fault_file=str(fault_file),
             store_port=self.store.port,
             history=str(history.absolute()),
             started_us=self._started_us,
         )
         return [sys.executable, "-m", replica.__name__, msgspec.json.encode(settings).decode()]
+
+    @contextmanager
+    def sicken(self, name: str, fault: str) -> Iterator[None]:
+        self._fault_files[name].write_text(fault)
+        try:
+            yield
+        finally:
+            self._fault_files[name].write_text("")
+
+    async def run_batches(self, name: str, sickness: Sickness) -> None:
+        await batches.run_batches(next(iter(self._addresses.values())), name, sickness, self._history)
 
     async def are_settled(self) -> bool:
         """Return whether one replica leads, and every node confirms that all the others wait for the lease."""
@@ -53,4 +79,6 @@ class Replicas:
                     return False
             if response.lease.waiter_count != len(self._addresses) - 1:
                 return False
-        return bool(self.store.leader)
+            self.first_standby = next((each.agent for each in response.lease.waiters), "")
+        self.holder = self.store.leader
+        return bool(self.holder)
