@@ -69,7 +69,7 @@ def _notes(elections: Sequence[Election]) -> Iterator[str]:
     )
     yield "Two leaders: a function started before another had ended. No leader: the longest pause in accepted writes."
     if any(each.overlaps and each.kind in FREEZES for each in failovers):
-        yield "A frozen or hung leader cannot be stopped, so it overlaps with the next. Only fencing rejects its writes."
+        yield "A frozen or hung leader overlaps with its successor. Only fencing rejects its writes."
 
 
 def format_elections(verdicts: Iterable[Verdict]) -> list[str]:

@@ -40,7 +40,7 @@ async def run_batches(address: str, replica: str, sickness: Sickness, history: W
 
 async def _succeeds(client: tenure.Client, job: str) -> bool:
     try:
-        await client.wait_for_result(await client.trigger_job(job), timeout=LIMIT_S)
+        await client.wait_for_result(await client.trigger_job(job, must_run=True), timeout=LIMIT_S)
     except (tenure.TenureError, TimeoutError):
         return False
     return True

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 import tenure
-from tenure.sync import SyncLease, SyncRun
+from tenure.sync import SyncLease
 
 from chaos.history import ELECTED, Leadership, StoreWrite, Writer
 from chaos.live import mutants
@@ -71,7 +71,7 @@ class Replica:
         await self._as_worker.suffer()
         await asyncio.sleep(RUN_S)
 
-    def handle_sync(self, run: SyncRun) -> None:
+    def handle_sync(self, run: tenure.SyncRun) -> None:
         self._as_worker.suffer_sync(run.wait_cancelled)
         run.raise_if_cancelled()
         time.sleep(RUN_S)

@@ -83,6 +83,7 @@ class Candidate:
                 raise OSError("the disk is full")
             if self.sickness is None:
                 lease.heartbeat()
-                if not lease.cancelled:  # A heartbeat does not undo a stop.
+                is_in_time = self._world.now_us - call.heartbeat_us < self._terms.heartbeat_ms * MILLISECOND
+                if is_in_time:  # A late heartbeat does not undo the stop.
                     call.heartbeat_us = self._world.now_us
             await asyncio.sleep(_STEP_MS / 1_000)

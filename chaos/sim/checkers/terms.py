@@ -71,5 +71,5 @@ class TermChecker:
         elif self.heartbeat_ms and silent_ms >= self.heartbeat_ms + self.ttl_ms and not self.is_paused:
             world.reach("lease of a hung leader passed on")
         else:
-            text = f"token {event.token} ends ({event.cause}) while its function runs, {silent_ms} ms after it worked"
+            text = f"token {event.token} ends ({event.cause}) while its code runs, {silent_ms} ms after its heartbeat"
             world.checkers.violation("lease-taken", call.replica, text)
