@@ -20,3 +20,6 @@ DESCRIPTIONS = {
 }
 # A function with one of these keeps running after it was asked to stop.
 UNSTOPPABLE = (Sickness.BLOCKS, Sickness.IGNORES)
+# The live faults under which a leader cannot be stopped, and so may overlap with its successor.
+_HANGS = tuple(f"{role}-{sickness}" for role in ("leader", "standby") for sickness in UNSTOPPABLE)
+FREEZES = ("agent-pause", "agent-block", *_HANGS)

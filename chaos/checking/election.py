@@ -12,12 +12,10 @@ from itertools import pairwise
 
 from chaos.formatting import format_seconds
 from chaos.history import ELECTED, History, Leadership
-from chaos.sickness import UNSTOPPABLE
+from chaos.sickness import FREEZES
 from chaos.verdict import Count, Election, Failover, Finding
 
 SUBJECT = f"lease/{ELECTED}"
-HANGS = tuple(f"{role}-{sickness}" for role in ("leader", "standby") for sickness in UNSTOPPABLE)
-FREEZES = ("agent-pause", "agent-block", *HANGS)
 # A resumed function may write this often before its stop arrives. Unlike a time, a count suits a slow machine too.
 WRITES_AFTER_FREEZE_MAX = 10
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from chaos.checking.election import FREEZES
+from chaos.sickness import FREEZES
 from chaos.verdict import Election, Failover, Verdict
 
 HEADS = ("fault", "times", "two leaders", "no leader: median", "longest", "stale writes rejected")

@@ -205,6 +205,8 @@ class Simulation:
         """Give all nodes equal thresholds. One that an old release lacks, or keeps elsewhere, stays as shipped."""
         packages = [CURRENT_PACKAGE]
         drawn = thresholds.draw(self.world.seed)
+        if self.shape.application == "election":  # This profile checks when the shipped product raises an alarm.
+            drawn = {name: value for name, value in drawn.items() if "election_health" not in name}
         if self.shape.release:
             packages.append(load_release(self.shape.release).package)
             drawn = {name: value for name, value in drawn.items() if thresholds.read(name, packages[1])}

@@ -23,7 +23,7 @@ from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import CallbackThread, Mailbox
 from tenure._replay import state as run_state
 from tenure._replay import steps
-from tenure._runs import terms, worker
+from tenure._runs import worker
 from tenure._session.connection import addresses, connection, jitter
 from tenure._session.connection.session import Session
 from tenure._session.leases import leases
@@ -135,7 +135,6 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         put(run_state, _active={})
         put(leases, time=time)
         put(lease_state, time=time)
-        put(terms, time=time)
         put(worker, time=time, handle_signals=lambda *_: nullcontext())
         put(Session, on_attach=track_session)
         put(operations, secrets=token)
