@@ -226,6 +226,22 @@ def _constant_token() -> None:
     tenure.Lease.token = property(lambda self: 1, lambda self, token: None)  # type: ignore[assignment]
 
 
+@mutant("hung-leader-stays", of="replica")
+def _hung_leader_stays() -> None:
+    """Keep the lease of a leader that has missed its heartbeat until its function ends."""
+    from tenure._session.leases.state import LeaseState
+
+    LeaseState.take_from_holder = lambda self: None  # type: ignore[method-assign]
+
+
+@mutant("least-busy-wins")
+def _least_busy_wins() -> None:
+    """Give each run to the least busy replica, however often it has failed."""
+    from sidecar.core.jobs.runs.assignment import Assignment
+
+    Assignment._avoid_failures = lambda self, row, demand, least_busy: least_busy  # type: ignore[method-assign]
+
+
 @mutant("written-once")
 def _written_once() -> None:
     """Ignore the byte count that a write returns, so that a short write loses data."""

@@ -31,7 +31,12 @@ class SickElection:
     def __init__(self, world: World) -> None:
         self._world = world
         heartbeat_ms = world.between(1_000, 6_000) if world.chance(550) else 0
-        self._terms = TermChecker(world, world.between(4_000, 7_000), heartbeat_ms)
+        ttl_ms = world.between(4_000, 7_000)
+        if world.chance(200):  # the default TTL, and the timeouts that real programs have
+            ttl_ms, heartbeat_ms = 15_000, 15 * heartbeat_ms
+        self._terms = TermChecker(world, ttl_ms, heartbeat_ms)
+        # A hang gives its first sign when the heartbeat is missed.
+        self._limit_s = heartbeat_ms // 1_000 + _LIMIT_S
         self._history = HistoryChecker(world, self._terms.on_apply)
         self._replicas: dict[str, Candidate] = {}
         self._numbers = itertools.count(101)  # Names of equal length cannot contain each other.
@@ -206,7 +211,7 @@ class SickElection:
         await asyncio.gather(*waits)
 
     async def _expect_takeover(self) -> None:
-        for _ in self._count_down(_LIMIT_S):
+        for _ in self._count_down(self._limit_s):
             leaders = [self._replicas.get(call.replica) for call in self._terms.running.values()]
             if any(each is not None and each.sickness is None for each in leaders):
                 return
@@ -216,7 +221,7 @@ class SickElection:
     async def _expect_alarm(self, replicas: Iterable[Candidate], *causes: str) -> None:
         """Wait for an alarm that names the election, one of the causes, and one of the replicas if any are given."""
         names = [each.name for each in replicas] or [""]
-        for _ in self._count_down(_LIMIT_S):
+        for _ in self._count_down(self._limit_s):
             alarms = await self._operator.list_alarms()
             for cause, lease, explanation in alarms:
                 if lease == ELECTION and cause in causes and any(name in explanation for name in names):
@@ -239,7 +244,7 @@ class SickElection:
             replica.sickness = None
         self._start_replicas()
         steady: list[int] = []
-        for _ in self._count_down(2 * _LIMIT_S):
+        for _ in self._count_down(3 * self._limit_s):
             await asyncio.sleep(1)
             alarms = await self._operator.list_alarms()
             lease = self._lease = await self._operator.get_lease()
@@ -251,7 +256,7 @@ class SickElection:
                 self._leader = self._replicas[candidates[0]]
                 return
         kind = "false-alarm" if is_settled and tokens else "no-takeover"
-        self._fail(kind, f"two minutes after the cure, the candidates are {candidates}, and the alarms are {alarms}")
+        self._fail(kind, f"minutes after the cure, the candidates are {candidates}, and the alarms are {alarms}")
 
     def _count_down(self, seconds: int) -> Iterable[None]:
         end_us = self._world.now_us + seconds * SECOND

@@ -29,7 +29,7 @@ JOB: tenure.jobs.JobOptions = {
     "owner": "chaos",
     "runbook_url": "https://wiki.example/chaos",
     "overlap_policy": "allow",
-    "concurrent_max": 10,
+    "concurrent_max": 100,
     "timeout": 2,
     "interrupt_grace": 1,
     "retry_initial": 0.1,

@@ -15,7 +15,12 @@ from chaos.live.agents import ROOT
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("scenario", "kinds"),
-    [("replica-cut-off", {"leaders-overlap", "valid-after-loss"}), ("replica-frozen", {"stale-write", "token-order"})],
+    [
+        ("replica-cut-off", {"leaders-overlap", "valid-after-loss"}),
+        ("replica-frozen", {"stale-write", "token-order"}),
+        ("replica-hung", {"no-takeover"}),
+        ("replica-failing", {"lost-to-sick-worker"}),
+    ],
 )
 def test_election_checks_catch_mutant(scenario: str, kinds: set[str], tmp_path: Path) -> None:
     command = [sys.executable, "-m", "chaos", "live", scenario, "--mistakes"]
