@@ -51,7 +51,9 @@ async def test_hung_leader_is_replaced_at_each_level(folder, level):
         await node.ready()
         await check_hung_leader_is_replaced(node.address, "blocking")
         async with node.channel() as channel:
-            found = await leases(channel).GetLease(lease_pb2.GetLeaseRequest(tenant="default", name="poller"))
+            found = await leases(channel).GetLease(
+                lease_pb2.GetLeaseRequest(tenant="default", name="poller"), timeout=30
+            )
     finally:
         node.kill()
     ends = [term.end for term in found.lease.election.terms][-2:]
@@ -72,7 +74,7 @@ async def test_transfer_waits_for_the_cleanup(sidecar):
                 tenant="default", name="poller", token=old.leases[0].token, to_session_id=waiter.session_id,
                 actor="tests", reason="maintenance", stop_timeout_ms=30_000,
             )  # fmt: skip
-            transfer = leases(channel).TransferLease(request)
+            transfer = leases(channel).TransferLease(request, timeout=60)
             await eventually(lambda: old.leases[0].cancelled)
             assert await asyncio.to_thread(old.leases[0].check)
             old.cure.set()
@@ -96,7 +98,7 @@ async def test_hung_occurrence_does_not_stop_other_jobs(address, client, impatie
     agent.job(bad)(block if is_async else hang)
     agent.job(good)(lambda run: "done")
     labels = {"owner": "tests", "runbook_url": "https://runbooks.test/job"}
-    await client.apply_job(bad, timeout=1, interrupt_grace=1, **labels)
+    await client.apply_job(bad, run_timeout=1, interrupt_grace=1, **labels)
     await client.apply_job(good, **labels)
     async with in_own_loop(agent, cure):
         await client.trigger_job(bad)

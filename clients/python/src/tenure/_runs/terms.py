@@ -94,9 +94,11 @@ class Term:
     def find_stall(self) -> election_pb2.Stall | None:
         now = self._now()
         if now >= self._stalled_at:
-            cause, since = election_pb2.STALL_CAUSE_MISSED_HEARTBEAT, self._stalled_at
+            cause = election_pb2.STALL_CAUSE_MISSED_HEARTBEAT
+            since = self._stalled_at
         elif now >= self._stopped_at + self._lease.session.ttl_s and not self._is_shutting_down:
-            cause, since = election_pb2.STALL_CAUSE_IGNORED_STOP, self._stopped_at
+            cause = election_pb2.STALL_CAUSE_IGNORED_STOP
+            since = self._stopped_at
         else:
             return None
         return build_stall(cause, now - since, self.call.find_line(), lease=self._lease.name)
