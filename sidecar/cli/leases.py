@@ -147,7 +147,7 @@ async def transfer(
         if stop_wait:
             overlap += (
                 f". Either it needed more than --stop-wait {stop_wait:g}s, or it cannot be asked to stop: "
-                "that takes a leader function or 'tenure lock', and release 0.6.0 in the client and all sidecars"
+                "that takes a leader function or a locked command, and release 0.6.0 in the client and all sidecars"
             )
         calls.print_warnings(target, [overlap])
 

@@ -57,7 +57,8 @@ async def test_only_owned_election_changes_exit_status(cluster: Cluster, owner: 
 async def test_pasted_release_replaces_stalled_leader(cluster: Cluster, name: str) -> None:
     async with stalled_leader(cluster, name, "poller.py:12") as standby:
         text = await tenure(cluster, "status --all", 1)
-        assert "STALLED" in text and "web-1" in text and "poller.py:12" in text
+        assert "STALLED" in text and "web-1" in text and "poller.py:12" in text and "(pid 4711)" in text
+        assert "STUCK" not in text
         await paste(cluster, text, "release")
         await standby
 

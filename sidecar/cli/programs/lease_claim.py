@@ -52,8 +52,7 @@ def parse_election(election: bool, owner: str, runbook_url: str, capacity: int) 
     try:
         return election_spec(owner or None, runbook_url or None)
     except InvalidArgument as error:
-        option, _, problem = error.message.partition(" ")
-        raise UsageError(f"--{option.replace('_', '-')} {problem}") from error
+        raise UsageError(error.message) from error
 
 
 def report_end(lease: tenure.Lease, end: election_pb2.TermEnd.ValueType, error: str = "") -> None:

@@ -51,7 +51,7 @@ HELP = f"""Run a command while holding a lease, so that only one replica runs it
 
 The command receives TENURE_FENCING_TOKEN and TENURE_LEASE in its environment. \
 If the lease is about to be lost, the command gets SIGTERM, then SIGKILL before another holder can acquire it. \
-For 'tenure lease transfer', it gets SIGTERM and --stop-wait to clean up. A command that hangs keeps the lease.
+When an operator transfers the lease, it gets SIGTERM and --stop-wait to clean up. A command that hangs keeps the lease.
 
 --election is for a command that should always run. The cluster then keeps its terms, and reports when it runs \
 nowhere or keeps failing.

@@ -108,7 +108,7 @@ pause = build_switch_command(
     A pattern sets one switch for each job that matches now, so it does not cover jobs that are created later.
 
     In an election, the leader continues but no standby takes over. A plain lease is still granted, except to leader
-    functions and 'tenure lock --wait'.
+    functions and locked commands with --wait.
     """,
 )
 drain = build_switch_command(

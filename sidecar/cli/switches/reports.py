@@ -69,7 +69,7 @@ def stopped_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
         )
     if switches[0].of_lease or not scope.job:
         lines.append("  in an election, the leader continues but no standby takes over")
-        lines.append("  a plain lease is still granted, except to leader functions and 'tenure lock --wait'")
+        lines.append("  a plain lease is still granted, except to leader functions and locked commands with --wait")
     return lines
 
 

@@ -40,12 +40,12 @@ async def is_only_lease(target: Target, channel: Channel, tenant: str, name: str
     return False
 
 
-def format_command(target: Target, verb: str, tenant: str, name: str, options: str = "") -> str:
+def format_command(target: Target, lease_verb: str, tenant: str, name: str, options: str = "") -> str:
     """Return a ``tenure lease`` command that works when pasted. Each of ``options`` starts with a space."""
     options += target.tenant_flag(tenant) + target.connection_flags
     if name.startswith("-"):
-        return f"tenure lease {verb}{options} -- {display.pasteable(name)}"
-    return f"tenure lease {verb} {display.pasteable(name)}{options}"
+        return f"tenure lease {lease_verb}{options} -- {display.pasteable(name)}"
+    return f"tenure lease {lease_verb} {display.pasteable(name)}{options}"
 
 
 def format_replica(replica: lease_pb2.LeaseHolder | lease_pb2.LeaseWaiter | election_pb2.Replica) -> str:

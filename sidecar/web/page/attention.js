@@ -72,6 +72,7 @@ const budgetRow = (name, budget, reload) => row({
   actions: [raiseButton(budget, name, reload), budgetsLink(), whatToDo(SECTIONS.BUDGET_EXHAUSTED)],
 })
 
+const withCommand = text => text.split(/`(tenure .*)`$/).map((part, index) => index === 1 ? h('code', null, part) : part)
 const evidence = text => text && h('div', { class: 'wrong' }, text)
 
 // Return what to do about an election's problem, and the button for that if there is one.
@@ -79,8 +80,9 @@ function adviseOnElection(lease, reload) {
   const subject = `the election ${lease.tenant}/${lease.name}`
   if (problemOf(lease) === 'FAILING') return ['Fix the cause, or roll back the agents. They keep trying.']
   if (problemOf(lease) === 'STALLED') {
-    if (!lease.holders || !lease.waiterCount || lease.switchId) return ['Restart that process. No standby can take over now.']
-    return ['Restart that process, or revoke its lease so that a standby leads.', button('Revoke…', () => revokeLease(lease, lease.holders[0], reload), subject)]
+    const restart = `Restart that process${lease.holders?.[0].pid ? ` (pid ${lease.holders[0].pid})` : ''}`
+    if (!lease.holders || !lease.waiterCount || lease.switchId) return [`${restart}. No standby can take over now.`]
+    return [`${restart}, or revoke its lease so that a standby leads.`, button('Revoke…', () => revokeLease(lease, lease.holders[0], reload), subject)]
   }
   if (!lease.election.forgottenWallMs) return ['Restart the replicas that hold the lease or wait for it.']
   return ['Start a replica, or retire the election if it is no longer needed.', button('Retire…', () => retireElection(lease, reload), subject)]
@@ -89,12 +91,12 @@ function adviseOnElection(lease, reload) {
 export function electionRow(lease, reload) {
   const { spec = {}, stall, terms = [], failedTerms, explanation, problemSinceWallMs } = lease.election
   const [advice, action] = adviseOnElection(lease, reload)
-  const error = failedTerms && terms.map(withoutHidden).find(term => term.error)?.error
+  const error = failedTerms && withoutHidden(terms.find(term => /FAILED|STALLED|NOT_STARTED/.test(term.end)))?.error
   return row({
     key: `election ${lease.tenant}/${lease.name}`,
     status: [problemState(lease), soft(renderTime(problemSinceWallMs, ''))],
     subject: ['Election ', leaseLink(lease), soft(spec.owner ? `owner ${spec.owner}` : 'no owner')],
-    diagnosis: [h('div', null, explanation), evidence(stall ? withoutHidden(stall).detail : error), soft(advice)],
+    diagnosis: [h('p', null, withCommand(explanation)), evidence(stall ? withoutHidden(stall).detail : error), soft(advice)],
     actions: [canAct() && action, h('p', { class: 'links' }, whatToDo('#/oncall/a-leader-or-a-replica-is-sick'), link(spec.runbookUrl, 'Election runbook'))],
   })
 }
@@ -107,7 +109,7 @@ function replicaRow(sick) {
     key: `replica ${sick.replica.sessionId} ${sick.handler ?? stall?.lease ?? job}`,
     status: [stall ? state('late', 'Stuck') : state('failing', 'Failing'), soft(renderTime(sick.sinceWallMs, ''))],
     subject: ['Replica ', replica(sick.replica), h('div', null, work ?? `of ${tenant}`)],
-    diagnosis: [h('div', null, sick.explanation), evidence(error ?? withoutHidden(stall)?.detail),
+    diagnosis: [h('p', null, sick.explanation), evidence(error ?? withoutHidden(stall)?.detail),
       soft(stall ? 'Restart that process.' : "Fix the error's cause, or stop that process.")],
     actions: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
   })

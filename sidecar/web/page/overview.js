@@ -8,7 +8,7 @@ import { changeList, collectChanges } from './changes.js'
 import { cluster, countMissingAgents, teams } from './cluster.js'
 import { button } from './dialog.js'
 import { author, condition, h, jobLink, leaseLink, link, pluralize, recent, section, state, SWITCH_STATES, table } from './dom.js'
-import { leaseSection } from './leases.js'
+import { leaseSection } from './lease/list.js'
 import { now as clock, renderTime } from './units.js'
 import { timeline } from './timeline.js'
 

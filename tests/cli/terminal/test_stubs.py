@@ -8,8 +8,11 @@ import pytest
 
 from sidecar.cli.terminal import stubs
 
+# election.proto has no service of its own.
+WITH_SERVICE = [name for name in stubs.__all__ if name.endswith("_pb2") and name != "election_pb2"]
 
-@pytest.mark.parametrize("name", [name for name in stubs.__all__ if name.endswith("_pb2")])
+
+@pytest.mark.parametrize("name", WITH_SERVICE)
 def test_every_request_type_maps_to_its_rpc_method(name: str) -> None:
     def path_of(path: str, **_: object) -> str:
         return path

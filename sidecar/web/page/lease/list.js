@@ -1,9 +1,9 @@
 // The leases view, and the overview's section on leases: who leads, who waits, and what a switch has stopped.
 
-import { killLease, resume, revokeLease } from './actions.js'
-import { call, canAct } from './api.js'
-import { button } from './dialog.js'
-import { h, leaseLink, leaseUrl, problemState, replica, section, state, SWITCH_STATES } from './dom.js'
+import { killLease, resume, revokeLease } from '../actions.js'
+import { call, canAct } from '../api.js'
+import { button } from '../dialog.js'
+import { h, leaseLink, leaseUrl, problemState, replica, section, state, SWITCH_STATES } from '../dom.js'
 
 let page = { prefix: '', token: '' }
 

@@ -1,11 +1,11 @@
 // The election view: its problem, its leader and standbys, and its latest terms as a timeline.
 
-import { call } from './api.js'
-import { electionRow } from './attention.js'
-import { facts, h, link, replica, section, state, word } from './dom.js'
-import { leaseList } from './leases.js'
-import { withoutHidden } from './reasons.js'
-import { clockTime, elapsed, number, renderTime } from './units.js'
+import { call } from '../api.js'
+import { electionRow } from '../attention.js'
+import { facts, h, link, replica, section, state, word } from '../dom.js'
+import { leaseList } from './list.js'
+import { withoutHidden } from '../reasons.js'
+import { elapsed, number, renderTime } from '../units.js'
 
 // The icon and the label for each end of a term.
 const ENDS = {
@@ -59,5 +59,5 @@ function timeline(terms) {
       h('div', { class: 'track', 'aria-hidden': 'true' }, bar),
       h('div', { class: 'figure' }, elapsed(number(term.durationMs))))
   })
-  return [h('div', { class: 'term scale', 'aria-hidden': 'true' }, h('div', { class: 'track' }, clockTime(from), clockTime(to))), h('ol', null, rows)]
+  return [h('div', { class: 'term scale', 'aria-hidden': 'true' }, h('div', { class: 'track' }, renderTime(from), renderTime(to))), h('ol', null, rows)]
 }
