@@ -389,7 +389,7 @@ def story_lines(
 
 def lacks_definer(job: job_pb2.Job) -> bool:
     """Return whether the job was defined in code, and no connected agent defines or serves it."""
-    return job.defined_by_code and not job.definers and not job.workers
+    return job.defined_by_code and not job.definers and not job.workers and not job.served
 
 
 def lacks_worker(response: job_pb2.ExplainOccurrenceResponse) -> bool:

@@ -12,6 +12,7 @@ import click
 from sidecar.cli import limits
 from sidecar.cli.jobs import budget_changes
 from sidecar.cli.jobs.commands import source_label
+from sidecar.cli.jobs.explain import lacks_definer
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Option
@@ -45,6 +46,7 @@ class _Removed:
     jobs: Sequence[job_pb2.Job]
     limits: Sequence[limit_pb2.Limit] = ()
     budgets: Sequence[budget_pb2.Budget] = ()  # without their specs, so that storing them deletes them
+    kept: Sequence[job_pb2.Job] = ()  # scheduled jobs that an agent still serves, which are only mentioned
 
     @property
     def count(self) -> int:
@@ -71,7 +73,8 @@ async def prune(
 
     With -f, delete the jobs that were removed from that file instead. Start the new agents, or apply the new file,
     first. Agents that are only temporarily down define their jobs again when they reconnect. Deleting a job
-    cancels its waiting occurrences. Protected jobs are deleted only with -f, by an operator.
+    cancels its waiting occurrences. Protected jobs are deleted only with -f, by an operator. A scheduled job that
+    an agent still serves but no longer defines is listed, and never deleted.
     """
     files = _read_files(file, target.tenant) if file else None
     async with target.channel() as channel:
@@ -80,6 +83,7 @@ async def prune(
         else:
             removed = await _find_removed_from_files(target, channel, files)
         _print_removed(removed, is_preview=dry_run or not yes)
+        _print_kept(target, removed.kept)
 
         if dry_run:
             await _check_deletion(target, channel, removed, actor)
@@ -117,8 +121,13 @@ async def _find_removed_from_code(target: Target, channel: Channel) -> _Removed:
     jobs = await _fetch_jobs(target, channel, [target.tenant])
     # Skip protected jobs. Otherwise any agent could get one pruned, by defining it in code and then disconnecting.
     candidates = [job for job in jobs if job.defined_by_code and not job.spec.protected]
-    abandoned = [job for job in candidates if not job.definers and not job.workers]
-    return _Removed(reason="it has left the code of the agents", jobs=abandoned)
+    abandoned = [job for job in candidates if lacks_definer(job)]
+    still_served = [job for job in jobs if job.defined_by_code and not job.definers and not lacks_definer(job)]
+    return _Removed(
+        reason="it has left the code of the agents",
+        jobs=abandoned,
+        kept=[job for job in still_served if job.next_due_wall_ms],
+    )
 
 
 async def _find_removed_from_files(target: Target, channel: Channel, files: _Files) -> _Removed:
@@ -159,6 +168,15 @@ def _print_removed(removed: _Removed, *, is_preview: bool) -> None:
         output.line(f"budget {budget.name}: {status}")
     if not removed.count:
         output.line("nothing to remove")
+
+
+def _print_kept(target: Target, jobs: Sequence[job_pb2.Job]) -> None:
+    for job in jobs:
+        name = f"{job.tenant}/{job.name}"
+        output.line(
+            f"{name}: kept. No running code defines it, but an agent serves it, so it still runs on its schedule."
+        )
+        output.line(f"  To delete it: tenure job delete {display.quote(name)} --reason '...'{target.connection_flags}")
 
 
 def _build_job_requests(removed: _Removed, actor: str) -> list[job_pb2.DeleteJobRequest]:

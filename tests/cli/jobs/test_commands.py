@@ -13,8 +13,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 import tenure
+from tenure.v1 import job_pb2, job_pb2_grpc
 
 from tests.cli.agent import agent
 from tests.support import sidecars
@@ -566,6 +568,24 @@ async def test_prune_removes_jobs_no_longer_defined_in_code(run: Run, address: s
     assert "this would cancel 1 waiting occurrence" in ok(run("job", "prune", "--dry-run"))
     assert "default/coded: is removed, it has left the code" in ok(run("job", "prune", "--yes"))
     refused(run("job", "show", "coded"), 1, "JOB_NOT_FOUND")
+
+
+@pytest.mark.parametrize("slots", [1, 0])
+async def test_prune_mentions_and_keeps_a_served_schedule(run: Run, address: str, slots: int) -> None:
+    name = f"left-{slots}"
+    async with tenure.connect(address) as client:
+        client.job(name, schedule="0 0 1 1 *", owner="team-a", runbook_url="https://example.org/runbook")(print)
+        work = asyncio.create_task(client.work())
+        await eventually(lambda: name in run("job", "ls").stdout, timeout_s=60.0)
+        assert name not in ok(await asyncio.to_thread(run, "job", "prune", "--dry-run"))
+        client.stop_work()
+        await work
+    async with tenure.connect(address) as client, grpc.aio.insecure_channel(address) as channel:
+        request = job_pb2.ServeJobsRequest(tenant="default", session_id=client.session_id, jobs=["left-*"], slots=slots)
+        await job_pb2_grpc.JobServiceStub(channel).ServeJobs(request, timeout=30)
+        printed = ok(await asyncio.to_thread(run, "job", "prune", "--yes"))
+    assert f"default/{name}: kept" in printed and f"tenure job delete default/{name}" in printed
+    assert f"default/{name}: is removed" in ok(run("job", "prune", "--yes"))
 
 
 async def test_paused_job_can_be_triggered_once_manually(run: Run, address: str) -> None:

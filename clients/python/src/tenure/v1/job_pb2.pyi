@@ -1300,6 +1300,7 @@ class Job(_message.Message):
     EXPECTED_WALL_MS_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
     CHANGED_IDENTITY_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     revision: _builtins.int
@@ -1341,6 +1342,8 @@ class Job(_message.Message):
     """The deadline for the job's next success. The job is late if this time is in the past. 0 if there is no deadline."""
     changed_identity: _builtins.str
     """The authenticated identity behind the unverified `changed_by`. Empty if none was recorded, as below feature level 3."""
+    served: _builtins.bool
+    """Whether any session serves the job. Unlike `workers`, this includes one that takes no runs at the moment."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     @_builtins.property
@@ -1390,10 +1393,11 @@ class Job(_message.Message):
         expected_wall_ms: _builtins.int = ...,
         cost: Global___JobCost | None = ...,
         changed_identity: _builtins.str = ...,
+        served: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_total", b"cancelled_total", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_total", b"cancelled_total", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
