@@ -69,6 +69,7 @@ class Shape:
     job_count: int = 0
     # If True, runs are short, often fail and report costs, and each job has a hasty operator of its own.
     busy: bool = False
+    sick_workers: bool = False  # if True, workers fall sick, and operators only trigger jobs
     switch_weight: int = 6
     crash_per_thousand: int = 40  # probability that a worker crashes after each part of a run
     limited_per_thousand: int = 0  # probability that a job needs the shared limit
@@ -617,6 +618,22 @@ PROFILES: dict[str, Profile] = {
         ),
         nodes=(1,),
         seconds=(18, 28),
+    ),
+    "workers-sick": Profile(
+        "connected workers block, wait forever, ignore a cancellation, fail at once or return at once",
+        replace(
+            _JOBS,
+            agents=0,
+            sick_workers=True,
+            workers=3,
+            job_count=3,
+            starts_per_second=200,
+            occurrences=500,
+            faults=(("kill", 2), ("snapshot", 20)),
+            gap_us=(2 * SECOND, 6 * SECOND),
+        ),
+        nodes=(1, 1, 1, 3),
+        seconds=(25, 35),
     ),
     "jobs-cut-off": Profile(
         "the fleet is killed while a sidecar is partitioned, and its agent must stop without being notified",

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from chaos.sim.actors.agents import Agent, Reader, Step
+from chaos.sim.actors.sick_workers import SickWorker
 from chaos.sim.actors.workers import Worker
 from chaos.sim.checkers.budgets import TEAM
 from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.jobs import JobKey
 from chaos.sim.checkers.leases import HistoryChecker
+from chaos.sim.checkers.sick_workers import SCHEDULED, SERVED
 from chaos.sim.nodes.sidecar import TENANT, TENANTS, CoreProcess
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.world import World
@@ -117,6 +119,8 @@ class SpecMaker:
 
     def draw(self, name: str) -> JobSpec:
         world = self._world
+        if world.shape.sick_workers:
+            return self._draw_for_sick_workers(name)
         once = name.startswith("once")
         overlap = Overlap.ALLOW if name.startswith("batch") else self._one_of(list(Overlap)[:4])
         misfire = self._one_of(Misfire)
@@ -153,6 +157,22 @@ class SpecMaker:
         if world.shape.deploys and not once:
             spec = replace(spec, on_holder_loss=HolderLoss.RETRY, retry=replace(spec.retry, attempts_max=2))
         return self._with_budget(spec) if world.shape.budgets else spec
+
+    def _draw_for_sick_workers(self, name: str) -> JobSpec:
+        """Return a job that every worker can run, and whose occurrences wait only for a worker."""
+        return JobSpec(
+            owner="sim",
+            runbook_url="https://runbooks.example/sim",
+            schedule=Schedule(kind=ScheduleKind.INTERVAL, interval_ms=2_000) if name == SCHEDULED else MANUAL,
+            starting_deadline_ms=2_000,
+            overlap=Overlap.ALLOW,
+            concurrent_max=20,
+            timeout_ms=1_500,
+            interrupt_grace_ms=300,
+            retry=Retry(attempts_max=self._world.between(2, 4), initial_ms=200, max_ms=1_000),
+            history_count=3,
+            history_age_ms=60_000,
+        )
 
     def _with_budget(self, spec: JobSpec) -> JobSpec:
         world = self._world
@@ -207,6 +227,8 @@ class Operator(Agent):
             (10 * world.shape.budgets, self._settle_run),
             (40 * world.shape.effects, self._settle_effects),
         )
+        if world.shape.sick_workers:
+            self._actions = ((1, lambda: self._queue_work(self._pick_job())),)
         self.finished = False
 
     def _live(self) -> Step:
@@ -577,10 +599,15 @@ class JobPopulation:
         if len(jobs) > 3:
             # Reuse a job name in the second tenant, to test that tenants' jobs with the same name stay separate.
             jobs.append((TENANTS[1], names[0]))
+        if shape.sick_workers:
+            jobs = [(TENANT, f"batch{number}") for number in range(shape.job_count)]
         count = len(jobs) if shape.busy else min(2, len(jobs))
         self._operators = [Operator(world, checker, f"o{number + 1}", jobs[number::count]) for number in range(count)]
         self._workers: list[Worker] = []
         for number in range(shape.workers):
+            if shape.sick_workers:
+                self._workers.append(SickWorker(world, checker, f"w{number + 1}", TENANT, SERVED))
+                continue
             tenant = TENANTS[number % 3 == 2]
             served = tuple(name for owner, name in jobs if owner == tenant)
             patterns = served if world.chance(500) else ("*",)

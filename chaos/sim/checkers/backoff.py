@@ -15,6 +15,12 @@ def find_handler(served: Iterable[str], job: str) -> str:
     return job if job in matching else max(matching, key=len, default="")
 
 
+def is_failing(machine: Machine, session: str, job: str) -> bool:
+    """Return whether a session is failing at a handler that matches the job."""
+    rows = machine._context.part(standings.Standings).table.get(session, {})
+    return bool(find_handler((name for name, row in rows.items() if row.delay_ms), job))
+
+
 def is_backing_off(machine: Machine, session: str, row: Occurrence) -> bool:
     """Return whether its backoff keeps a worker from starting the occurrence now."""
     table = machine._context.part(standings.Standings).table

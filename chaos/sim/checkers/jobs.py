@@ -17,10 +17,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from chaos.sim.checkers.accepted import AcceptedWorkChecker, is_one_shot
+from chaos.sim.checkers.backoff import is_failing
 from chaos.sim.checkers.budgets import BudgetChecker
 from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.limits import LimitChecker
 from chaos.sim.checkers.progress import IN_DOUBT, OccurrenceKey, Progress, ProgressChecker
+from chaos.sim.checkers.sick_workers import SickWorkerChecker
 from chaos.sim.checkers.sweeps import SweepChecker
 from chaos.sim.checkers.tenants import TenantChecker
 from chaos.sim.checkers.turns import TurnChecker
@@ -153,7 +155,7 @@ class JobChecker:
         """Create the checker.
 
         The checker reads from ``tables`` only what commands and events do not show: job definitions after a merge,
-        jobs that paused themselves, and sweeps.
+        jobs that paused themselves, sweeps, and failing replicas.
         """
         self._world = world
         self.tables = tables
@@ -191,6 +193,7 @@ class JobChecker:
         self.accepted = AcceptedWorkChecker(self)
         self._sweeps = SweepChecker(world.checkers)
         self._turns = TurnChecker(self)
+        self._sick_workers = SickWorkerChecker(self)
 
     @property
     def now_us(self) -> int:
@@ -259,13 +262,18 @@ class JobChecker:
         if self._world.shape.budgets:
             specs = {key: model.spec for key, model in self.jobs.items()}
             self.budgets.on_apply(host, stamp.wall_ms, request, result, events, specs)
+        if self._world.shape.sick_workers and self.tables is not None:
+            self._sick_workers.on_apply(host, command, events, self.tables)
         self._check_invariants(host)
+
+    def may_back_off(self, session: str, job: str) -> bool:
+        return self.tables is not None and is_failing(self.tables, session, job)
 
     def _is_prompt(self, event: Event) -> bool:
         """Return whether only the round-robin between tenants could have delayed this run.
 
-        Return False if a retry, jitter, a limit, a budget or a record could also have delayed it. Below feature level 2
-        there is no round-robin.
+        Return False if a retry, jitter, a limit, a budget, a record or a replica's backoff could also have delayed it.
+        Below feature level 2 there is no round-robin.
         """
         spec = self.jobs[event.tenant, event.subject].spec
         recorded = event.subject.startswith("recorded")
@@ -273,7 +281,7 @@ class JobChecker:
         # Use the job's definition from when the occurrence was created, because an edit does not change that
         # occurrence's jitter.
         jitter_ms = (due.spec if due else spec).jitter_ms
-        bound = jitter_ms or spec.limits or spec.budget
+        bound = jitter_ms or spec.limits or spec.budget or self.may_back_off(event.session, event.subject)
         return self._level >= 2 and event.attempt == 1 and not bound and not recorded
 
     def _note_command(self, command: object, result: Result, stamp: Stamp) -> None:
@@ -574,8 +582,8 @@ class JobChecker:
         if not (self.fits(event.session, key) and (claimed or self.has_slot(event.session, key[1]))):
             self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session}")
         self.progress.on_run_assigned(host, key, event)
-        if self._level >= 5 and not claimed:
-            self._turns.on_run_assigned(host, key, event)
+        if self._level >= 5:
+            self._turns.on_run_assigned(host, key, event, claimed=claimed)
         self._check_start_rate(host, event)
         self._limits.on_run_started(host, event, self.jobs[key[:2]].spec.limits)
         if event.token <= self._last_token:

@@ -16,6 +16,7 @@ from sidecar.core.kernel.events import Event
 class Queues(Jobs, Protocol):
     def open_of(self, job: tuple[str, str]) -> list[OccurrenceKey]: ...
     def fits(self, session: str, key: OccurrenceKey) -> bool: ...
+    def may_back_off(self, session: str, job: str) -> bool: ...
     def has_slot(self, session: str, job: str) -> bool: ...
 
 
@@ -27,9 +28,11 @@ class TurnChecker:
     def on_job_deleted(self, job: tuple[str, str]) -> None:
         self._started_ms.pop(job, None)
 
-    def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event) -> None:
+    def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event, *, claimed: bool) -> None:
         previous_ms = self._started_ms.get(key[:2], 0)
         self._started_ms[key[:2]] = event.cluster_ms
+        if claimed:  # A claim uses up its job's turn, but takes no slot.
+            return
         for job in self._jobs.jobs:
             if job[0] != key[0] or job == key[:2] or not self._jobs.has_slot(event.session, job[1]):
                 continue
@@ -50,4 +53,5 @@ class TurnChecker:
         # An edit may have changed the priority of the started occurrence since its creation.
         priority = max(each.priority for each in self._jobs.occurrences[started].model.specs.values())
         may_start = self._jobs.effective(waiting[:2]) is None and self._jobs.fits(session, waiting)
+        may_start = may_start and not self._jobs.may_back_off(session, waiting[1])
         return is_new and not is_bound and may_start and spec.priority >= priority

@@ -23,6 +23,7 @@ from chaos.sim.mutants import (  # noqa: F401
     jobs,
     recovery,
     restarts,
+    sick_workers,
     upgrades,
 )
 from chaos.sim.mutants.registry import MUTANTS, Mutant, apply_mutant

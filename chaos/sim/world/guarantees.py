@@ -85,6 +85,8 @@ _JOBS = {
     "early-start": "a deferred occurrence never starts before its delay has passed",
     "shadow-run": "a job in shadow mode is never assigned to a worker",
     "wrong-worker": "a run goes to a worker that serves the job, matches its selector and has a free slot",
+    "sick-worker": "while a healthy worker exists, a failing one backs off, and retries move away from it",
+    "sick-worker-named": "the overview names each worker that is stuck or fails beside a healthy one, and no other",
     "checkpoint": "the next attempt receives the latest checkpoint",
     "run-of-the-dead": "a run ends when its session ends",
     "turns": "tenants start runs in round-robin order",

@@ -13,6 +13,7 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState
 from sidecar.core.jobs.runs.standings import Standing
 from sidecar.core.machine import Machine
+from sidecar.services.translate.election_views import parse_pid
 
 NAMED_MAX = 3
 
@@ -66,12 +67,17 @@ def _list_signs(machine: Machine, tenants: Container[str]) -> Iterator[tuple[Ses
     signs += ((name, stall) for name, stalls in machine.stalls.items() for stall in stalls)
     for name, sign in sorted(signs, key=lambda each: (each[1].since_ms, each[0], each[1].job)):
         session = machine.session(name)
-        if session is not None and session.tenant in tenants:
+        if session is not None and session.tenant in tenants and not _is_shown_by_election(machine, session, sign):
             yield session, sign
 
 
+def _is_shown_by_election(machine: Machine, session: Session, sign: Standing | Stall) -> bool:
+    election = machine.election(session.tenant, sign.lease) if isinstance(sign, Stall) else None
+    return election is not None and election.stall is not None and election.terms[0].session == session.session
+
+
 def _describe(machine: Machine, session: Session, sign: Standing | Stall) -> str:
-    who = f"replica {_name(session)}"
+    who = _name(session)
     if isinstance(sign, Standing):
         effect = ", so it gets less of that work" if machine.is_backing_off(sign) else ""
         return f"{who} keeps failing at {sign.handler} while another replica does not{effect}"
@@ -88,15 +94,17 @@ def _describe(machine: Machine, session: Session, sign: Standing | Stall) -> str
 
 
 def _name(session: Session) -> str:
-    return f"{session.agent} on {session.host} (session {session.session})"
+    place = f" on {session.host}" if session.host else ""
+    return f"{session.agent or 'an agent'}{place} (session {session.session})"
 
 
 def _replica(session: Session) -> election_pb2.Replica:
-    return election_pb2.Replica(session_id=session.session, agent=session.agent, host=session.host)
+    pid = parse_pid(dict(session.labels).get("pid", ""))
+    return election_pb2.Replica(session_id=session.session, agent=session.agent, host=session.host, pid=pid)
 
 
 def _stall(row: Stall, now_ms: int) -> election_pb2.Stall:
     cause = election_pb2.StallCause.ValueType(row.cause)
     return election_pb2.Stall(
-        cause=cause, lease=row.lease, job=row.job, detail=row.detail, duration_ms=now_ms - row.since_ms
+        cause=cause, lease=row.lease, job=row.job, detail=row.detail, duration_ms=max(0, now_ms - row.since_ms)
     )

@@ -101,6 +101,8 @@ def test_backoff_spares_other_handlers():
     for name in ("j", "j2", "other"):
         fleet.add(name)
     assert [run.job for run in fleet.runs()] == ["other"]
+    fleet.end(succeeds=True)
+    assert not fleet.runs()
 
 
 @pytest.mark.parametrize(
@@ -239,8 +241,10 @@ def test_polling_replicas_back_off_and_substitute():
 def test_oldest_standing_is_forgotten(monkeypatch):
     monkeypatch.setattr(standings, "HANDLERS_MAX", 1)
     fleet = Fleet().sicken()
+    fleet.add()
     fleet.add("other")
-    assert not fleet.blamed
+    fleet.end(succeeds=True)
+    assert [run.job for run in fleet.runs()] == ["j"]
 
 
 def walk(seed, steps):

@@ -28,7 +28,7 @@ from sidecar.core.coordination.stalls import Stalls
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
-from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
@@ -102,11 +102,14 @@ class Standings(JobListener):
         polled_ms = run.started_ms if run.claimed else 0
         if row is None:
             self._put(Standing(run.session, run.tenant, run.handler, polled_ms))
-            rows = self.table[run.session]
-            if len(rows) > HANDLERS_MAX:
-                self._unindex(rows.pop(next(iter(rows))))
         elif row.polled_ms != polled_ms:
             self._put(replace(row, polled_ms=polled_ms))
+
+    def on_run_ended(self, run: Run, end: RunEnd) -> None:
+        # Evicting at a start could end a backoff in the middle of a round, after its side queue was checked.
+        rows = self.table.get(run.session)
+        if rows is not None and len(rows) > HANDLERS_MAX:
+            self._unindex(rows.pop(next(iter(rows))))
 
     def count_success(self, run: Run) -> None:
         row = self._of_run(run)

@@ -1,0 +1,127 @@
+"""Mutants of the backoff of failing replicas. The twin catches those that keep work waiting without cause."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from msgspec.structs import replace
+
+from chaos.sim.mutants.registry import Patches, register_mutant
+from sidecar.core.jobs.runs import assignment
+from sidecar.core.jobs.runs.assignment import Assignment
+from sidecar.core.jobs.runs.commands import FailRun
+from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.standings import Stake, Standing, Standings
+from sidecar.core.reads import Reads
+
+_gives_work = register_mutant("workers-sick", breaks="sick-worker")
+_keeps_work = register_mutant("workers-sick", breaks="restart")
+_misnames = register_mutant("workers-sick", breaks="sick-worker-named")
+
+
+@_gives_work
+def back_off_without_delay() -> Patches:
+    """Give a failing replica its next run at once."""
+    yield Standings, "must_wait", lambda self, row, stake: self.is_running(row)
+
+
+@_gives_work
+def back_off_with_all_slots() -> Patches:
+    """Fill all slots of a failing replica after its delay."""
+    yield Standings, "must_wait", lambda self, row, stake: self._context.now_ms < row.next_run_ms(stake)
+
+
+@_gives_work
+def never_double_the_delay() -> Patches:
+    """Keep a failing replica's delay at a second."""
+    yield Standings, "_next_delay_ms", lambda self, row, run: 1_000
+
+
+@_gives_work
+def stake_retries_first() -> Patches:
+    """Give a failing replica retries as soon as first attempts."""
+    yield assignment, "stake_of", lambda row, job: Stake.FIRST_ATTEMPT
+
+
+@_gives_work
+def retry_on_the_same_replica() -> Patches:
+    """Forget where an occurrence has failed."""
+    yield assignment, "_failed_at", lambda row: {}
+
+
+@_gives_work
+def poll_despite_backoff() -> Patches:
+    """Let a failing replica claim any run."""
+    yield Assignment, "_head_for", lambda self, session, group, demand: self._head(group, demand)
+
+
+@_keeps_work
+def back_off_alone() -> Patches:
+    """Back off although no other replica can do the work."""
+    yield Assignment, "has_substitute", lambda self, tenant, handler, demand: True
+
+
+@_keeps_work
+def rely_on_a_stuck_replica() -> Patches:
+    """Count a stuck replica as a substitute."""
+    yield Standings, "is_stuck", lambda self, session: False
+
+
+@_keeps_work
+def rely_on_a_draining_replica() -> Patches:
+    """Count a replica that takes no runs as a substitute."""
+    yield Assignment, "takes_work", lambda self, replica: True
+
+
+@_keeps_work
+def back_off_past_the_deadline() -> Patches:
+    """Keep an occurrence from a failing replica until it is missed."""
+    yield Assignment, "_urgent_ms", lambda self, job: None
+
+
+@_misnames
+def keep_failing_after_success() -> Patches:
+    """Keep a replica's failures when it succeeds."""
+
+    def count_success(self: Standings, run: Run) -> None:
+        if row := self._of_run(run):
+            self._put(replace(row, has_succeeded=True))
+
+    yield Standings, "count_success", count_success
+
+
+@_misnames
+def count_every_report_as_failure() -> Patches:
+    """Count deferrals and permanent errors against the replica."""
+    end = RunEnds._end_without_success
+
+    def count_and_end(self: RunEnds, run: Run, command: FailRun) -> None:
+        self._standings.count_failure(run, command.error)
+        end(self, run, command)
+
+    yield RunEnds, "_end_without_success", count_and_end
+
+
+@_misnames
+def count_one_occurrence_thrice() -> Patches:
+    """Count each attempt at one occurrence against the replica."""
+    count = Standings.count_failure
+    yield Standings, "count_failure", lambda self, run, error: count(self, replace(run, sequence=run.token), error)
+
+
+@_misnames
+def overlook_timeouts() -> Patches:
+    """Do not count a timeout against the replica."""
+    count = Standings.count_failure
+    yield Standings, "count_failure", lambda self, run, error: run.interrupt_cause or count(self, run, error)
+
+
+@_misnames
+def blame_every_replica() -> Patches:
+    """Name each failing replica, also when all fail alike."""
+
+    def failing_replicas(self: Reads, tenants: Container[str]) -> list[Standing]:
+        return [row for rows in self._context.part(Standings).failing.values() for row in rows.values()]
+
+    yield Reads, "failing_replicas", failing_replicas
