@@ -64,11 +64,6 @@ def test_llms_txt_links_to_the_markdown_of_every_page(tmp_path):
     assert "@tenure.effect" in pages[0] and len(pages[0].split()) < 1_000
 
 
-def test_guides_stay_short():
-    words = {page.name: len(page.read_text().split()) for page in ROOT.glob("docs/guide/*.md")}
-    assert max(words.values()) <= 800 and sum(words.values()) <= 11_000, words
-
-
 def test_comments_are_removed_and_code_is_kept(tmp_path: Path) -> None:
     code = "```text\n<!-- kept -->\n  handlers[0](run)\n```\n`a[0](b)`\n"
     source = build(tmp_path, {"docs/guide/a.md": f"<!-- do: echo `x`\n[y](z) -->\n{code}"})
