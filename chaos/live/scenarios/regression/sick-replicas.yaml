@@ -1,6 +1,6 @@
 about: Replicas stay connected, but hang, fail or return at once, as leaders, standbys and workers.
 duration: 17s
-recovery: 30s
+recovery: 45s  # A replica whose terms have failed stays out of the queue for up to 30 s.
 cluster: {network: proxies}
 workload: {rate_per_s: 30}
 election: {ttl_ms: 2000, heartbeat_ms: 2000}
