@@ -3,8 +3,9 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { join } from "node:path";
 import { after, before, describe, type TestContext, test } from "node:test";
+import { OverviewService } from "../src/base/generated/tenure/v1/overview_pb.js";
 import { Agent, type JobOptions, type Occurrence, type ServeOptions } from "../src/index.js";
-import { PATIENT } from "./support/connections.js";
+import { connect, PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
 
 let sidecar: Sidecar;
@@ -111,8 +112,14 @@ describe("replicas", { concurrency: true }, () => {
     const replica = await startReplica(t, "block-*");
     await trigger("block-a", "block");
     await replica.says("blocking");
-    await trigger("block-b", "none", { runTimeout: "9s", interruptGrace: "1s", delivery: "at_most_once" });
+    await trigger("block-b", "none", { runTimeout: "1s", interruptGrace: "1s", delivery: "at_most_once" });
     await reaches("block-b", ({ ended, held }) => ended !== undefined || held);
+    // A blocked loop is reported once it has lasted a TTL.
+    const { connection } = connect(t, sidecar.operatorAddress);
+    await eventually(async () => {
+      const { sickReplicas } = await connection.unary(OverviewService.method.getOverview, {});
+      return sickReplicas.some((each) => each.replica?.pid === replica.child.pid);
+    });
     replica.child.stdin.write("g");
     assert.equal((await succeeds("block-a")).attempt, 1);
     // The news of the loss can arrive after the replica has begun to return the run.

@@ -40,7 +40,13 @@ async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
     close: async () => {},
   };
   const unary = ((method: { name: string }, request: Fields) => call(method.name, request)) as Connection["unary"];
-  const connection = { tenant: "default", session: async () => session, unary, close: async () => {} };
+  const connection = {
+    tenant: "default",
+    settings: { ttlMs: 1 },
+    session: async () => session,
+    unary,
+    close: async () => {},
+  };
   const worker = new Worker(connection, new Map([["*", { handler }]]), 4, { info() {}, warn() {}, error() {} }, wiring);
   const served = worker.serve(0);
   t.after(() => {
@@ -82,6 +88,17 @@ test("after an attach, a new run starts, a known one continues, and a missing on
   await eventually(() => events.length === 4);
   assert.deepEqual(events.sort(), ["start kept", "start lost", "start new", "stop lost"]);
   assert.ok(calls.every(([name]) => name === "GetRun"));
+});
+
+test("spare slots run out, and return when their handlers end", async (t) => {
+  const finishers: (() => void)[] = [];
+  const { announced, attach } = await serve(t, () => new Promise<void>((resolve) => finishers.push(resolve)));
+  attach(...Array.from({ length: 17 }, (_, index) => ({ runId: `r${index}`, sequence: BigInt(index) })));
+  await eventually(() => finishers.length === 17);
+  attach();
+  await eventually(() => announced.at(-1)?.slots === 3);
+  for (const finish of finishers) finish();
+  await eventually(() => announced.at(-1)?.slots === 4);
 });
 
 test("an old run starts only if the cluster confirms it, and an interrupted one never starts", async (t) => {

@@ -90,6 +90,14 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
   attempt.callLog.close();
 }
 
+/** Hands a run back without calling its handler. */
+export async function decline(attempt: Attempt, why: string, wiring: Wiring): Promise<void> {
+  const { costs } = wiring.attach(attempt);
+  costs.noteNotStarted();
+  await new Report(attempt, costs).declined(why);
+  attempt.callLog.close();
+}
+
 /** `requests` is empty if they are withheld until a replay has come to the same ones (rehearsals.ts). */
 function reportRequests(report: Report, state: RunState, requests: Action[], { isUncounted = false }): Promise<void> {
   if (requests.length) return report.waiting(requests);
@@ -127,7 +135,7 @@ async function callHandler(
   }
 
   await attempt.confirm();
-  if (!attempt.valid || attempt.shouldHandOver) return undefined;
+  if (!attempt.valid || attempt.shouldHandOver || attempt.session.claim?.(message) === false) return undefined;
 
   const run = createRun(state, payload);
   const work = wrapHandler(attempt, state, () => served.handler(run as never));

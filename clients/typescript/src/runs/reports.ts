@@ -169,6 +169,10 @@ export class Report {
     return this.#fail(`not started: ${why}`, { workerStopped: hasHandler, nothingDone: true });
   }
 
+  declined(why: string): Promise<void> {
+    return this.#fail(`not started: ${why}`, { workerStopped: true, nothingDone: true });
+  }
+
   /** Reports a deferral. The longest delay and the largest needed amounts among the errors apply. */
   async #defer(errors: unknown[], failure: Failure): Promise<void> {
     const deferrals = errors.filter((each) => each instanceof NotNow).sort((a, b) => a.afterMs - b.afterMs);

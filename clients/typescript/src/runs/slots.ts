@@ -1,15 +1,17 @@
 /**
  * Counts the slots that a worker announces. The cluster counts its own runs against them, but not the lost ones.
  *
- * A lost run keeps its slot while its handler cleans up. A handler that ignores its stop is *stuck*, and its slot is
- * replaced. Each one holds memory, so only a few occurrences get that. All attempts of an occurrence count as one.
+ * A lost run keeps its slot while its handler cleans up. A TTL later the handler is *stuck*, and a spare slot replaces
+ * its own. Each stuck handler holds memory, so the spare slots are limited, and one occurrence can take only two.
  */
 
 import { now } from "../base/clock.js";
 import type { Attempt } from "./attempt.js";
 
-const STUCK_MS = 5_000;
-const REPLACED_OCCURRENCES_MAX = 16;
+/** A worker has as many spare slots as slots, and at least this many. */
+const SPARE_SLOTS_MIN = 16;
+/** One retry may start beside a stuck attempt, because a request that hangs often succeeds the next time. */
+const STUCK_ATTEMPTS_MAX = 2;
 
 export class Slots {
   /** The lost runs whose handlers were asked to stop, oldest first. */
@@ -17,6 +19,7 @@ export class Slots {
 
   constructor(
     private readonly total: number,
+    private readonly ttlMs: number,
     private readonly runs: ReadonlySet<Attempt>,
     private readonly onStuck: () => void,
   ) {}
@@ -32,19 +35,27 @@ export class Slots {
       if (!attempt.lost || !attempt.cancellation.aborted || this.#stopping.has(attempt)) continue;
       const giveUp = (): void => {
         entry.isStuck = true;
-        const isReplaced = this.#listReplaced().includes(attempt);
-        const result = isReplaced ? "its slot is replaced" : "keeps its slot, because too many are. Restart this agent";
+        const hasSpare = this.#stuckCount <= this.#spareCount;
+        const result = hasSpare ? "a spare slot replaces its own" : "no spare slot is left. Restart this agent";
         attempt.log.warn(`the handler of ${attempt.label} is stuck, and ${result}`);
         this.onStuck();
       };
-      const entry = { since: now(), isStuck: false, timer: setTimeout(giveUp, STUCK_MS).unref() };
+      const entry = { since: now(), isStuck: false, timer: setTimeout(giveUp, this.ttlMs).unref() };
       this.#stopping.set(attempt, entry);
     }
   }
 
   count(): number {
     const lost = [...this.runs].filter((each) => each.lost);
-    return Math.max(this.total - lost.length + this.#listReplaced().length, 0);
+    return Math.max(this.total - lost.length + Math.min(this.#stuckCount, this.#spareCount), 0);
+  }
+
+  /** Returns false if the run's occurrence already occupies as many slots as it may. */
+  admits(attempt: Attempt): boolean {
+    const earlier = [...this.#stopping.keys()].filter(
+      (each) => each.working && occurrenceOf(each) === occurrenceOf(attempt),
+    );
+    return earlier.length < STUCK_ATTEMPTS_MAX;
   }
 
   /** Returns each job with a stuck handler once, with the time of its oldest. */
@@ -56,10 +67,12 @@ export class Slots {
     return [...oldest].map(([job, since]) => ({ job, since }));
   }
 
-  #listReplaced(): Attempt[] {
-    const stuck = [...this.#stopping].filter(([, { isStuck }]) => isStuck).map(([attempt]) => attempt);
-    const replaced = [...new Set(stuck.map(occurrenceOf))].slice(0, REPLACED_OCCURRENCES_MAX);
-    return stuck.filter((each) => replaced.includes(occurrenceOf(each)));
+  get #stuckCount(): number {
+    return [...this.#stopping.values()].filter((each) => each.isStuck).length;
+  }
+
+  get #spareCount(): number {
+    return Math.max(this.total, SPARE_SLOTS_MIN);
   }
 }
 

@@ -18,7 +18,7 @@ import { supports } from "../session/older-sidecars.js";
 import { appliesTo, kills } from "../session/switches.js";
 import { Attempt } from "./attempt.js";
 import type { Wiring } from "./execution.js";
-import { execute, type Served } from "./execution.js";
+import { decline, execute, type Served } from "./execution.js";
 import { withStack } from "./failures.js";
 import { deployJobs } from "./jobs/definitions.js";
 import type { JobOptions } from "./jobs/options.js";
@@ -73,7 +73,7 @@ export class Worker {
     private readonly wiring: Wiring,
   ) {
     setMaxListeners(0, this.#stopping.signal);
-    this.#slots = new Slots(slots, this.#runs, () => {
+    this.#slots = new Slots(slots, connection.settings?.ttlMs ?? TIMER_MAX_MS, this.#runs, () => {
       this.#updateWatchdog();
       this.wake();
     });
@@ -280,7 +280,10 @@ export class Worker {
     // `execute` returns an aborted run to the cluster without calling its handler.
     if (this.#isAborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
     for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());
-    void execute(attempt, this.#findHandler(job), this.wiring)
+    const reported = this.#slots.admits(attempt)
+      ? execute(attempt, this.#findHandler(job), this.wiring)
+      : decline(attempt, "earlier attempts have ignored their stop on this replica", this.wiring);
+    void reported
       .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
       .finally(() => {
         attempt.end();

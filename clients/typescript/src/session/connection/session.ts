@@ -7,6 +7,7 @@ import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, SessionLost, TenureError, Unavailable } from "../../base/errors.js";
 import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
+import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
 import { Begins } from "./begins.js";
@@ -25,6 +26,7 @@ import type {
   SessionEvent,
   Work,
 } from "./types.js";
+import { takeClaim } from "./waiting-runs.js";
 
 /** The fraction of the elapsed time by which this clock may differ from the cluster's. */
 const DRIFT = 0.01;
@@ -66,6 +68,7 @@ export class ThreadSession implements Session {
     (name) => [...this.callers.values()].some((caller) => caller.lease === name),
     (name, token) => this.undo("releaseLease", { name, token }),
   );
+  private readonly claims = new WeakMap<Run, Int32Array>();
   private lastCall = 0;
   problem: Failure | undefined;
   private readonly begins = new Begins();
@@ -146,6 +149,11 @@ export class ThreadSession implements Session {
     return response as OperationResponse<N>;
   }
 
+  claim(run: Run): boolean {
+    const claim = this.claims.get(run);
+    return !claim || takeClaim(claim);
+  }
+
   reportLate(outcome: LateOutcome): void {
     this.host.reportLate(outcome);
   }
@@ -209,7 +217,7 @@ export class ThreadSession implements Session {
         if (this.isTighterBound(message)) this.clockBound = message;
         break;
       case "event":
-        this.dispatch(message.event);
+        this.dispatch(message);
         break;
       case "result":
         this.deliver(message);
@@ -234,7 +242,8 @@ export class ThreadSession implements Session {
     return sentAt >= (this.localTime(clusterMs) ?? 0);
   }
 
-  private dispatch(event: SessionEvent): void {
+  private dispatch({ event, claim }: FromThread & { type: "event" }): void {
+    if (claim && event.case === "runAssigned" && event.value.run) this.claims.set(event.value.run, claim);
     if (event.case === "switches") this.switches = event.value;
     if (event.case === "attached") this.switches = event.value.switches ?? this.switches;
     this.leases.observe(event);

@@ -62,7 +62,7 @@ class Keeper {
     () => this.wake(),
   );
   private readonly ownCalls = new OwnCalls((call) => this.operations.submit(call));
-  private readonly watchdog = new Watchdog(ttlMs, post, this.ownCalls.call);
+  private readonly watchdog = new Watchdog(ttlMs, post, this.ownCalls.call, () => this.leaveQueues());
   /** The terms that leaders campaign for, by the numbers of their calls. */
   private readonly campaigns = new Map<number, TermState>();
   private readonly ended = new AbortController();
@@ -106,6 +106,17 @@ class Keeper {
       void this.watchdog.followGrant(answer.lease ?? "", answer.outcome.value.token, term);
     }
     post(answer);
+  }
+
+  /** Cancels the campaigns of a blocked loop. The main thread repeats them when it reads their failures. */
+  private leaveQueues(): void {
+    const failure: Failure = { kind: "Indefinite", message: "the event loop was blocked", reason: "CLIENT_TIMEOUT" };
+    for (const call of this.campaigns.keys()) {
+      this.operations.abandon(call);
+      post({ type: "failure", call, failure });
+      // A grant may already be on its way, and the watchdog must then pass it on.
+      setTimeout(() => this.campaigns.delete(call), ttlMs);
+    }
   }
 
   /** Schedules a tick. Everything that happens before it goes into one message. */
@@ -292,6 +303,7 @@ class Keeper {
     this.sessionId = session.sessionId;
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
     this.operations.resend();
+    for (const run of attached.runs) this.watchdog.runs.remember(run);
     this.watchdog.featureLevel = attached.switches?.featureLevel ?? 0;
 
     if (this.outageWarnedAt !== undefined) {
@@ -317,7 +329,8 @@ class Keeper {
       if (kind.case === "sessionLost") {
         this.lose(`the cluster reports it as ${kind.value.cause}`, { needsClosing: false });
       } else if (kind.case) {
-        post({ type: "event", event: kind });
+        const run = kind.case === "runAssigned" ? kind.value.run : undefined;
+        post({ type: "event", event: kind, claim: run && this.watchdog.runs.add(run) });
       }
       if (kind.case === "switches") this.watchdog.featureLevel = kind.value.featureLevel;
       if (kind.case === "draining") link.draining = true;

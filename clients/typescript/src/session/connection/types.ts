@@ -1,6 +1,7 @@
 /** The interfaces through which the rest of the client reaches the cluster. The test helper implements them in memory. */
 
 import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
+import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
 import type { Attached, OperationResult, OperationSchema, Push } from "../../base/generated/tenure/v1/session_pb.js";
 
 type Body = NonNullable<MessageInitShape<typeof OperationSchema>["body"]>;
@@ -58,6 +59,8 @@ export interface Session {
   ): Promise<OperationResponse<N>>;
   /** Calls `listener` with the latest list of switches at once, and then with each event. Returns an unsubscribe. */
   subscribe(listener: (event: SessionEvent) => void): () => void;
+  /** Call this once, right before a handler starts. Returns false if the watchdog has handed the run back. */
+  claim?(run: Run): boolean;
   /** Leaves an outcome to the agent's next session. The test helper has none. */
   reportLate?(outcome: LateOutcome): void;
   /** Ends the session, which releases everything that it holds. Never rejects. */
@@ -66,6 +69,8 @@ export interface Session {
 
 export interface Connection {
   readonly tenant: string;
+  /** Unset in the test helper, whose session never expires. */
+  readonly settings?: { readonly ttlMs: number };
   /** Shortens the time that a new effect waits for other calls to replay. Only the test helper sets it. */
   readonly quietMs?: number;
   /** The outcomes that wait for a session, or for the cluster's answer. */

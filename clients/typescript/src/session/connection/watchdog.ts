@@ -1,7 +1,7 @@
 /**
  * Watches an agent's leaders and jobs from the session's thread, which runs even while the main loop is blocked.
  *
- * It reports stalls, takes no runs for a blocked loop, and releases the leases of stalled or unstarted terms.
+ * It reports stalls, takes no work for a blocked loop, and releases the leases of stalled or unstarted terms.
  */
 
 import { writeSync } from "node:fs";
@@ -14,21 +14,30 @@ import { isUnanswered } from "./resending.js";
 import { listStalls } from "./stalls.js";
 import type { TermState } from "./term-state.js";
 import type { Session, Work } from "./types.js";
+import { WaitingRuns } from "./waiting-runs.js";
 
 const CHECK_MS = 250;
 const POLL_MS = 1_000;
 const WARN_AFTER_MS = 5_000;
 const STALL_MAX_MS = 366 * 86_400_000;
 const STANDARD_ERROR = 2;
+const HAND_BACK = {
+  error: "not started: the event loop was blocked",
+  retryable: true,
+  workerStopped: true,
+  nothingDone: true,
+  spent: {},
+};
 
 const formatSince = (time: number): string => `${((now() - time) / 1_000).toFixed(1)} s`;
 
 export class Watchdog {
   featureLevel = 0;
+  readonly runs = new WaitingRuns();
   #work: Work[] = [];
   #isStarted = false;
   /** The ping that the main thread has not answered yet. */
-  #ping: { sentAt: number; isLogged: boolean } | undefined;
+  #ping: { sentAt: number; isLogged?: true; hasLeftQueues?: true } | undefined;
   /** The stalls that the cluster has, as JSON. Unset if that is unknown. */
   #reported: string | undefined = "[]";
   /** The announcement that may have replaced the worker's own, as JSON. Empty if it is unconfirmed. */
@@ -38,6 +47,7 @@ export class Watchdog {
     private readonly ttlMs: number,
     private readonly post: Post,
     private readonly call: Session["call"],
+    private readonly leaveQueues: () => void,
   ) {}
 
   watch(work: Work[]): void {
@@ -81,25 +91,21 @@ export class Watchdog {
 
   async #release(name: string, token: bigint, end: TermEnd): Promise<void> {
     const send = (request: object) => this.call("releaseLease", request);
-    for (; ; await sleep(POLL_MS)) {
-      try {
-        await sendWithFallback(send, { name, token }, supports(this, "elections") ? { end } : {});
-        return;
-      } catch (error) {
-        if (!isUnanswered(error)) return;
-      }
-    }
+    await untilAnswered(() => sendWithFallback(send, { name, token }, supports(this, "elections") ? { end } : {}));
   }
 
   #checkLoop(): void {
     const ping = this.#ping;
     if (!ping) {
-      this.#ping = { sentAt: now(), isLogged: false };
+      this.#ping = { sentAt: now() };
       this.post({ type: "ping" });
     } else if (!ping.isLogged && this.#blockedSince(Math.min(WARN_AFTER_MS, this.ttlMs / 2))) {
       ping.isLogged = true;
       const problem = `the event loop has been blocked for ${formatSince(ping.sentAt)}, so no leader or handler can start or stop`;
       this.#warn(`${problem}. Use asynchronous calls, or move long computations to a worker thread`);
+    } else if (!ping.hasLeftQueues && this.#blockedSince(this.ttlMs)) {
+      ping.hasLeftQueues = true;
+      this.leaveQueues();
     }
   }
 
@@ -133,7 +139,10 @@ export class Watchdog {
       this.#announced = "";
       await this.call("serveJobs", request);
       this.#announced = text;
-    } else if (!isBlocked) {
+    } else if (isBlocked) {
+      // Only now is it certain that the next attempts go elsewhere.
+      for (const run of this.runs.takeAll()) void untilAnswered(() => this.call("failRun", { ...run, ...HAND_BACK }));
+    } else {
       this.#announced = undefined;
     }
   }
@@ -150,6 +159,11 @@ export class Watchdog {
     }
     this.post({ type: "log", level: "warn", message });
   }
+}
+
+/** Repeats a call until the cluster has accepted or rejected it. */
+async function untilAnswered(call: () => Promise<unknown>): Promise<void> {
+  while (await call().then(() => false, isUnanswered)) await sleep(POLL_MS);
 }
 
 /** Repeats a check for the life of the thread. The next round retries a call that has failed. */
