@@ -124,7 +124,7 @@ async def transfer(
     """Ask a leader function or a locked command to stop, and then grant its lease to another session.
 
     After --stop-wait, the lease is transferred although its holder may still be working. That happens at once for a
-    plain lease, and with a client or a sidecar before 0.6.0. The command then warns of the overlap, during which only
+    plain lease, and with an older client or sidecar. The command then warns of the overlap, during which only
     resources that check the fencing token are protected.
     """
     request = lease_pb2.TransferLeaseRequest(
