@@ -40,7 +40,7 @@ from itertools import islice
 from typing import Annotated, Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TermEnd, TransferLease
 from sidecar.core.coordination.elections import FAILURES, Elections
@@ -114,6 +114,14 @@ class Waiter(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     steps_down: Annotated[bool, Since(Feature.ELECTIONS)] = False
 
 
+class WaiterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A waiter in a snapshot. Inside a tuple, its added fields would be encoded even below their level."""
+
+    tenant: str
+    name: str
+    waiter: Waiter
+
+
 class Lease(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """A lease. Its row exists only while it has holders, waiters or lock delays."""
 
@@ -138,7 +146,6 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False
 LeaseKey = tuple[str, str]  # tenant, name
 HoldKey = tuple[LeaseKey, int]  # with the fencing token
 WaiterKey = tuple[str, str, str, str]  # tenant, name, session, waiter
-WaiterRow = tuple[str, str, Waiter]  # how a waiter is written to a snapshot
 QueueEntry = tuple[int, int, str, str]  # sort key in a queue: negated priority, arrival, session, waiter
 
 
@@ -168,7 +175,7 @@ class Leases(Part):
         self._waiters = usages["waiters"]
         self.last_token = context.stored.value(LAST_TOKEN)
         self.table = {(row.tenant, row.name): row for row in context.stored.rows(LEASES)}
-        waiters = context.stored.rows(WAITERS)
+        waiters = map(astuple, context.stored.rows(WAITERS))
         self.waiters = {(tenant, name, row.session, row.waiter): row for tenant, name, row in waiters}
         self._index()
 
@@ -205,7 +212,7 @@ class Leases(Part):
     def collect_state(self) -> Saved:
         return {
             LEASES: list(self.table.values()),
-            WAITERS: [(tenant, name, row) for (tenant, name, _, _), row in self.waiters.items()],
+            WAITERS: [WaiterRow(tenant, name, row) for (tenant, name, _, _), row in self.waiters.items()],
             LAST_TOKEN: self.last_token,
         }
 

@@ -4,7 +4,11 @@ import msgspec
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination.leases import Holder, Lease, Waiter
+from sidecar.core.coordination.leases import WAITERS, Holder, Lease, Waiter, WaiterRow
+from sidecar.core.extensions.budgets.portions import PORTIONS
+from sidecar.core.kernel.levels import _structs_in, has_added_fields
+from sidecar.core.kernel.snapshot import Table
+from sidecar.core.machine import Captured, Machine
 from tests.core.derived import restored
 from tests.core.job_world import World
 
@@ -20,7 +24,16 @@ def test_waiter_keeps_its_released_storage_format():
     times = {"queued_ms": 2, "deadline_ms": 3, "lock_delay_ms": 5}
     waiter = Waiter(session="s", waiter="w", priority=1, order=4, metadata="note", **times)
     assert msgspec.msgpack.decode(stored, type=Waiter) == waiter
-    assert msgspec.msgpack.encode(waiter) == stored
+    empty = dict(Machine().collect_state())
+    released = Captured(empty | {WAITERS: [("t", "x", msgspec.Raw(stored))]})
+    assert Captured(empty | {WAITERS: [WaiterRow("t", "x", waiter)]}).digest() == released.digest()
+
+
+def test_no_tuple_row_gains_added_fields():
+    """Snapshots encode such rows in full, which changes the digests of older levels. PORTIONS was released that way."""
+    tables = [each for each in Machine().collect_state() if isinstance(each, Table)]
+    of_tuples = [each for each in tables if not isinstance(each.rows.__args__[0], type)]
+    assert [each for each in of_tuples if any(map(has_added_fields, _structs_in(each.rows)))] == [PORTIONS]
 
 
 def test_a_lock_delay_ends_on_a_node_that_started_from_a_snapshot():
