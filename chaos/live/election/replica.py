@@ -25,7 +25,7 @@ from chaos.sickness import Sickness
 
 WORK_S = 0.025
 RUN_S = 0.3
-JOB: tenure.jobs.JobOptions = {
+JOB: tenure.jobs.HandlerOptions = {
     "owner": "chaos",
     "runbook_url": "https://wiki.example/chaos",
     "overlap_policy": "allow",

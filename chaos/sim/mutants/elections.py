@@ -68,7 +68,9 @@ def start_with_a_grant_that_passed_on() -> Patches:
     """Start a leader function when its blocked event loop resumes, although its grant has passed on."""
     may_begin = Term._may_begin
     yield Term, "_may_begin", lambda self: may_begin(self) or True
-    yield HandlerCall, "set_task", lambda self, task: setattr(self, "task", task)
+    # The client also cancels the task before its first step, which would hide the bug.
+    cancel = HandlerCall.cancel
+    yield HandlerCall, "cancel", lambda self: None if self.outcome.done() else cancel(self)
 
 
 @register_mutant("sick-leaders", breaks="led-while-paused")
