@@ -33,7 +33,8 @@ class SickElection:
         heartbeat_ms = world.between(1_000, 6_000) if world.chance(550) else 0
         ttl_ms = world.between(4_000, 7_000)
         if world.chance(200):  # the default TTL, and the timeouts that real programs have
-            ttl_ms, heartbeat_ms = 15_000, 15 * heartbeat_ms
+            ttl_ms = 15_000
+            heartbeat_ms *= 15
         self._terms = TermChecker(world, ttl_ms, heartbeat_ms)
         # A hang gives its first sign when the heartbeat is missed.
         self._limit_s = heartbeat_ms // 1_000 + _LIMIT_S
