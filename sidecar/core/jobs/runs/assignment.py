@@ -35,7 +35,7 @@ from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrence_table import LANES, JobIndex, lane_of, position_of
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.reasons import EndCause
+from sidecar.core.jobs.reasons import EndCause, parse
 from sidecar.core.jobs.runs.standings import Stake, Standing, Standings, stake_of
 from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.context import Context
@@ -682,7 +682,8 @@ def _group_key(tenant: str, jobs: Iterable[str]) -> GroupKey:
 
 def _failed_at(row: Occurrence) -> dict[str, bool]:
     """Return the sessions in which an attempt of the occurrence has failed or timed out."""
-    return {entry.session: True for entry in row.steps if entry.cause.startswith((EndCause.FAILED, EndCause.TIMEOUT))}
+    causes = (EndCause.FAILED, EndCause.TIMEOUT)
+    return {entry.session: True for entry in row.steps if parse(entry.cause).head in causes}
 
 
 def _head_of(row: Occurrence, job: Job) -> Head:
