@@ -4,7 +4,7 @@ Rules
   * An election has at most one problem, the first of these that applies:
       - *Stalled:* its holder reports a stall for the lease.
       - *No leader:* nobody has had a valid fencing token for longer than a failover or a client's backoff takes.
-      - *Failing:* three terms in a row have failed.
+      - *Failing:* three terms in a row have failed, or two if the last has stalled, which takes much longer.
   * Failed terms stop counting once a term has lasted twice as long as the last of them, within bounds. A fixed time
     would either miss leaders that take minutes to stall, or be slow to see the end of a crash loop.
   * A switch explains a missing leader, and resets the count of failed terms. It does not hide a stall.
@@ -122,7 +122,7 @@ class ElectionHealth(StallListener):
 
     def _diagnose(self, row: Election) -> Election:
         now_ms = since_ms = self._context.now_ms
-        is_failing = row.failed_terms >= FAILING_TERMS
+        is_failing = _is_failing(row)
         no_leader_ms = _after(row.vacant_since_ms, NO_LEADER_MS)
         alert_ms = _after(row.vacant_since_ms, NO_LEADER_ALERT_MS)
         if row.stall is not None:
@@ -141,6 +141,11 @@ class ElectionHealth(StallListener):
         times = (no_leader_ms, alert_ms, _recovery_ms(row), forgotten_ms(row))
         check_ms = min((at_ms for at_ms in times if at_ms is not None and at_ms > now_ms), default=None)
         return replace(row, alerting=is_urgent and bool(row.spec.owner), check_ms=check_ms)
+
+
+def _is_failing(row: Election) -> bool:
+    has_stalled = row.last_failure is not None and row.last_failure.end is TermEnd.STALLED
+    return row.failed_terms >= FAILING_TERMS or (has_stalled and row.failed_terms > 1)
 
 
 def _after(since_ms: int | None, duration_ms: int) -> int | None:
@@ -164,7 +169,7 @@ def describe_cause(row: Election) -> str:
     """Name the replica and the cause of an election's problem. Notifications store this, so it is replicated state."""
     if row.stall is not None:
         return f"{_describe_replica(row.terms[0])} {_STALLS[row.stall.cause]}"
-    is_failing = row.failed_terms >= FAILING_TERMS
+    is_failing = _is_failing(row)
     term = row.last_failure if is_failing else next(iter(row.terms), None)
     if term is None:
         return "the lease was never granted"

@@ -56,7 +56,9 @@ def test_failing_ends_with_a_lasting_term() -> None:
 
 def test_slowly_stalling_terms_are_failing() -> None:
     e = Campaign()
-    e.lead(TermEnd.STALLED, times=3, duration_ms=600_000)
+    e.lead(TermEnd.STALLED, duration_ms=600_000)
+    assert e.state == "none"
+    e.lead(TermEnd.STALLED, duration_ms=600_000)
     assert e.state == "failing, alerting"
     e.wait(45_000)
     assert e.state == "no_leader, alerting"
