@@ -40,7 +40,7 @@ from itertools import islice
 from typing import Annotated, Any
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TermEnd, TransferLease
 from sidecar.core.coordination.elections import FAILURES, Elections
@@ -175,8 +175,8 @@ class Leases(Part):
         self._waiters = usages["waiters"]
         self.last_token = context.stored.value(LAST_TOKEN)
         self.table = {(row.tenant, row.name): row for row in context.stored.rows(LEASES)}
-        waiters = map(astuple, context.stored.rows(WAITERS))
-        self.waiters = {(tenant, name, row.session, row.waiter): row for tenant, name, row in waiters}
+        waiters = context.stored.rows(WAITERS)
+        self.waiters = {(row.tenant, row.name, row.waiter.session, row.waiter.waiter): row.waiter for row in waiters}
         self._index()
 
     def _index(self) -> None:
