@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager
 
 from chaos.sickness import UNSTOPPABLE, Sickness
@@ -219,12 +219,15 @@ class SickElection:
             await asyncio.sleep(1)
         self._fail("no-takeover", "no healthy replica leads after a minute")
 
-    async def _expect_alarm(self, replicas: Iterable[Candidate], *causes: str) -> None:
+    async def _expect_alarm(self, replicas: Collection[Candidate], *causes: str) -> None:
         """Wait for an alarm that names the election, one of the causes, and one of the replicas if any are given."""
         names = [each.name for each in replicas] or [""]
+        is_unstoppable = any(each.sickness in UNSTOPPABLE for each in replicas)
         for _ in self._count_down(self._limit_s):
             alarms = await self._operator.list_alarms()
             for cause, lease, explanation in alarms:
+                if is_unstoppable and "was stopped" in explanation:
+                    continue  # The operator must learn that the function is still running.
                 if lease == ELECTION and cause in causes and any(name in explanation for name in names):
                     self._world.detail("operator", f"reads: {explanation}")
                     self._world.reach(f"election: alarm {cause}")

@@ -136,6 +136,11 @@ class Explainer:
             return f"scheduling is suspended ({held}): it was due {late} ago and will be processed when that ends"
         return f"the leader has not processed it yet: it was due {late} ago; no due time will be overlooked"
 
+    def add_sick_replicas(self, job: Job, explanation: str) -> str:
+        """Return the explanation, followed by the job's failing or stuck replicas that it does not name yet."""
+        texts = replica_views.explain_other_sick(self._machine, job, explanation)
+        return f"{explanation}. Among the job's replicas, {'; '.join(texts)}" if texts else explanation
+
     def describe_lateness(self, job: Job) -> str:
         """Describe how late a job is, or return "" if it has not missed its expected completion time."""
         by_ms = expected_ms(job)

@@ -281,6 +281,7 @@ class Occurrences(Resource):
         if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
             response.explanation = f"{response.explanation}. {webhooks.describe_failure(undelivered[-1])}"
         if job is not None:
+            response.explanation = self._explainer.add_sick_replicas(job, response.explanation)
             if due_ms:
                 at_ms = due_ms
             elif rows:

@@ -65,7 +65,11 @@ async def test_broken_replica_loses_no_job_and_is_named(tmp_path: Path) -> None:
         waiting = await jobs.ExplainOccurrence(
             job_pb2.ExplainOccurrenceRequest(tenant="default", job=JOBS[-1]), timeout=30
         )
-        assert "are backing off" in waiting.explanation and sick.explanation in waiting.explanation
+        assert "are backing off" in waiting.explanation and waiting.explanation.count(sick.explanation) == 1
+        unrelated = await jobs.ExplainOccurrence(
+            job_pb2.ExplainOccurrenceRequest(tenant="default", job=JOBS[-1], due_wall_ms=1_000), timeout=30
+        )
+        assert f"{sick.explanation} (latest error: {sick.error})" in unrelated.explanation
 
         may_finish.set()
         await eventually(lambda: done == set(JOBS), timeout_s=90)

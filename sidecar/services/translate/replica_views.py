@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 
 from tenure.v1 import election_pb2
 
-from sidecar.core.commands import StallCause
+from sidecar.core.commands import StallCause, TermEnd
+from sidecar.core.coordination.election_health import describe_cause
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.stalls import Stall
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState
 from sidecar.core.jobs.runs.standings import Standing
 from sidecar.core.machine import Machine
+from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.translate.election_views import parse_pid
 
 NAMED_MAX = 3
+ENDED_STALL_SHOWN_MS = 120_000
+# Of a session's stalls for one lease, only the first in this order is shown. Each can cause those after it.
+_CAUSES = (StallCause.BLOCKED_LOOP, StallCause.MISSED_HEARTBEAT, StallCause.IGNORED_STOP)
+
+
+class _EndedStall(Stall, frozen=True):
+    """A missed heartbeat that ended a term at ``since_ms``. The function has stopped, so no client reports it."""
 
 
 def list_sick(
@@ -23,7 +32,7 @@ def list_sick(
 ) -> list[election_pb2.SickReplica]:
     """Return an entry for each failing handler and each stall, oldest first. ``now_ms`` is the cluster time."""
     found = []
-    for session, sign in _list_signs(machine, tenants):
+    for session, sign in _list_signs(machine, tenants, _list_ended_stalls(machine, now_ms)):
         message = election_pb2.SickReplica(
             tenant=session.tenant,
             replica=_replica(session),
@@ -56,15 +65,57 @@ def explain_sick(machine: Machine, job: Job | None, row: Occurrence) -> list[str
     return list(dict.fromkeys(texts))[:NAMED_MAX]
 
 
+def explain_other_sick(machine: Machine, job: Job, explanation: str) -> list[str]:
+    """Describe a job's sick replicas with their errors, except those that ``explanation`` already describes."""
+    serving = {worker.session for worker in machine.workers_serving(job)}
+    texts = []
+    for session, sign in _list_signs(machine, (job.tenant,)):
+        is_involved = isinstance(sign, Standing) or sign.job == job.name or session.session in serving
+        if is_involved and _concerns(sign, job.name) and (text := _describe(machine, session, sign)) not in explanation:
+            error = sign.error if isinstance(sign, Standing) else ""
+            texts.append(f"{text} (latest error: {secret(error)})" if error else text)
+    if len(texts) > NAMED_MAX:
+        texts[NAMED_MAX:] = [f"and {len(texts) - NAMED_MAX} more"]
+    return texts
+
+
 def _concerns(sign: Standing | Stall, job: str) -> bool:
     if isinstance(sign, Stall):
         return not sign.lease
     return job.startswith(sign.handler[:-1]) if sign.handler.endswith("*") else job == sign.handler
 
 
-def _list_signs(machine: Machine, tenants: Container[str]) -> Iterator[tuple[Session, Standing | Stall]]:
+def _list_ended_stalls(machine: Machine, now_ms: int) -> Iterator[tuple[str, Stall]]:
+    """Yield each session's latest term that has recently ended as stalled, unless something else shows it."""
+    for election in machine.elections():
+        shown = set()
+        if election.problem and election.stall is None and election.last_failure is not None:
+            session = election.last_failure.session
+            if f"(session {session})" in describe_cause(election):
+                shown.add(session)
+        for term in election.terms:
+            ended_ms = term.started_ms + term.duration_ms
+            if term.end is not TermEnd.STALLED or now_ms - ended_ms >= ENDED_STALL_SHOWN_MS or term.session in shown:
+                continue
+            shown.add(term.session)
+            if all(each.lease != election.name for each in machine.stalls.get(term.session, ())):
+                yield term.session, _EndedStall(StallCause.MISSED_HEARTBEAT, election.name, "", term.error, ended_ms)
+
+
+def _one_per_lease(stalls: Iterable[Stall]) -> Iterator[Stall]:
+    leases = set()
+    for stall in sorted(stalls, key=lambda each: _CAUSES.index(each.cause)):
+        if not stall.lease or stall.lease not in leases:
+            leases.add(stall.lease)
+            yield stall
+
+
+def _list_signs(
+    machine: Machine, tenants: Container[str], ended: Iterable[tuple[str, Stall]] = ()
+) -> Iterator[tuple[Session, Standing | Stall]]:
     signs: list[tuple[str, Standing | Stall]] = [(row.session, row) for row in machine.failing_replicas(tenants)]
-    signs += ((name, stall) for name, stalls in machine.stalls.items() for stall in stalls)
+    signs += ((name, stall) for name, stalls in machine.stalls.items() for stall in _one_per_lease(stalls))
+    signs += ended
     for name, sign in sorted(signs, key=lambda each: (each[1].since_ms, each[0], each[1].job)):
         session = machine.session(name)
         if session is not None and session.tenant in tenants and not _is_shown_by_election(machine, session, sign):
@@ -81,9 +132,23 @@ def _describe(machine: Machine, session: Session, sign: Standing | Stall) -> str
     if isinstance(sign, Standing):
         effect = ", so it gets less of that work" if machine.is_backing_off(sign) else ""
         return f"{who} keeps failing at {sign.handler} while another replica does not{effect}"
+    return _describe_stall(who, sign) + _describe_takeover(machine, session, sign.lease)
+
+
+def _describe_takeover(machine: Machine, session: Session, lease: str) -> str:
+    election = machine.election(session.tenant, lease)
+    if election is None or election.current_term is None or election.current_term.session == session.session:
+        return ""
+    has_led = any(term.session == session.session and term.end is not TermEnd.NOT_STARTED for term in election.terms)
+    return "; a standby has taken over" if has_led else ""
+
+
+def _describe_stall(who: str, sign: Stall) -> str:
     code = f"its handler of {sign.job}" if sign.job else "one of its handlers"
     if sign.lease:
         code = f"its leader function of {sign.lease}"
+    if isinstance(sign, _EndedStall):
+        return f"{who} was stuck: {code} missed its heartbeat, and was stopped"
     if sign.cause is StallCause.MISSED_HEARTBEAT:
         return f"{who} is stuck: {code} missed its heartbeat, and is still running"
     if sign.cause is StallCause.IGNORED_STOP:
