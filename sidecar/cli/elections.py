@@ -35,16 +35,21 @@ def describe_problem(target: Target, lease: lease_pb2.Lease) -> Iterator[tuple[s
     yield "cause", display.one_line(election.explanation.removesuffix(f"; {advise_retiring(lease.tenant, lease.name)}"))
     if election.failed_terms and not election.HasField("stall"):
         failures = (election_pb2.TERM_END_FAILED, election_pb2.TERM_END_STALLED, election_pb2.TERM_END_NOT_STARTED)
-        yield from evidence("error", next((term.error for term in election.terms if term.end in failures), ""))
+        if failed := next((term for term in election.terms if term.end in failures), None):
+            yield "failed", display.one_line(format_replica(failed.replica))
+            yield from evidence("error", failed.error)
     if election.problem == election_pb2.ELECTION_PROBLEM_STALLED:
         yield from evidence("detail", election.stall.detail)
         pid = "".join(f" (pid {holder.pid})" for holder in lease.holders if holder.pid)
+        restart = f"restart that process{pid}, which may need SIGKILL"
         if lease.holders and lease.waiter_count and not lease.switch_id:
-            yield "action", f"restart that process{pid}, or pass its lease on. Only fencing then stops its writes"
+            yield "action", f"{restart}. Or release its lease: only fencing then stops its writes"
             options = f" --token {lease.holders[0].token} --reason 'the leader is stalled'"
             yield "release", format_command(target, "release", lease.tenant, lease.name, options)
         else:
-            yield "action", f"restart that process{pid}. No standby can take over now"
+            yield "action", f"{restart}. No standby can take over now"
+    elif election.problem == election_pb2.ELECTION_PROBLEM_FAILING and lease.holders:
+        yield "action", "see whether the current term lasts. If it fails too, fix the cause or roll back the agents"
     elif election.problem == election_pb2.ELECTION_PROBLEM_FAILING:
         yield "action", "fix the cause, or roll back the agents. They keep trying"
     elif not election.forgotten_wall_ms:

@@ -53,6 +53,23 @@ async def test_only_owned_election_changes_exit_status(cluster: Cluster, owner: 
     assert (await tenure(cluster, "lease ls")).split()[-2:] == ["failing", owner or "-"]
 
 
+async def test_failing_election_says_when_it_recovers(cluster: Cluster) -> None:
+    await fail_terms(cluster, "poller", "KeyError", "")
+    text = await tenure(cluster, "lease get poller")
+    assert "They keep trying" in text and "another term" not in text
+    await acquire(*await start_replica(cluster), "poller")
+    text = " ".join((await tenure(cluster, "status --all")).split())
+    assert "1 election without a stable leader" in text and "see whether the current term lasts" in text
+    assert re.search(r"another term has lasted [\d.]+ m?s so far, and the problem clears when it reaches 60.0 s", text)
+    assert "(inbox on web-1, pid 4711) error KeyError" in text
+
+
+async def test_pause_of_election_omits_plain_leases(cluster: Cluster) -> None:
+    await fail_terms(cluster, "poller", "KeyError", "")
+    text = await tenure(cluster, "pause poller")
+    assert "no standby takes over" in text and "plain lease" not in text
+
+
 @pytest.mark.parametrize("name", ["poller", "-ann's/$poller"])
 async def test_pasted_release_replaces_stalled_leader(cluster: Cluster, name: str) -> None:
     async with stalled_leader(cluster, name, "poller.py:12") as standby:

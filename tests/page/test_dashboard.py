@@ -294,16 +294,16 @@ async def test_retrying_at_most_once_job_requires_confirmation(
     ].state == job_pb2.OCCURRENCE_STATE_PENDING
 
 
-async def test_a_lease_is_revoked_and_returned(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
+async def test_a_lease_is_released_and_returned(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
     stubs = cluster.stubs(local=True)
     holder, other = [await open_session(stubs, info={"agent": name}, ttl_ms=600_000) for name in ("ann", "bob")]
     await acquire(stubs, holder, "ledger", request_id="first")
     waiting = asyncio.create_task(acquire(stubs, other, "ledger", request_id="second", wait_ms=60_000, timeout_s=60))
     page = await open_dashboard(browser, server, TOKEN)
     await expect(page.locator("li.lease", has_text="default/ledger")).to_contain_text("Waiting: bob")
-    await page.get_by_role("button", name="Revoke…").click()
+    await page.get_by_role("button", name="Release…").click()
     await expect(page.get_by_role("dialog")).to_contain_text("The queue has 1 agent. The first in the queue gets")
-    await confirm(page, "Revoke", "it hangs")
+    await confirm(page, "Release", "it hangs")
     await waiting
     await page.locator("#notice").get_by_role("button", name="Return the lease").click()
     await expect(page.locator("#notice")).to_contain_text("Undone")

@@ -24,6 +24,7 @@ async def test_terms_show_errors_only_to_operators(
     text = await page.locator("main").inner_text()
     assert text.count(f"KeyError: {HOSTILE}") == (4 if token else 0)
     assert f"owner {HOSTILE}" in text and "(a value)" not in text and not await page.locator("main img").count()
+    await expect(page.locator(".attention")).to_contain_text("pid 4711")
     starts = await page.locator(".span").evaluate_all("bars => bars.map(bar => bar.offsetLeft)")
     assert starts[0] > starts[-1]
     assert await page.evaluate("document.documentElement.scrollWidth") <= width
@@ -31,7 +32,7 @@ async def test_terms_show_errors_only_to_operators(
     await expect(page.locator("[data-here]")).to_have_text("A leader or a replica is sick")
 
 
-async def test_buttons_retire_and_revoke(
+async def test_buttons_retire_and_release(
     browser: Browser, server: DashboardServer, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await abandon(cluster, "old", monkeypatch)
@@ -39,8 +40,8 @@ async def test_buttons_retire_and_revoke(
         page = await open_dashboard(browser, server, TOKEN)
         rows = page.locator(".attention li")
         await expect(rows.filter(has_text="Stalled")).to_contain_text(HOSTILE)
-        await rows.get_by_role("button", name="Revoke…").click()
-        await confirm(page, "Revoke", "it hangs")
+        await rows.get_by_role("button", name="Release…").click()
+        await confirm(page, "Release", "it hangs")
         await standby
     await expect(rows.filter(has_text="Stuck")).to_contain_text("Replica inbox on web-1")
     await rows.get_by_role("button", name="Retire…").click()

@@ -44,7 +44,12 @@ def _print_replica(target: Target, sick: election_pb2.SickReplica) -> None:
         ("cause", display.one_line(sick.explanation)),
         *evidence("detail", sick.stall.detail),
         *evidence("error", sick.error),
-        ("action", "restart that process" if is_stuck else "fix the error's cause, or stop that process"),
+        (
+            "action",
+            "restart that process, which may need SIGKILL"
+            if is_stuck
+            else "fix the error's cause, or stop that process",
+        ),
         ("next", _investigation_command(target, sick)),
     ]
     headline = f"replica {format_replica(sick.replica)} of {sick.tenant}"

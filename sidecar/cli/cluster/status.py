@@ -37,7 +37,7 @@ async def status(
         Option(
             "--all",
             help="Show an overview of all tenants. Exit status 1 if a job, or an election with an owner, "
-            "needs attention.",
+            "needs attention. 'No leader' counts only after five minutes, unless it follows failing terms.",
         ),
     ] = False,
 ) -> None:

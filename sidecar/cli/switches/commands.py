@@ -23,7 +23,7 @@ from sidecar.cli.switches.scopes import (
     no_switch_error,
     parse_scope,
 )
-from sidecar.cli.terminal import calls, job_groups, job_helpers, lease_helpers, output
+from sidecar.cli.terminal import calls, failures, job_groups, job_helpers, lease_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
@@ -32,7 +32,7 @@ from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner,
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_utc
 from sidecar.cli.terminal.options import Actor, Limit, Reason, duration
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import Channel, switch_pb2
+from sidecar.cli.terminal.stubs import Channel, lease_pb2, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
@@ -157,6 +157,18 @@ async def kill(
     await stop(target, request, filters, dry_run=dry_run, wait_s=wait_max if wait else None)
 
 
+async def _is_known_election(target: Target, channel: Channel, tenant: str, name: str) -> bool:
+    """Return whether the lease is an election. A failed read gives False, so that it cannot hide a change's success."""
+    import grpc
+
+    request = lease_pb2.GetLeaseRequest(tenant=tenant, name=name)
+    try:
+        response: lease_pb2.GetLeaseResponse = await calls.send(target, request, channel)
+    except (grpc.RpcError, failures.CliError):
+        return False
+    return response.lease.HasField("election")
+
+
 async def stop(
     target: Target, request: switch_pb2.SetSwitchRequest, filters: Filters, *, dry_run: bool, wait_s: float | None
 ) -> None:
@@ -169,7 +181,9 @@ async def stop(
 
         response = await calls.send(target, request, channel)
         if not target.json:
-            output.lines(reports.set_lines(target, scope, response))
+            pauses_lease = response.switch.of_lease and request.mode != switch_pb2.SWITCH_MODE_KILL
+            is_election = pauses_lease and await _is_known_election(target, channel, scope.tenant, scope.job)
+            output.lines(reports.set_lines(target, scope, response, is_election=is_election))
         if request.mode != switch_pb2.SWITCH_MODE_KILL:
             calls.print_result(target, response)
             return

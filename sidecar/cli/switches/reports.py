@@ -25,7 +25,9 @@ def format_state(mode: int) -> str:
     return {1: "paused", 2: "draining", 3: "killed"}[mode]
 
 
-def set_lines(target: Target, scope: Scope, response: switch_pb2.SetSwitchResponse) -> list[str]:
+def set_lines(
+    target: Target, scope: Scope, response: switch_pb2.SetSwitchResponse, *, is_election: bool = False
+) -> list[str]:
     """Describe a switch that was just set: its scope, how to end it, and what it did to current work."""
     switch = response.switch
     flags = target.connection_flags
@@ -36,14 +38,16 @@ def set_lines(target: Target, scope: Scope, response: switch_pb2.SetSwitchRespon
     lines.append(resume_line(target, scope.arguments))
     if switch.reason == NO_REASON:
         lines.append(f"  to add a reason: tenure switch reason {switch.switch_id} '...'{flags}")
-    return lines + stopped_work_lines(target, scope, [response])
+    return lines + stopped_work_lines(target, scope, [response], is_election=is_election)
 
 
 def resume_line(target: Target, arguments: str) -> str:
     return f"  to end it: tenure resume {arguments} --reason '...'{target.connection_flags}"
 
 
-def stopped_work_lines(target: Target, scope: Scope, responses: Sequence[switch_pb2.SetSwitchResponse]) -> list[str]:
+def stopped_work_lines(
+    target: Target, scope: Scope, responses: Sequence[switch_pb2.SetSwitchResponse], *, is_election: bool = False
+) -> list[str]:
     """Describe what the new switches did to waiting occurrences and active runs.
 
     All switches have the same mode. ``scope.job`` may be a pattern.
@@ -67,7 +71,9 @@ def stopped_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
         lines.append(
             f"  {display.pluralize(left, 'run')} in progress will finish" if left else "  no runs are in progress"
         )
-    if switches[0].of_lease or not scope.job:
+    if is_election:
+        lines.append("  the leader continues but no standby takes over")
+    elif switches[0].of_lease or not scope.job:
         lines.append("  in an election, the leader continues but no standby takes over")
         lines.append("  a plain lease is still granted, except to leader functions and locked commands with --wait")
     return lines

@@ -1,4 +1,4 @@
-"""Decides which problem an election has.
+"""Decides which problem an election has, and when it may end.
 
 Rules
   * An election has at most one problem, the first of these that applies:
@@ -10,22 +10,26 @@ Rules
   * A switch explains a missing leader, and resets the count of failed terms. It does not hide a stall.
   * A problem is *alerting* if the election has an owner. "No leader" must also last five minutes, unless it follows
     failing terms.
-  * An election is forgotten a week after its last candidate has left.
+  * An election is forgotten a week after its last candidate has left. Until then an operator can retire it, but not
+    while its last leader may only be backing off after a failed term.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import StallCause, TermEnd
-from sidecar.core.coordination.elections import Election, ElectionListener, ElectionProblem, Elections, Term
+from sidecar.core.coordination.commands import RetireElection, StallCause, TermEnd
+from sidecar.core.coordination.elections import FAILURES, Election, ElectionListener, ElectionProblem, Elections, Term
 from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.stalls import Stall, StallListener, Stalls
 from sidecar.core.coordination.switches import Switch, Switches
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Handlers
+from sidecar.core.kernel.results import Done, Reason, Rejected, reject
 
 FAILING_TERMS = 3
 NO_LEADER_MS = 45_000
@@ -59,11 +63,33 @@ class ElectionHealth(StallListener):
         super().__init__(context)
         self._elections = context.part(Elections)
         self._leases = context.part(Leases)
+        self._sessions = context.part(Sessions)
         self._stalls = context.part(Stalls)
         self._switches = context.part(Switches)
         self._alarms = context.agenda.kind(Rank.ELECTION, self._due_ms, self._check)
         for row in self._elections.table.values():
             self._arm(row)
+
+    def handlers(self) -> Handlers:
+        return {RetireElection: self.retire}
+
+    def retire(self, command: RetireElection) -> Done | Rejected:
+        row = self._elections.table.get((command.tenant, command.name))
+        if row is None:
+            return reject(Reason.ELECTION_NOT_FOUND, f"there is no election {command.name}")
+        if row.unused_since_ms is None:
+            message = f"election {command.name} still has a leader or a standby; stop its replicas first"
+            return reject(Reason.ELECTION_IN_USE, message)
+        if row.terms and self._is_backing_off(row.terms[0]):
+            replica = _describe_replica(row.terms[0])
+            message = f"election {command.name} still has a candidate: {replica} has just failed; stop it first"
+            return reject(Reason.ELECTION_IN_USE, message)
+        self._elections.remove(row.key, "retired", command.actor, command.reason)
+        return Done(revision=self._context.revision)
+
+    def _is_backing_off(self, term: Term) -> bool:
+        is_recent = not self._has_passed(term.started_ms + term.duration_ms + NO_LEADER_MS)
+        return term.end in FAILURES and is_recent and term.session in self._sessions.table
 
     def after_request(self) -> None:
         if self._elections.changed:
@@ -116,7 +142,7 @@ class ElectionHealth(StallListener):
             row = replace(row, vacant_since_ms=None)
         elif row.vacant_since_ms is None:
             row = replace(row, vacant_since_ms=self._context.now_ms)
-        if is_switched_off or self._has_passed(_recovery_ms(row)):
+        if is_switched_off or self._has_passed(recovery_ms(row)):
             row = replace(row, failed_terms=0, last_failure=None)
         return row
 
@@ -138,7 +164,7 @@ class ElectionHealth(StallListener):
             row = replace(row, problem=problem, problem_since_wall_ms=since_wall_ms)
 
         is_urgent = row.stall is not None or is_failing or (bool(problem) and self._has_passed(alert_ms))
-        times = (no_leader_ms, alert_ms, _recovery_ms(row), forgotten_ms(row))
+        times = (no_leader_ms, alert_ms, recovery_ms(row), forgotten_ms(row))
         check_ms = min((at_ms for at_ms in times if at_ms is not None and at_ms > now_ms), default=None)
         return replace(row, alerting=is_urgent and bool(row.spec.owner), check_ms=check_ms)
 
@@ -157,7 +183,7 @@ def forgotten_ms(row: Election) -> int | None:
     return _after(row.unused_since_ms, REMEMBERED_MS)
 
 
-def _recovery_ms(row: Election) -> int | None:
+def recovery_ms(row: Election) -> int | None:
     """Return the cluster time at which the current term resets the count of failed terms, if it can."""
     term = row.current_term
     if term is None or row.last_failure is None or row.stall is not None:

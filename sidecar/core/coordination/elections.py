@@ -18,15 +18,14 @@ from enum import IntEnum
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import ElectionSpec, RetireElection, TermEnd
+from sidecar.core.coordination.commands import ElectionSpec, TermEnd
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.stalls import Stall
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, unindex
-from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected, reject
+from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
 
 ELECTIONS_MAX = 2_000
@@ -105,9 +104,6 @@ class Elections(Part):
         for row in context.stored.rows(ELECTIONS):
             self.put(row)
 
-    def handlers(self) -> Handlers:
-        return {RetireElection: self.retire}
-
     def collect_state(self) -> Saved:
         return {ELECTIONS: list(self.table.values())}
 
@@ -142,16 +138,6 @@ class Elections(Part):
             _, key = min(abandoned)
             self.remove(key, "forgotten")
         return bool(abandoned)
-
-    def retire(self, command: RetireElection) -> Done | Rejected:
-        row = self.table.get((command.tenant, command.name))
-        if row is None:
-            return reject(Reason.ELECTION_NOT_FOUND, f"there is no election {command.name}")
-        if row.unused_since_ms is None:
-            message = f"election {command.name} still has a leader or a standby; stop its replicas first"
-            return reject(Reason.ELECTION_IN_USE, message)
-        self.remove(row.key, "retired", command.actor, command.reason)
-        return Done(revision=self._context.revision)
 
     def set_in_use(self, key: Key, *, in_use: bool) -> None:
         if row := self.table.get(key):

@@ -43,7 +43,7 @@ def list_attention(
     election_names = [f"{row.tenant}/{row.name}" for row in elections]
     totals = (
         _total(pb.ATTENTION_KIND_NODES, len(down), "node", "unavailable", down),
-        _total(pb.ATTENTION_KIND_ELECTIONS, len(elections), "election", "without a working leader", election_names),
+        _total(pb.ATTENTION_KIND_ELECTIONS, len(elections), "election", "without a stable leader", election_names),
         _total(pb.ATTENTION_KIND_HELD, held, "occurrence", "held for review"),
         _total(pb.ATTENTION_KIND_FAILED, occurrences[pb.JOB_CAUSE_FAILED], "occurrence", "failed"),
         _total(pb.ATTENTION_KIND_MISSED, occurrences[pb.JOB_CAUSE_MISSED], "occurrence", "missed"),

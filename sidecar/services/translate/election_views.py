@@ -6,8 +6,9 @@ import re
 
 from tenure.v1 import election_pb2 as pb
 
-from sidecar.core.coordination.election_health import describe_cause, forgotten_ms
+from sidecar.core.coordination.election_health import describe_cause, forgotten_ms, recovery_ms
 from sidecar.core.coordination.elections import Election, ElectionProblem, Term
+from sidecar.text.durations import rounded_duration
 from sidecar.text.elections import advise_retiring
 
 
@@ -19,7 +20,7 @@ def election_message(row: Election, now_ms: int, wall_ms: int) -> pb.Election:
         terms=[_term_message(term, now_ms) for term in row.terms],
         problem=pb.ElectionProblem.ValueType(row.problem),
         problem_since_wall_ms=row.problem_since_wall_ms,
-        explanation=_explain(row),
+        explanation=_explain(row, now_ms),
         alerting=row.alerting,
         failed_terms=row.failed_terms,
         forgotten_wall_ms=0 if ends_ms is None else wall_ms + ends_ms - now_ms,
@@ -42,17 +43,27 @@ def _term_message(term: Term, now_ms: int) -> pb.Term:
     )
 
 
-def _explain(row: Election) -> str:
+def _explain(row: Election, now_ms: int) -> str:
     if not row.problem:
         return ""
     cause = describe_cause(row)
     if row.problem is ElectionProblem.FAILING:
-        return cause
+        return cause + _describe_recovery(row, now_ms)
     if row.problem is ElectionProblem.STALLED:
         return f"its leader is stalled: {cause}"
     if row.unused_since_ms is None:
         return f"it has no leader: {cause}"
     return f"it has no leader and no standby: {cause}; {advise_retiring(*row.key)}"
+
+
+def _describe_recovery(row: Election, now_ms: int) -> str:
+    clears_ms = recovery_ms(row)
+    if clears_ms is None:
+        return ""
+    started_ms = row.terms[0].started_ms
+    lasted = rounded_duration(max(0, now_ms - started_ms))
+    needed = rounded_duration(clears_ms - started_ms)
+    return f"; another term has lasted {lasted} so far, and the problem clears when it reaches {needed}"
 
 
 def parse_pid(label: str) -> int:

@@ -234,7 +234,7 @@ export function killLease(lease, reload) {
       const { jobs = [] } = await call('JobService.ListJobs', { tenant, prefix: name, pageSize: 1 })
       const who = holders.length === 1 ? `${holders[0].agent || holders[0].sessionId} on ${holders[0].host || 'an unknown host'}` : pluralize(holders.length, 'holder')
       if (jobs[0]?.name === name) return [warning('a job has the same name. This kills that job and cancels its queued work. A leader function stops too, but other holders keep the lease.')]
-      return [`${who} will be asked to stop.`, 'Nobody leads until you resume. To let a standby take over, use Revoke instead.']
+      return [`${who} will be asked to stop.`, 'Nobody leads until you resume. To let a standby take over, use Release instead.']
     },
     perform: async by => {
       const set = await call('SwitchService.SetSwitch', { ...by, scope: 'SWITCH_SCOPE_JOB', tenant, job: name, mode: 'SWITCH_MODE_KILL' })
@@ -243,10 +243,10 @@ export function killLease(lease, reload) {
   })
 }
 
-export function revokeLease(lease, holder, reload) {
+export function releaseLease(lease, holder, reload) {
   const of = { tenant: lease.tenant, name: lease.name }
   confirmAction({
-    question: `Revoke the lease ${fullName(lease)}?`, submitLabel: 'Revoke', outcomeText: 'The lease is revoked.', reload,
+    question: `Release the lease ${fullName(lease)}?`, submitLabel: 'Release', outcomeText: 'The lease is released.', reload,
     preview: async () => {
       const now = (await call('LeaseService.GetLease', of)).lease
       return [`${holder.agent || holder.sessionId} on ${holder.host || 'an unknown host'} holds the lease. The holder will be notified, and its fencing token will be rejected.`,

@@ -1,6 +1,6 @@
 // The list of what needs a person: nodes, budgets, elections, replicas, and one row for each cause among the jobs.
 
-import { jobActions, retireElection, revokeLease } from './actions.js'
+import { jobActions, retireElection, releaseLease } from './actions.js'
 import { call, canAct } from './api.js'
 import { describeUsage, raise } from './budgets.js'
 import { button, confirmAction } from './dialog.js'
@@ -78,25 +78,27 @@ const evidence = text => text && h('div', { class: 'wrong' }, text)
 // Return what to do about an election's problem, and the button for that if there is one.
 function adviseOnElection(lease, reload) {
   const subject = `the election ${lease.tenant}/${lease.name}`
+  if (problemOf(lease) === 'FAILING' && lease.holders) return ['See whether the current term lasts. If it fails too, fix the cause or roll back the agents.']
   if (problemOf(lease) === 'FAILING') return ['Fix the cause, or roll back the agents. They keep trying.']
   if (problemOf(lease) === 'STALLED') {
-    const restart = `Restart that process${lease.holders?.[0].pid ? ` (pid ${lease.holders[0].pid})` : ''}`
+    const restart = `Restart that process${lease.holders?.[0].pid ? ` (pid ${lease.holders[0].pid})` : ''}, which may need SIGKILL`
     if (!lease.holders || !lease.waiterCount || lease.switchId) return [`${restart}. No standby can take over now.`]
-    return [`${restart}, or revoke its lease so that a standby leads.`, button('Revoke…', () => revokeLease(lease, lease.holders[0], reload), subject)]
+    return [`${restart}. Or release its lease so that a standby leads.`, button('Release…', () => releaseLease(lease, lease.holders[0], reload), subject)]
   }
   if (!lease.election.forgottenWallMs) return ['Restart the replicas that hold the lease or wait for it.']
-  return ['Start a replica, or retire the election if it is no longer needed.', button('Retire…', () => retireElection(lease, reload), subject)]
+  return ['Start a replica, or retire the election.', button('Retire…', () => retireElection(lease, reload), subject)]
 }
 
 export function electionRow(lease, reload) {
   const { spec = {}, stall, terms = [], failedTerms, explanation, problemSinceWallMs } = lease.election
   const [advice, action] = adviseOnElection(lease, reload)
-  const error = failedTerms && withoutHidden(terms.find(term => /FAILED|STALLED|NOT_STARTED/.test(term.end)))?.error
+  const failed = failedTerms && !stall && withoutHidden(terms.find(term => /FAILED|STALLED|NOT_STARTED/.test(term.end)))
   return row({
     key: `election ${lease.tenant}/${lease.name}`,
     status: [problemState(lease), soft(renderTime(problemSinceWallMs, ''))],
     subject: ['Election ', leaseLink(lease), soft(spec.owner ? `owner ${spec.owner}` : 'no owner')],
-    diagnosis: [h('p', null, withCommand(explanation)), evidence(stall ? withoutHidden(stall).detail : error), soft(advice)],
+    diagnosis: [h('p', null, withCommand(explanation)), failed && h('div', null, 'Last failure: ', replica(failed.replica)),
+      evidence(stall ? withoutHidden(stall).detail : failed?.error), soft(advice)],
     actions: [canAct() && action, h('p', { class: 'links' }, whatToDo('#/oncall/a-leader-or-a-replica-is-sick'), link(spec.runbookUrl, 'Election runbook'))],
   })
 }
@@ -109,8 +111,8 @@ function replicaRow(sick) {
     key: `replica ${sick.replica.sessionId} ${sick.handler ?? stall?.lease ?? job}`,
     status: [stall ? state('late', 'Stuck') : state('failing', 'Failing'), soft(renderTime(sick.sinceWallMs, ''))],
     subject: ['Replica ', replica(sick.replica), h('div', null, work ?? `of ${tenant}`)],
-    diagnosis: [h('p', null, sick.explanation), evidence(error ?? withoutHidden(stall)?.detail),
-      soft(stall ? 'Restart that process.' : "Fix the error's cause, or stop that process.")],
+    diagnosis: [h('p', { class: 'verbatim' }, sick.explanation), evidence(error ?? withoutHidden(stall)?.detail),
+      soft(stall ? 'Restart that process, which may need SIGKILL.' : "Fix the error's cause, or stop that process.")],
     actions: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
   })
 }

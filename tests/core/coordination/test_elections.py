@@ -77,6 +77,21 @@ def test_abandoned_election_without_owner_is_evicted(monkeypatch: pytest.MonkeyP
         e.wait(45_000)
 
 
+@pytest.mark.parametrize("closes", [False, True])
+def test_backoff_prevents_retirement(closes: bool) -> None:
+    e = Campaign()
+    retire = c.RetireElection(**X, **BY)
+    e.lead(TermEnd.FAILED, duration_ms=10_000)
+    e.wait(44_999)
+    e.do(retire, Reason.ELECTION_IN_USE)
+    if closes:
+        e.close(e.a)
+    else:
+        e.wait(1)
+    e.do(retire)
+    assert not e.machine.elections()
+
+
 def test_only_unused_election_can_be_retired() -> None:
     e = Campaign()
     retire = c.RetireElection(**X, **BY)

@@ -55,7 +55,7 @@ def test_pager_alert_is_resolved_once(how: str, on_recovery: str) -> None:
     e.lead(TermEnd.FAILED, times=3)
     {
         "return": lambda: e.lead(TermEnd.RETURNED),
-        "retire": lambda: e.do(c.RetireElection(**X, **BY)),
+        "retire": lambda: (e.close(e.a), e.do(c.RetireElection(**X, **BY))),
         "pause": e.switch,
         "disown": lambda: e.acquire(e.a, election=c.ElectionSpec()),
     }[how]()

@@ -1,6 +1,6 @@
 // The leases view, and the overview's section on leases: who leads, who waits, and what a switch has stopped.
 
-import { killLease, resume, revokeLease } from '../actions.js'
+import { killLease, resume, releaseLease } from '../actions.js'
 import { call, canAct } from '../api.js'
 import { button } from '../dialog.js'
 import { h, leaseLink, leaseUrl, problemState, replica, section, state, SWITCH_STATES } from '../dom.js'
@@ -38,9 +38,9 @@ function leaseRow(lease, reload) {
   const isActive = holders.some(each => !each.killedBy)
   const role = lease.capacity > 1 ? 'Holder' : 'Leader'
   const occupancy = isActive ? state('fine', 'Active') : state('late', 'Vacant')
-  function revokeButton(holder) {
-    const label = holders.length > 1 ? `Revoke ${holder.sessionId}…` : 'Revoke…'
-    return button(label, () => revokeLease(lease, holder, reload), `${subject} from ${holder.sessionId}`)
+  function releaseButton(holder) {
+    const label = holders.length > 1 ? `Release ${holder.sessionId}…` : 'Release…'
+    return button(label, () => releaseLease(lease, holder, reload), `${subject} from ${holder.sessionId}`)
   }
   return h('li', { class: 'need lease', 'data-key': subject },
     h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : problemState(lease) ?? occupancy),
@@ -54,7 +54,7 @@ function leaseRow(lease, reload) {
     h('div', { class: 'acts' }, canAct() && [
       lease.switchId && button('Resume…', () => resumeLease(lease, reload), `the lease ${subject}`),
       lease.switchMode !== 'kill' && canHaveSwitch(lease.name) && button('Kill…', () => killLease(lease, reload), `the lease ${subject}`),
-      holders.map(revokeButton)]))
+      holders.map(releaseButton)]))
 }
 
 // A switch takes only a name that a job could have.
