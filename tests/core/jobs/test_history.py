@@ -54,6 +54,8 @@ RELEASES = {
 UNRECORDED = {
     Reason.RUN_ACTIVE,
     Reason.EFFECT_CLAIMED,
+    Reason.ELECTION_IN_USE,
+    Reason.ELECTION_NOT_FOUND,
     Reason.APPROVAL_NOT_FOUND,
     Reason.APPROVAL_PROTECTED,
     Reason.APPROVAL_TARGET_MISMATCH,
@@ -96,6 +98,6 @@ def test_recorded_logs_cover_all_events_and_reasons() -> None:
                 result, events = machine.apply(batch.stamp, request)
                 kinds.extend(event.kind for event in events)
                 reasons.append(getattr(result, "reason", None))
-    assert [kind for kind in Kind if kind not in kinds] == []
+    assert [kind for kind in Kind if kind not in kinds] == [Kind.LEASE_CHANGED]  # No release has it yet.
     never = {reason for reason in Reason if reason not in reasons and not reason.name.endswith("_FULL")}
     assert never == UNRECORDED
