@@ -43,7 +43,9 @@ const hasTerm = (name: string, end: TermEnd) =>
 function showsStall(name: string, cause: StallCause | undefined) {
   return eventually(async () => {
     const { sickReplicas, troubledElections } = await admin.unary(OverviewService.method.getOverview, {});
-    const all = [...troubledElections.map((each) => each.election), ...sickReplicas].map((each) => each?.stall);
+    // A stalled leader stays listed for a while after its function has stopped.
+    const current = sickReplicas.filter((each) => !each.explanation.includes("was stuck"));
+    const all = [...troubledElections.map((each) => each.election), ...current].map((each) => each?.stall);
     return all.find((each) => each?.lease === name || each?.job === name)?.cause === cause;
   });
 }
