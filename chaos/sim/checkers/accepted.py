@@ -4,6 +4,7 @@ Accepted work is a trigger, a backfill, the occurrence of a one-shot job, or an 
 It may end without a run only in these ways:
   * A kill switch covers it, its job is deleted, its approval is rejected, or its job is in shadow mode.
   * It is a trigger without a payload, and the overlap policy skips it when it is created.
+  * It is a one-shot that becomes due while a backfill of its due time is unfinished or has succeeded.
   * Its idempotency record already has an outcome.
   * It is held for review.
 
@@ -125,7 +126,18 @@ class AcceptedWorkChecker:
             return "shadow mode"
         if is_new and isinstance(command, TriggerJob) and command.payload is None and self._others_of(key):
             return "overlap"
+        if is_newly_due and self._is_backfilled(key):
+            return "backfill"
         return "record" if event.cause in ("succeeded", "failed") and key[0] in self._recorded else ""
+
+    def _is_backfilled(self, key: OccurrenceKey) -> bool:
+        """Return whether a backfill does or did this work. It is accepted work too, so it cannot be dropped."""
+        return any(
+            other[:3] == key[:3]
+            and row.origin == "backfill"
+            and (self._jobs.is_open(other) or row.state == "succeeded")
+            for other, row in self._jobs.occurrences.items()
+        )
 
     def _was_due_under_kill(self, key: OccurrenceKey) -> bool:
         return any(key[2] < self._killed_until_ms.get(scope, 0) for scope in (("", ""), (key[0], ""), key[:2]))
