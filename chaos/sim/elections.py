@@ -78,8 +78,12 @@ class SickElection:
     # ---- incidents
 
     async def _sicken_leader(self) -> None:
-        self._sicken("leader", self._leader)
+        sickness = self._sicken("leader", self._leader)
         await self._expect_outcome(self._leader)
+        if sickness in UNSTOPPABLE:
+            # Even a free lease must not return to a replica whose function still runs.
+            self._shut_down(each for each in self._replicas.values() if each is not self._leader)
+            await asyncio.sleep(self._patience_s)
 
     async def _sicken_standby(self) -> None:
         standby = self._replicas[self._lease.waiters[0].agent]

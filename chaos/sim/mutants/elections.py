@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 
 import tenure
 from tenure._runs import leaders
-from tenure._runs.handlers import CallerContext, HandlerCall
+from tenure._runs.handlers import CallerContext, Handler, HandlerCall
 from tenure._runs.terms import Term
 from tenure._session.connection.switch_cache import Switches
 from tenure._session.leases.state import LeaseState
@@ -71,6 +72,20 @@ def start_with_a_grant_that_passed_on() -> Patches:
     # The client also cancels the task before its first step, which would hide the bug.
     cancel = HandlerCall.cancel
     yield HandlerCall, "cancel", lambda self: None if self.outcome.done() else cancel(self)
+
+
+@register_mutant("sick-leaders", breaks="leads-twice")
+def campaign_beside_a_hung_function() -> Patches:
+    """Campaign again while the function of an earlier term is still running."""
+    run = Term.run
+
+    async def run_until_passed_on(self: Term, function: Handler, handle: object) -> None:
+        term = asyncio.ensure_future(run(self, function, handle))
+        while not term.done() and not self.has_passed_on:
+            await asyncio.wait({term}, timeout=1)
+
+    yield Term, "run", run_until_passed_on
+    yield leaders.Leader, "is_running", False
 
 
 @register_mutant("sick-leaders", breaks="led-while-paused")
