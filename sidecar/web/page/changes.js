@@ -6,7 +6,7 @@ import { renderTime } from './units.js'
 const SHOWN_MAX = 10
 const CHANGE_VERBS = {
   ApplyJobs: 'applied', DeleteJob: 'deleted', RollbackJob: 'rolled back', BackfillJob: 'backfilled', RetryOccurrence: 'retried', SetSwitch: 'stopped', ClearSwitch: 'resumed',
-  InterruptRun: 'interrupted a run of', ResolveOccurrence: 'settled', ReleaseLease: 'released the lease', TransferLease: 'transferred the lease', TransferLeadership: 'transferred leadership to',
+  InterruptRun: 'interrupted a run of', ResolveOccurrence: 'settled', ReleaseLease: 'released the lease', TransferLease: 'transferred the lease', RetireElection: 'retired the election', TransferLeadership: 'transferred leadership to',
   SetTenantShares: 'set the quotas of', TestHooks: 'sent a test message for', CreateToken: 'created the access token', RevokeToken: 'revoked the access token', ResolveRecord: 'settled',
   SetBudget: 'set the budget', RaiseBudget: 'raised the budget', SettleRun: 'settled the cost of', SetLimit: 'set the limit', HoldLimit: 'changed the hold of the limit',
   DecideApproval: 'decided on', CreateApprovalLink: 'created an approval link for', RedeemApprovalLink: 'used a link to decide on',
