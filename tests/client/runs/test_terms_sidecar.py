@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 THREAD_BESIDE_AGENT = """
-import sys, threading, time, tenure
+import sys, threading, tenure
 agent = tenure.Agent("threaded", sys.argv[1])
 serving = threading.Event()
 agent.leader("other")(lambda lease: serving.set() or lease.wait_cancelled(None))
@@ -33,7 +33,7 @@ def hold():
         try:
             while True:
                 lease.raise_if_lost()
-                time.sleep(0.01)
+                lease.check()
         except tenure.LeaseLost:
             print("held:", lease.check().current)
     print("held:", lease.check().current)

@@ -44,7 +44,7 @@ log = logging.getLogger("tenure")
 
 BACKOFF_S = 1.0
 BACKOFF_MAX_S = 30.0
-# A failure after a term of this length starts the backoff anew.
+# A failure after a term of this length restarts the backoff.
 STEADY_TERM_S = 60.0
 FAILED_ENDS = (election_pb2.TERM_END_FAILED, election_pb2.TERM_END_STALLED, election_pb2.TERM_END_NOT_STARTED)
 # The log warns once if the function returns this quickly, this many times in a row.

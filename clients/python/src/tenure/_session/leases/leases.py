@@ -223,7 +223,7 @@ class Leases:
 
     async def _declare(self, lease: LeaseState, request: lease_pb2.AcquireLeaseRequest) -> None:
         def accept(session: Session, response: lease_pb2.AcquireLeaseResponse) -> None:
-            # If the lease has ended meanwhile, the request has acquired it anew.
+            # If the lease has ended meanwhile, the request has acquired it again.
             if response.token != lease.token and (lease.name, response.token) not in session.leases:
                 self._unclaimed.add(session, lease.name, response.token)
 
