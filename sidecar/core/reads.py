@@ -10,7 +10,8 @@ from itertools import islice
 from sidecar.core import dry_runs
 from sidecar.core.commands import ApplyJobs, BackfillJob, Command, Limits, Stamp
 from sidecar.core.coordination.elections import Election, Elections
-from sidecar.core.coordination.leases import Holder, Lease, Leases
+from sidecar.core.coordination.lease_rows import Holder, Lease
+from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions
@@ -39,9 +40,9 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.runs.assignment import demand_of
 from sidecar.core.jobs.runs.call_log import CallLog, LoggedCall
 from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.groups import demand_of
 from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.runs.standings import Standing, Standings
 from sidecar.core.jobs.runs.starts import RunStarts

@@ -27,7 +27,7 @@ from tenure.v1 import election_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import AcquireLease, CancelWait, RequestKey
-from sidecar.core.coordination.leases import Holder, Lease, Waiter
+from sidecar.core.coordination.lease_rows import Holder, Lease, Waiter
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.runs import standings
-from sidecar.core.jobs.runs.assignment import demand_of, fits
+from sidecar.core.jobs.runs.groups import demand_of, fits
 from sidecar.core.machine import Machine
 
 

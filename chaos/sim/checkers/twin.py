@@ -37,7 +37,8 @@ from sidecar.core.coordination import tenants
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, row_key
-from sidecar.core.jobs.runs.assignment import Assignment, demand_of, fits, needed_limits
+from sidecar.core.jobs.runs.assignment import Assignment
+from sidecar.core.jobs.runs.groups import demand_of, fits, needed_limits
 from sidecar.core.jobs.runs.rows import Worker
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.deadlines import Deadlines

@@ -28,7 +28,7 @@ import msgspec
 import sidecar.core
 from chaos.sim import releases
 from sidecar.consensus.messages import Change
-from sidecar.core.coordination.leases import Holder
+from sidecar.core.coordination.lease_rows import Holder
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.levels import LEVEL, RELEASES, omit_added_defaults

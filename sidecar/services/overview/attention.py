@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from tenure.v1 import budget_pb2, election_pb2
 from tenure.v1 import overview_pb2 as pb
 
-from sidecar.core.coordination.leases import Lease
+from sidecar.core.coordination.lease_rows import Lease
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.display import pluralize
 

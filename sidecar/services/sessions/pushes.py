@@ -19,7 +19,7 @@ from collections.abc import Sequence
 
 from tenure.v1 import session_pb2
 
-from sidecar.core.coordination.leases import Lease
+from sidecar.core.coordination.lease_rows import Lease
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run

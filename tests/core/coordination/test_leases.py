@@ -4,7 +4,8 @@ import msgspec
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination.leases import WAITERS, Holder, Lease, Waiter, WaiterRow
+from sidecar.core.coordination.lease_rows import Holder, Lease, Waiter, WaiterRow
+from sidecar.core.coordination.leases import WAITERS
 from sidecar.core.extensions.budgets.portions import PORTIONS
 from sidecar.core.kernel.levels import _structs_in, has_added_fields
 from sidecar.core.kernel.snapshot import Table

@@ -11,7 +11,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.runs import assignment
-from sidecar.core.jobs.runs.assignment import Groups
+from sidecar.core.jobs.runs.groups import Groups
 from sidecar.core.kernel import results
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived, restored

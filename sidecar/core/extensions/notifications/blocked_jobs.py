@@ -34,7 +34,7 @@ from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause
-from sidecar.core.jobs.runs.assignment import needed_limits
+from sidecar.core.jobs.runs.groups import needed_limits
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.specification import notify_of
 from sidecar.core.jobs.sweeps import IN_LINE, Group

@@ -39,8 +39,8 @@ from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origin, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
-from sidecar.core.jobs.runs.assignment import needed_limits
 from sidecar.core.jobs.runs.commands import ClaimRun, DeliverRun
+from sidecar.core.jobs.runs.groups import needed_limits
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers

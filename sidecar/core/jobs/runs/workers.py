@@ -18,8 +18,9 @@ from sidecar.core.coordination.commands import SetUnreachableNodes
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.runs.assignment import Assignment, Free
+from sidecar.core.jobs.runs.assignment import Assignment
 from sidecar.core.jobs.runs.commands import ServeJobs
+from sidecar.core.jobs.runs.groups import Free
 from sidecar.core.jobs.runs.rows import Run, RunEnd, Worker
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
