@@ -10,6 +10,7 @@ from tenure.v1 import lease_pb2
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.commands import DetachSession
 from sidecar.core.coordination import leases
+from sidecar.core.coordination.lease_rows import Waiter
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
@@ -132,7 +133,7 @@ def count_tokens_from_one_after_a_restart() -> Patches:
 def grant_to_a_dead_waiter() -> Patches:
     """Grant a lease to the first waiter in the queue, even if that waiter's session or wait expires at that moment."""
 
-    def first(self: Leases, key: tuple[str, str]) -> tuple[leases.Waiter, Session] | None:
+    def first(self: Leases, key: tuple[str, str]) -> tuple[Waiter, Session] | None:
         for place in self._queues.get(key, ()):
             session = self._sessions.table.get(place[2])
             if session is not None and key not in self.held.get(place[2], {}):
