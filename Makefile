@@ -87,6 +87,11 @@ $(VENV)/peers/.installed: options := --compile --editable clients/python
 $(VENV)/recipes/.installed: tests/recipes/requirements.txt tests/recipes/constraints.txt clients/python/pyproject.toml
 $(VENV)/recipes-oldest/.installed: tests/recipes/loops/oldest.txt tests/recipes/loops/newest.txt clients/python/pyproject.toml
 $(VENV)/recipes-newest/.installed: tests/recipes/loops/newest.txt always
+$(VENV)/applications/.installed: tests/applications/requirements.txt clients/python/pyproject.toml
+	@command -v micromamba >/dev/null || { echo "make test-applications gets Python from conda-forge: put micromamba on PATH" >&2; exit 1; }
+	@rm -rf $(@D) && micromamba create --quiet --yes --prefix "$(abspath $(@D))" --channel conda-forge python=3.13 uv
+	@$(with_uv) --compile --editable clients/python --requirement $<
+	@touch $@
 always:
 RECIPES := $(foreach each,recipes recipes-oldest recipes-newest,$(VENV)/$(each)/.installed)
 $(RECIPES): options := --compile --editable 'clients/python[prices]'
@@ -194,11 +199,15 @@ test-paths: $(VENV)/.dev  ## the tests of all four tiers in some files or direct
 
 test-all:  ## every test; some need the programs that .ci/run installs
 	@$(MAKE) --no-print-directory --keep-going -j1 test test-gate test-slow test-sim test-frameworks test-dashboard \
-	  test-databases test-chart test-typescript test-go test-alerts
+	  test-applications test-databases test-chart test-typescript test-go test-alerts
 
 test-frameworks: $(VENV)/.dev $(VENV)/recipes/.installed  ## the adapters for agent loops, the recipes and the metering of model calls, with the real packages
 	@$(call pytest_in,recipes) $(or $(TESTS),tests/recipes)
 pytest_in = PATH="$(abspath $(BIN)):$$PATH" $(VENV)/$(1)/bin/python -m pytest -q -W default -n 2 --dist worksteal
+
+test-applications: $(VENV)/.dev $(VENV)/applications/.installed $(TS_PACKAGES)  ## the clients inside Django, Flask, SQLAlchemy, pandas and node-postgres, beside an installed Postgres
+	@cd $(TS) && npm run --silent build
+	@$(call pytest_in,applications) $(or $(TESTS),tests/applications)
 
 test-frameworks-oldest: $(VENV)/.dev $(VENV)/recipes-oldest/.installed  ## the adapters with the oldest supported version of each framework
 	@$(call pytest_in,recipes-oldest) $(or $(TESTS),tests/recipes/loops)

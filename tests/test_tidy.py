@@ -685,7 +685,7 @@ def test_the_npm_lock_file_names_no_registry() -> None:
 
 
 # These directories in tests/ mirror no source directory.
-UNMIRRORED = {"support", "end_to_end", "upgrade", "docs", "page", "databases", "recipes", "testdata"}
+UNMIRRORED = {"support", "end_to_end", "upgrade", "docs", "page", "applications", "databases", "recipes", "testdata"}
 # These directories in tests/ mirror a source directory of another name. The others mirror one in sidecar/ or the root.
 MIRRORED = {
     "client": CLIENT / "tenure",

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 # The tests in these directories have no tiers: each directory runs as a whole, by its own make target.
-UNTIERED = {"page", "databases", "chart", "recipes", "typescript"}
+UNTIERED = {"page", "applications", "databases", "chart", "recipes", "typescript"}
 
 _started: list[str] = []
 

@@ -1,0 +1,29 @@
+import uuid
+
+import psycopg
+import pytest
+from tenure import testing
+
+from tests.support.postgres import running_postgres
+
+
+@pytest.fixture(scope="session")
+def address():
+    """The address of a sidecar that tests share."""
+    with testing.sidecar() as sidecar:
+        yield sidecar.address
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    with running_postgres() as server:
+        yield server
+
+
+@pytest.fixture
+def database(postgres):
+    """The URL of an empty database."""
+    name = f"test_{uuid.uuid4().hex}"
+    with psycopg.connect(postgres.url, autocommit=True) as connection:
+        connection.execute(f"create database {name}")
+    return postgres.url.replace("/postgres?", f"/{name}?")
