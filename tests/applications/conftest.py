@@ -1,9 +1,11 @@
 import uuid
+from contextlib import closing
 
 import psycopg
 import pytest
 from tenure import testing
 
+from tests.applications.replicas import Receiver, Replicas
 from tests.support.postgres import running_postgres
 
 
@@ -27,3 +29,15 @@ def database(postgres):
     with psycopg.connect(postgres.url, autocommit=True) as connection:
         connection.execute(f"create database {name}")
     return postgres.url.replace("/postgres?", f"/{name}?")
+
+
+@pytest.fixture
+def receiver():
+    with closing(Receiver()) as server:
+        yield server
+
+
+@pytest.fixture
+def replicas(tmp_path, address, receiver):
+    with closing(Replicas(tmp_path, TENURE_ADDRESS=address, RECEIVER=receiver.url)) as started:
+        yield started
