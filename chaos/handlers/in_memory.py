@@ -192,7 +192,10 @@ class _Occurrence:
         else:
             tracker.set_loop(self._loop)
             run.stop = cast("Callable[[], None]", self._loop.cancel_tasks)
-            self._loop.create_task(handle())
+            handler = self._loop.create_task(handle())
+            # A worker cancels the tasks that a hand-over has left.
+            cancel_tasks = self._loop.cancel_tasks
+            handler.add_done_callback(lambda _: run.stopping.is_unwinding and cancel_tasks())
             while unfinished := asyncio.all_tasks(self._loop):
                 self._loop.run_until_complete(asyncio.gather(*unfinished, return_exceptions=True))
         with suppress(Crash):

@@ -5,11 +5,14 @@ import contextlib
 import logging
 import signal
 import sys
+import threading
 import urllib.request
 
 import tenure
 from tenure._runs import worker
 from tenure._runs.begun_effects import DefaultTimeout
+
+AT_ONCE = 15  # the longest finish_timeout that hands over without a wait
 
 
 def main(form, address, job, url):
@@ -35,15 +38,15 @@ def main(form, address, job, url):
     async def serve_application():
         stop = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-        async with agent.lifespan():
+        async with agent.lifespan(finish_timeout=AT_ONCE):
             await stop.wait()
 
     agent = tenure.Agent("mailer", address)
-    agent.job(job)(handle_async)
+    agent.job(job)(handle if form in ("daemon with a plain handler", "daemon beside a thread") else handle_async)
     if form == "sync":
         with tenure.connect_sync(address) as client:
             client.job(job)(handle)
-            client.work()
+            client.work(finish_timeout=AT_ONCE)
     elif form == "lifespan":
         asyncio.run(serve_application())
     elif form == "overdue":
@@ -51,8 +54,30 @@ def main(form, address, job, url):
         agent.run(finish_timeout=DefaultTimeout(0))
     elif form == "explicit":
         agent.run(finish_timeout=0)
+    elif form.startswith("daemon"):
+        serve_in_daemon(agent, form)
     else:
-        agent.run()
+        agent.run(**{"async": {"finish_timeout": AT_ONCE}, "unlimited": {"finish_timeout": None}, "default": {}}[form])
+
+
+def serve_in_daemon(agent, form):
+    """Serve until standard input is closed. A leader runs too."""
+
+    @agent.leader(f"leader-{sys.argv[3]}")
+    def lead(lease):
+        print("the leader has started", flush=True)
+        lease.wait_cancelled(600)
+        print("the leader has cleaned up", flush=True)
+
+    def outlast_main_thread():
+        threading.main_thread().join()
+        print("the main thread has ended", flush=True)
+        sys.stdin.read()
+
+    threading.Thread(target=agent.run, daemon=True).start()
+    sys.stdin.readline()
+    if form == "daemon beside a thread":
+        threading.Thread(target=outlast_main_thread).start()
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import sys
 import threading
 
 import pytest
+from tenure._base.runtime.host_process.exit_hook import REJECTS_THREADS
 from tenure.v1 import job_pb2
 
 from tests.client.replay.support import Mail, triggered
@@ -26,7 +27,9 @@ def mail():
 @contextlib.asynccontextmanager
 async def replica(form, address, job, mail):
     command = [sys.executable, "-m", "tests.client.runs.replica", form, address, job.name, mail.url]
-    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
+    )
     try:
         await eventually(lambda: mail.received, 60)
         yield process
@@ -85,3 +88,38 @@ async def test_overdue_at_most_once_run_starts_no_effect(address, mail):
         assert (await job.ended()).state == job_pb2.OCCURRENCE_STATE_UNKNOWN
         assert not await job.client.effects_in_doubt(job.name)
     assert mail.received == ["ann"]
+
+
+@pytest.mark.parametrize("form", ["default", "unlimited"])
+async def test_short_run_finishes_on_the_stopping_replica(address, mail, form):
+    async with triggered(address, None) as job, replica(form, address, job, mail) as old:
+        old.terminate()
+        await logs(old, "stopping")
+        mail.delays["ann"].set()
+        assert await asyncio.wait_for(old.wait(), 60) == 0
+        assert mail.received == ["ann", "bob", "cy"]
+        assert (await job.reaches("SUCCEEDED")).attempt == 1
+
+
+@pytest.mark.parametrize("form", ["daemon", "daemon with a plain handler", "daemon beside a thread"])
+async def test_exit_shuts_a_daemon_thread_down(address, mail, form):
+    is_hurried = REJECTS_THREADS or form == "daemon beside a thread"
+    async with triggered(address, None) as job, replica(form, address, job, mail) as old:
+        await logs(old, "the leader has started")
+        if form == "daemon beside a thread":
+            old.stdin.write(b"\n")
+            await logs(old, "the main thread has ended")
+        old.stdin.close()
+        await logs(old, "the leader has cleaned up")
+        mail.delays["ann"].set()
+        await logs(old, "is handed over before send" if is_hurried else "has succeeded")
+        assert await asyncio.wait_for(old.wait(), 60) == 0
+        assert mail.received == (["ann"] if is_hurried else ["ann", "bob", "cy"])
+
+
+async def test_ctrl_c_during_the_exit_cancels_runs(address, mail):
+    async with triggered(address, None) as job, replica("daemon", address, job, mail) as old:
+        old.stdin.close()
+        await logs(old, "stopping")
+        old.send_signal(signal.SIGINT)
+        await logs(old, "must stop: stopped")

@@ -229,7 +229,9 @@ class _LazyClient:
 class _Lifespan:
     """The state that all applications in one event loop share in `Agent.lifespan`."""
 
-    def __init__(self) -> None:
+    def __init__(self, finish_timeout: Seconds | None) -> None:
+        self.finish_timeout = finish_timeout
+        self.finish_s = durations.seconds(finish_timeout, "finish_timeout")
         self.applications = 0
         self.stop = asyncio.Event()
         self.serving: asyncio.Task[None] | None = None
@@ -358,7 +360,7 @@ class Agent(AgentCalls):
         if opened is not None:
             await opened.client.close()
 
-    async def _shut_down(self, finish_timeout: float = FINISH_TIMEOUT) -> None:
+    async def _shut_down(self, finish_timeout: float) -> None:
         """Close this loop's client. Unless another loop still serves, also interrupt the leases of other threads."""
         this_loop = asyncio.get_running_loop()
         others = [opened for loop, opened in list(self._opened.items()) if loop is not this_loop and opened.usable]
@@ -444,7 +446,10 @@ class Agent(AgentCalls):
             raise opened.rejection
 
     def run(self, *, slots: int | None = None, finish_timeout: Seconds | None = FINISH_TIMEOUT) -> None:
-        """Serve the jobs and leaders in a new event loop, and block until SIGTERM or Ctrl-C. See `work`."""
+        """Serve the jobs and leaders in a new event loop, and block until SIGTERM or Ctrl-C. See `work`.
+
+        In a daemon thread, it shuts down gracefully when the process exits.
+        """
         finish_s = durations.seconds(finish_timeout, "finish_timeout")
 
         async def work() -> None:
@@ -457,20 +462,25 @@ class Agent(AgentCalls):
             asyncio.run(work())
 
     @asynccontextmanager
-    async def lifespan(self, app: object = None) -> AsyncIterator[None]:
+    async def lifespan(
+        self, app: object = None, *, finish_timeout: Seconds | None = FINISH_TIMEOUT
+    ) -> AsyncIterator[None]:
         """Serve the jobs and leaders for as long as an application runs: ``FastAPI(lifespan=agent.lifespan)``.
 
         The application starts immediately, even if no sidecar is reachable. Other programs can use
         ``async with agent.lifespan():``.
+
+        ``finish_timeout`` is that of `work`: ``FastAPI(lifespan=lambda app: agent.lifespan(finish_timeout=8))``. If
+        several applications share an event loop, the first one sets it.
         """
         loop = asyncio.get_running_loop()
         self._get_or_open(loop)
         # Applications on one event loop share the work. The first one starts it, and the last one ends it.
-        lifespan = self._lifespans.setdefault(loop, _Lifespan())
+        lifespan = self._lifespans.setdefault(loop, _Lifespan(finish_timeout))
         lifespan.applications += 1
         has_work = self._jobs or self._leaders
         if lifespan.serving is None and has_work:
-            lifespan.serving = asyncio.create_task(self._work_with_retries(lifespan.stop))
+            lifespan.serving = asyncio.create_task(self._work_with_retries(lifespan.stop, lifespan.finish_timeout))
         try:
             yield
         finally:
@@ -480,7 +490,7 @@ class Agent(AgentCalls):
                 await self._end(lifespan)
 
     async def _end(self, lifespan: _Lifespan) -> None:
-        """Hand over the runs, wait until serving has stopped, and close. A cancellation is raised only after that."""
+        """Shut down as after a signal, wait for the end, and close. A cancellation is raised only after that."""
         opened = self._opened.get(asyncio.get_running_loop())
         if opened is not None:
             opened.state.worker.hand_over()
@@ -489,15 +499,15 @@ class Agent(AgentCalls):
         if lifespan.serving is not None:
             # If this task is cancelled, pass the cancellation on to the serving task, and keep waiting for its end.
             cancellation = await wait_uninterrupted(lifespan.serving, cancelled=lifespan.serving.cancel)
-        await self._shut_down()
+        await self._shut_down(lifespan.finish_s)
         if cancellation is not None:
             raise cancellation
 
-    async def _work_with_retries(self, stop: asyncio.Event) -> None:
+    async def _work_with_retries(self, stop: asyncio.Event, finish_timeout: Seconds | None) -> None:
         """Serve jobs until ``stop`` is set. Retry after errors, so that they never stop the application."""
         while not stop.is_set():
             try:
-                await self.work(stop=stop)
+                await self.work(stop=stop, finish_timeout=finish_timeout)
             except errors.TenureError as error:
                 log.error("agent %s was rejected and retries in %g s: %s", self.name, RETRY_REJECTED_S, error.message)
                 with suppress(TimeoutError):

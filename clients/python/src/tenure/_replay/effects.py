@@ -30,6 +30,7 @@ from tenure import errors
 from tenure._base.notices import warn_once
 from tenure._base.raised import first_error
 from tenure._base.text import shorten
+from tenure._base.transactions import has_open_transaction
 from tenure._replay import decisions
 from tenure._replay.approvals import Approval
 from tenure._replay.calls import Call, call_id, current_call
@@ -234,7 +235,17 @@ class Effect:
         value = await perform(driver, options, attempt, changes.watch(self._function), call)
         if given is not None:
             given.warn_if_changed()
+        self._warn_if_in_transaction()
         return value
+
+    def _warn_if_in_transaction(self) -> None:
+        if has_open_transaction([self.arguments, *(each.value for each in self._call.loop.roots)]):
+            warn_once(
+                "the effect %s has ended inside an open database transaction. A deploy, an approval or a crash can "
+                "roll that back, and no replay repeats what the effect has written. Begin and commit the transaction "
+                "inside one effect",
+                self._call.name,
+            )
 
     def _note_found_by_lookup(self) -> None:
         changes = self._turn.changes

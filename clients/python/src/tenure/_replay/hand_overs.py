@@ -10,6 +10,8 @@ Rules
     that a replay can follow. Any other run continues until it ends or is cancelled.
   * A call raises only once the run's other calls have finished, because the exception may cancel them. After that, no
     call starts and no checkpoint is saved.
+  * An async handler is cancelled, so that ``gather(return_exceptions=True)`` does not turn the stop into a result. The
+    worker then cancels its leftover tasks. A plain function cannot be cancelled, so it gets HandedOver.
   * The journal keeps the call until an attempt reaches it (_runs/endings.py), and binds the errors that led to it.
 """
 
@@ -21,6 +23,7 @@ from concurrent.futures import Future
 
 from tenure._base.codec.exceptions import decode_error
 from tenure._base.marks import HandedOver
+from tenure._base.runtime.spawned import list_handler_tasks
 from tenure._replay.calls import Call
 from tenure._replay.drivers import IN_THREAD, Driver
 from tenure._replay.journal.entries import Outcome, StoppedCall
@@ -31,6 +34,9 @@ from tenure._session.older_sidecars import Feature
 from tenure._session.records.attempts import current_owner
 
 __all__ = ["check_may_start", "wait_for_cancellation"]
+
+# A call waits this long for its cancellation. The wait must end, because the handler's cleanup may wait for the call.
+CANCEL_WAIT_S = 1.0
 
 
 async def check_may_start(run: RunState, driver: Driver, call: Call, turn: Turn) -> None:
@@ -94,10 +100,30 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
     # Those calls may have left a doubt or an unstored result, so decide again.
     is_at_rest = not stopping.effects and not stopping.streams
     if stopping.stopped_before or (is_at_rest and _can_continue_elsewhere(run, call)):
-        raise _stop_before(run, call, turn, is_on_path=is_on_path)
+        error = _stop_before(run, call, turn, is_on_path=is_on_path)
+        await _cancel_handler(run, driver)
+        raise error
     # The run continues here after all, so take back the `note_stop`.
     with replay.lock:
         replay.journal.note_reached(turn.entry.group)
+
+
+async def _cancel_handler(run: RunState, driver: Driver) -> None:
+    """Cancel an async handler, once, and wait briefly for the cancellation to reach the calling task."""
+    stopping = run.stopping
+    handler = stopping.handler_task
+    if handler is None or stopping.effects:
+        return
+    owner = current_owner()
+    is_first = not stopping.is_unwinding
+    stopping.is_unwinding = True
+    if driver is IN_THREAD and owner is handler:
+        return  # HandedOver unwinds the handler, and a cancellation would interrupt its cleanup.
+    if is_first:
+        handler.get_loop().call_soon_threadsafe(handler.cancel)
+    is_cleaning_up = not is_first and isinstance(owner, asyncio.Task) and owner.cancelling()
+    if driver is not IN_THREAD and not is_cleaning_up:
+        await driver.wait(Future(), CANCEL_WAIT_S)
 
 
 def _stop_before(run: RunState, call: Call, turn: Turn, *, is_on_path: bool) -> HandedOver:
@@ -123,10 +149,10 @@ def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     # A doubt, a stop or a request for approval has to end the attempt with its own report.
     if run.facts.doubts or run.facts.why_no_effects or run.requests:
         return False
-    owner = current_owner()
-    # An idempotency key that this task has begun itself would be interrupted in the middle of its work.
-    other_attempts = (each for each in list(run.connection.attempts) if each not in run.open_effects)
-    is_under_a_key = any(each.begun_by(owner) for each in other_attempts)
+    # An idempotency key that one of the handler's tasks has begun would be interrupted in the middle of its work.
+    other_attempts = [each for each in list(run.connection.attempts) if each not in run.open_effects]
+    owners = [current_owner(), *list_handler_tasks()] if other_attempts else []
+    is_under_a_key = any(each.begun_by(owner) for each in other_attempts for owner in owners)
     return not is_under_a_key and not _has_unrepeatable_error(run)
 
 

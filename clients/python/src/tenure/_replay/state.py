@@ -148,6 +148,8 @@ class RunState(RunRight):
         start_trail()
         if asyncio._get_running_loop() is None:
             self._threads.add(threading.get_ident())
+        else:
+            self.stopping.handler_task = asyncio.current_task()
         self.path.handler_thread = threading.current_thread()
         if not self.ended:
             _active[self.connection, self.message.idempotency_key] = self
@@ -158,6 +160,7 @@ class RunState(RunRight):
         # The next attempt at the occurrence has the same key, and may already have replaced this one.
         if _active.get(key) is self:
             del _active[key]
+        self.stopping.handler_task = None
         self.unawaited.close()
         self.calls.close()
         self.changes.end()

@@ -20,6 +20,8 @@ class Stopping:
         self.wants_hand_over = False
         self.is_overdue = False  # True once only begun effects keep the run from being cancelled
         self.spares_effects = False  # True until the handler is really cancelled
+        self.handler_task: asyncio.Task[Any] | None = None  # None for a plain handler
+        self.is_unwinding = False  # True once a hand-over has stopped that task
         self.has_loop = False
         self.effects: set[Call] = set()  # those whose records are begun and have no outcome yet
         self.repeatable: dict[Call, asyncio.Task[Any]] = {}  # those that another attempt may try without a person

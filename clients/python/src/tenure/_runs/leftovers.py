@@ -6,7 +6,7 @@ Rules:
 
 * The handler alone decides the outcome. Leftovers can delay the report, but never turn a success into a failure.
 * The worker does not wait for plain threads and child processes, because libraries start some that never finish.
-* The worker waits up to ``TASKS_WAIT_S`` for tasks. It cancels them only if the run is cancelled.
+* The worker waits up to ``TASKS_WAIT_S`` for tasks. It cancels them only if the run is cancelled or handed over.
 * If another attempt may follow, unfinished executor calls delay the report for as long as they run.
 * After a success, the worker stops waiting in time to send the report before the run's deadline, or before the grace
   period of an interrupt ends. If this process cancels the run, the worker stops waiting at once.
@@ -64,7 +64,8 @@ class Leftovers:
         while unfinished := call.tracker.list_unfinished(last_checked_at):
             last_checked_at = time.perf_counter()
             # Cancel the tasks only once, so that they can clean up, and not while begun effects may still finish.
-            if run.cancelled and not has_cancelled_tasks and not run.stopping.spares_effects:
+            must_stop = run.stopping.is_unwinding or (run.cancelled and not run.stopping.spares_effects)
+            if must_stop and not has_cancelled_tasks:
                 has_cancelled_tasks = True
                 call.cancel()
 

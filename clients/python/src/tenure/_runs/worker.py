@@ -20,7 +20,8 @@ Rules:
 * The worker announces its jobs and slots whenever they change, and again for each new session. If the cluster rejects
   the announcement permanently, `work` raises the error.
 * `work` shuts down gracefully. It stops taking new runs, gives running handlers time to finish, and then cancels them.
-  After a signal or a lifespan, it also hands runs over (_replay/hand_overs.py). begun_effects.py delays cancellations.
+  After a signal, a lifespan or the exit of the process, it hands over the runs that take long (hand_over_timer.py).
+  begun_effects.py delays cancellations.
 * A run's id counts only within its session, because a recreated cluster uses the same ids again.
 """
 
@@ -29,21 +30,24 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+import threading
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from tenure import errors
 from tenure._base.raised import first_error
-from tenure._base.runtime.host_process import forced_exit, techniques
+from tenure._base.runtime.host_process import exit_hook, forced_exit, techniques
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted
 from tenure._base.runtime.signals import Interrupted, handle_signals
 from tenure._runs import begun_effects, deadlines
 from tenure._runs.active_run import ActiveRun
+from tenure._runs.hand_over_timer import HandOverTimer, wait_before_hand_over
 from tenure._runs.handler_errors import Permanent, Retry
 from tenure._runs.handlers import CallerContext, Handler, HandlerCall, Handlers
 from tenure._runs.leaders import Leaders
@@ -158,6 +162,8 @@ class Worker(Feed):
         self._finish_timeout = 0.0
         self._has_default_timeout = False
         self._hands_over = False
+        self._hand_over_timer = HandOverTimer(self._start_hand_overs)
+        self._work_ended = threading.Event()
         self._exit_timer: asyncio.TimerHandle | None = None
         self._cancel_now = asyncio.Event()
         self._stopping: asyncio.Event | None = None  # exists only while `work` is running
@@ -217,7 +223,7 @@ class Worker(Feed):
         # This task requests the shutdown when the caller sets ``stop``.
         stopping = None if stop is None else asyncio.ensure_future(self._stop_with(stop))
         try:
-            with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT):
+            with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT), self._stop_at_exit():
                 ended, _ = self._connection.io_thread.submit(lambda: self.work(slots, self._finish_timeout))
                 cancelled = await wait_uninterrupted(ended, self._request_stop)
         finally:
@@ -245,7 +251,7 @@ class Worker(Feed):
                 self._request_stop(number)
 
         try:
-            with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT):
+            with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT), self._stop_at_exit():
                 ended = self._connection.io_thread.start(lambda: self.work(slots, self._finish_timeout))
                 interrupt = self._wait_through_interrupts(ended)
         finally:
@@ -292,8 +298,23 @@ class Worker(Feed):
         self._signal = None
         self._finish_timeout = timeout
         self._has_default_timeout = isinstance(finish_timeout, begun_effects.DefaultTimeout)
-        self._hands_over = False
+        self._connection.io_thread.post(self._reset_hand_overs)
         self._cancel_now.clear()
+        self._work_ended.clear()
+
+    def _stop_at_exit(self) -> AbstractContextManager[None]:
+        """Shut down gracefully if the process exits during the block, which only a daemon thread lets it do."""
+        if not threading.current_thread().daemon:
+            return nullcontext()
+        io_thread = self._connection.io_thread
+        io_thread.post(io_thread.writer.post, lambda: None)  # The log's thread may be unable to start at exit.
+
+        def start(is_hurried: bool) -> None:
+            self.hand_over(at_once=is_hurried)
+            io_thread.post(self.stop)
+
+        shutdown = exit_hook.Shutdown(start, lambda: io_thread.post(self._stop_now), self._work_ended)
+        return exit_hook.stop_at_exit(shutdown)
 
     async def _stop_with(self, stop: asyncio.Event) -> None:
         await stop.wait()
@@ -309,11 +330,21 @@ class Worker(Feed):
             self.hand_over()
         self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
 
-    def hand_over(self) -> None:
-        """Let runs stop before their next calls, because the process is about to end. Safe to call from any thread."""
+    def hand_over(self, *, at_once: bool = False) -> None:
+        """Hand over the runs that do not finish in time, because the process is ending. Any thread may call this."""
+        wait_s = wait_before_hand_over(self._finish_timeout, is_default=self._has_default_timeout)
+        self._connection.io_thread.post(self._hand_over_timer.start, 0 if at_once else wait_s)
+
+    def _start_hand_overs(self) -> None:
         self._hands_over = True
-        for running in list(self._runs.values()):
+        for running in self._runs.values():
             running.run.stopping.wants_hand_over = True
+        if self._runs:
+            log.info("handing over %d runs at their next calls, where possible", len(self._runs))
+
+    def _reset_hand_overs(self) -> None:
+        self._hand_over_timer.cancel()
+        self._hands_over = False
 
     async def work(self, slots: int, finish_timeout: float) -> None:
         """Serve jobs until `stop` is called, and then shut down gracefully. Runs on the I/O thread."""
@@ -334,6 +365,8 @@ class Worker(Feed):
 
         self._begin_shutdown(finish_timeout)
         await self._finish(finish_timeout)
+        self._hand_over_timer.cancel()
+        self._work_ended.set()
         if self._signal is not None and techniques.enabled("exit"):
             self._schedule_forced_exit()
         if self._rejection is not None:
@@ -347,7 +380,6 @@ class Worker(Feed):
         self._slots = 0
         self.slot_warning.cancel()
         for running in self._runs.values():
-            running.run.stopping.wants_hand_over |= self._hands_over  # It may have started during the signal.
             running.leftovers.wake(shutting_down=True)
 
     def _schedule_forced_exit(self) -> None:
@@ -360,6 +392,7 @@ class Worker(Feed):
     def _end_serving(self) -> None:
         """Record that `work` has returned. Cancel the forced exit unless a handler is still running."""
         self._serving = False
+        self._work_ended.set()
         if not self.leaders.leading and not any(running.active for running in list(self._runs.values())):
             self._connection.io_thread.post(self._cancel_exit)
 
@@ -619,6 +652,8 @@ class Worker(Feed):
             self._leases.declare_candidacies()
             if self._slots:
                 self._announce()
+        elif kind == "draining":
+            self._hand_over_timer.note_drain(push.draining.stops_in_ms / 1000)
         elif kind == "step_down":
             self._leases.step_down(session, push.step_down.name, push.step_down.token)
         elif kind == "run_interrupted":

@@ -164,7 +164,10 @@ class JobCalls:
         Cancelling this call, setting ``stop`` or calling `stop_work` starts a graceful shutdown. No new runs are
         accepted, and running handlers get ``finish_timeout`` seconds (default 20) before they are cancelled. A second
         cancellation cancels them immediately. Unless you pass ``finish_timeout``, a begun effect may take longer.
-        After SIGTERM or Ctrl-C, runs with effects or agent loops continue on another replica from their next call.
+
+        After SIGTERM or Ctrl-C, runs with effects or agent loops have 15 seconds to finish, and then continue on
+        another replica from their next call. With ``finish_timeout``, that happens in its last 15 seconds. Set it if
+        your platform kills the process in less than 30 seconds.
 
         Raises ValueError if there is no handler, and InvalidArgument if the sidecar rejects a job definition.
         """

@@ -29,7 +29,7 @@ from tenure._base.runtime.host_process.executors import watch_executors
 from tenure._base.runtime.host_process.inspection import anyio_calls, task_contexts
 from tenure._base.runtime.host_process.waits import waits_for_tasks
 
-__all__ = ["SpawnTracker", "count_running_calls", "has_runnable_task", "runs_alone"]
+__all__ = ["SpawnTracker", "count_running_calls", "has_runnable_task", "list_handler_tasks", "runs_alone"]
 
 log = logging.getLogger("tenure")
 
@@ -159,6 +159,14 @@ def has_runnable_task(waiting: set[asyncio.Task[Any] | None]) -> bool:
         if handler_tracker._owns(context) and not waits_for_tasks(task):
             return True
     return False
+
+
+def list_handler_tasks() -> list[asyncio.Task[Any]]:
+    """Return the unfinished tasks of the calling handler."""
+    if (tracker := _current.get()) is None:
+        return []
+    *_, handler_tracker = tracker._with_parents()
+    return handler_tracker.tasks()
 
 
 def count_running_calls() -> int:

@@ -482,6 +482,7 @@ class Session:
             self.end(causes.SESSION_ENDED)
         elif kind == "draining":
             self.hooks.draining(push.draining.stops_in_ms / 1000)
+            self.hooks.feed.on_push(self, push)
         else:
             self.hooks.feed.on_push(self, push)
         # Pushes of unknown kinds are ignored. The `safe` push is ignored too, because it only means that the sidecar

@@ -245,7 +245,7 @@ class MemoryConnection:
             self._scenario.add_sentence(f"Step {label} finishes, but its result cannot be saved.", essential=True)
         else:
             self._scenario.add_sentence(f"Step {label} is saved.")
-        self._scenario.reach("after step", f"after step {label}")
+        self._scenario.reach("after step", f"after step {label}", ("crash", "hand_over"))
         return job_pb2.SaveStepResponse()
 
     def _get_record(self, request: dedup_pb2.GetRecordRequest) -> dedup_pb2.GetRecordResponse:
@@ -274,7 +274,7 @@ class MemoryConnection:
         self._scenario.begin_effect(request.key, request.name, label)
         if request.placement.stands_for:  # The effect is held, because it may repeat an earlier one.
             self._report_path_hold(request, label)
-        self._scenario.reach("inside effect", f"at the start of {label}")
+        self._scenario.reach("inside effect", f"at the start of {label}", ("crash", "hand_over"))
         return response
 
     def _report_path_hold(self, request: dedup_pb2.BeginRecordRequest, label: str) -> None:

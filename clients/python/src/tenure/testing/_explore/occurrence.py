@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
 from tenure import errors
+from tenure._base.marks import HandedOver
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._extensions.loops.sharing import note_older_objects
 from tenure._replay.definitions import Caller
@@ -180,11 +181,11 @@ class Occurrence:
         return last
 
     def _starts_in_new_process(self) -> bool:
-        """Return whether the next attempt is the first, or follows a crash or a request for approval."""
+        """Return whether the next attempt is the first, or follows a crash, a hand-over or a request for approval."""
         if not self._history.attempts:
             return True
         last = self._history.attempts[-1]
-        return last.report is None or last.waits
+        return last.report is None or last.failure.handed_over or last.waits
 
     def _end(self) -> str:
         """Return "succeeded", "failed", or "stopped" if a kill or the job's own options have ended the occurrence."""
@@ -217,6 +218,8 @@ class Occurrence:
             self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}", essential=True)
         elif attempt.only_replayed:
             self._scenario.add_sentence("It only replays caught errors, so those are tried again.", essential=True)
+        elif attempt.failure.handed_over:
+            self._scenario.add_sentence(f"The run is handed over {shorten(attempt.failure.error)}.", essential=True)
         elif attempt.waits:
             self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}, and gets it.", essential=True)
         elif isinstance(report, job_pb2.FailRunRequest) and not (report.not_now or report.worker_stopped):
@@ -322,7 +325,7 @@ class Occurrence:
                 outcome.set_exception(end)
             else:
                 outcome.set_result(None)
-        except (Exception, Crash, BaseExceptionGroup, errors.AwaitingApproval) as error:
+        except (Exception, Crash, BaseExceptionGroup, errors.AwaitingApproval, HandedOver) as error:
             outcome.set_exception(error)
             if not self._scenario.crashed:
                 self._scenario.error = error
@@ -342,18 +345,18 @@ class Occurrence:
         return self._run_in_loop(run, value)
 
     def _run_in_loop(self, run: RunState, work: Awaitable[Any]) -> Any:
-        self._task = asyncio.ensure_future(work, loop=self._loop)
+        self._task = run.stopping.handler_task = asyncio.ensure_future(work, loop=self._loop)
         deadline = self._loop.call_later(run.remaining(), run.cancel, TIMEOUT)
         try:
             return self._loop.run_until_complete(self._task)
         finally:
             deadline.cancel()
-            self._finish_tasks()
+            self._finish_tasks(run)
 
-    def _finish_tasks(self) -> None:
+    def _finish_tasks(self, run: RunState) -> None:
         """Wait for leftover tasks for a grace period, as a worker does, and then cancel them."""
         leftover = asyncio.all_tasks(self._loop)
-        if leftover:
+        if leftover and not run.stopping.is_unwinding:
             self._loop.run_until_complete(asyncio.wait(leftover, timeout=GRACE_MS / 1000))
         cancelled = self._loop.cancel_tasks()
         if cancelled:
@@ -364,13 +367,15 @@ class Occurrence:
             return work()
 
     def _stop(self, run: RunState, fault: Fault) -> None:
-        """Stop the run as a kill, a shutdown or a crash would."""
+        """Stop the run as a kill, a shutdown, a deploy or a crash would."""
         if fault == "kill":
             self._history.run.interrupted = True
             self._history.run.interrupt_cause = causes.KILLED
             run.handle_interrupt(session_pb2.RunInterrupted(cause=causes.KILLED, grace_ms=GRACE_MS))
         elif fault == "shutdown":
             run.cancel(causes.STOPPED)
+        elif fault == "hand_over":
+            run.stopping.wants_hand_over = True
         else:
             run.cancel(causes.LOST)
             self._in_loop(self._loop.cancel_tasks)

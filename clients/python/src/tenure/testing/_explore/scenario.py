@@ -25,8 +25,9 @@ from tenure.testing._explore.tripwire import Tripwire
 from tenure.testing._explore.world import Call, World
 
 Fault = Literal[
-    "crash", "timeout", "deferral", "shutdown", "kill", "rejection", "unreadable", "missing_result", "next_occurrence"
-]
+    "crash", "timeout", "deferral", "shutdown", "hand_over", "kill", "rejection", "unreadable", "missing_result",
+    "next_occurrence",
+]  # fmt: skip
 FAULTS: tuple[Fault, ...] = get_args(Fault)
 CRASH: tuple[Fault, ...] = ("crash",)
 TEXT_MAX = 80
@@ -36,6 +37,7 @@ _SENTENCES = {
     "timeout": "The call times out {}.",
     "deferral": "The run is deferred (NotNow) {}.",
     "shutdown": "The agent shuts down and cancels the run {}.",
+    "hand_over": "A deploy starts to hand runs over {}.",
     "kill": "An operator kills the run {}.",
     "rejection": "The service answers 429 {}.",
     "unreadable": "The response cannot be read {}.",

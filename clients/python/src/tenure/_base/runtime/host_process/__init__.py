@@ -15,7 +15,8 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   `work` may look on its own stack for the main task of ``asyncio.run``.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
-* ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time.
+* ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time. For work in a
+  daemon thread, it uses threading's private exit hook, to shut down before the standard executors close.
 
 ``_extensions/commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
 """

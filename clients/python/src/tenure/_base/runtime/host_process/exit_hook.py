@@ -1,0 +1,96 @@
+"""Shuts down the work of daemon threads when the interpreter exits, which would otherwise cut it off.
+
+Rules
+  * With the technique ``exit``, that happens in threading's private exit hook, while the standard executors still work.
+    asyncio needs one to look up an address.
+  * That hook fires when the main thread ends. If another thread keeps the application running, ``atexit`` is used.
+  * There, and on Python 3.12.0 to 3.12.2, executors or new threads no longer work, so the shutdown is *hurried*.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import importlib
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+from tenure._base.runtime.host_process import techniques
+
+__all__ = ["Shutdown", "stop_at_exit"]
+
+POLL_S = 0.5  # The wait wakes up this often, so that signal handlers can run.
+CLOSE_TIMEOUT_S = 2.0  # the time that a thread has to close its client after its work has ended
+REJECTS_THREADS = (3, 12) <= sys.version_info < (3, 12, 3)
+# The modules of the standard executors, and the variables that list their threads.
+POOLS = {"concurrent.futures.thread": "_threads_queues", "concurrent.futures.process": "_threads_wakeups"}
+
+
+class Shutdown(NamedTuple):
+    start: Callable[[bool], None]  # receives True if it is hurried
+    cancel: Callable[[], None]
+    ended: threading.Event
+
+
+_shutdowns: dict[Shutdown, threading.Thread] = {}
+_exiting = threading.Event()
+
+
+@contextmanager
+def stop_at_exit(shutdown: Shutdown) -> Iterator[None]:
+    """Perform ``shutdown`` if the interpreter exits during the block."""
+    _shutdowns[shutdown] = threading.current_thread()
+    try:
+        _install(os.getpid())
+        if _exiting.is_set():  # Nothing would wait for this work.
+            shutdown.start(True)
+        yield
+    finally:
+        _shutdowns.pop(shutdown, None)
+
+
+@functools.cache
+def _install(_pid: int) -> None:
+    """Register the hooks. They run before those that were registered earlier, such as the I/O thread's."""
+    atexit.register(_stop_all, is_hurried=True)
+    if techniques.enabled("exit"):
+        with suppress(RuntimeError, AttributeError, ImportError):  # The main thread may have ended already.
+            for module in POOLS:
+                importlib.import_module(module)
+            threading._register_atexit(_after_main_thread)  # type: ignore[attr-defined]
+
+
+def _after_main_thread() -> None:
+    others = [each for each in threading.enumerate() if each is not threading.main_thread() and not each.daemon]
+    pools = [getattr(sys.modules.get(module), variable, ()) for module, variable in POOLS.items()]
+    if all(any(each in pool for pool in pools) for each in others):
+        _stop_all(is_hurried=REJECTS_THREADS)
+
+
+def _stop_all(*, is_hurried: bool) -> None:
+    _exiting.set()
+    running = {each: thread for each, thread in _shutdowns.copy().items() if not each.ended.is_set()}
+    try:
+        for each in running:
+            each.start(is_hurried)
+        for each, thread in running.items():
+            while thread.is_alive() and not each.ended.is_set():
+                each.ended.wait(POLL_S)
+            thread.join(CLOSE_TIMEOUT_S)
+    except (KeyboardInterrupt, SystemExit):  # a second signal
+        for each in running:
+            each.cancel()
+        raise
+
+
+def _reset_after_fork() -> None:
+    _shutdowns.clear()
+    _exiting.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_after_fork)

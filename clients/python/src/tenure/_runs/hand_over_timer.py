@@ -1,0 +1,63 @@
+"""Decides when a stopping replica starts to hand its runs over.
+
+A hand-over unwinds the handler, which rolls back its transactions and runs its cleanup. So runs first get time to
+finish.
+
+Rules
+  * Hand-overs start ``HAND_OVER_S`` before the end of an explicit ``finish_timeout``, or else after ``DEFAULT_WAIT_S``.
+  * They start no later than ``HAND_OVER_S`` before the sidecar stops. Its drain alone hands nothing over.
+  * A drain counts until its announced end, even after a reconnect, because the next sidecar may be stopping too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+__all__ = ["HandOverTimer", "wait_before_hand_over"]
+
+HAND_OVER_S = 15.0
+DEFAULT_WAIT_S = 15.0
+
+
+def wait_before_hand_over(finish_timeout: float, *, is_default: bool) -> float:
+    return min(DEFAULT_WAIT_S, finish_timeout) if is_default else max(finish_timeout - HAND_OVER_S, 0)
+
+
+class HandOverTimer:
+    """Calls ``on_due`` when hand-overs start. Used on the I/O thread only."""
+
+    def __init__(self, on_due: Callable[[], None]) -> None:
+        self._on_due = on_due
+        self._due_at = math.inf
+        self._drain_ends_at = -math.inf
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, wait_s: float) -> None:
+        """Start hand-overs in ``wait_s`` seconds at the latest."""
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        if self._drain_ends_at > now:
+            wait_s = min(wait_s, self._drain_ends_at - now - HAND_OVER_S)
+        if now + wait_s >= self._due_at:
+            return
+        self.cancel()
+        self._due_at = now + wait_s
+        if wait_s > 0:
+            self._timer = loop.call_later(wait_s, self._on_due)
+        else:
+            self._on_due()
+
+    def note_drain(self, stops_in_s: float) -> None:
+        now = asyncio.get_running_loop().time()
+        # After a reconnect, an older sidecar announces its whole drain timeout again.
+        if not now < self._drain_ends_at < now + stops_in_s:
+            self._drain_ends_at = now + stops_in_s
+        if self._due_at < math.inf:
+            self.start(stops_in_s - HAND_OVER_S)
+
+    def cancel(self) -> None:
+        self._due_at = math.inf
+        if self._timer is not None:
+            self._timer.cancel()
