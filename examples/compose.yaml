@@ -4,7 +4,8 @@
 #   docker compose -f examples/compose.yaml exec n1 tenure status
 #
 # To connect an agent, mount the volume n1-socket, n2-socket or n3-socket at /run/tenure. That socket grants the agent
-# role only. The operator socket stays inside the sidecar's container.
+# role only. The operator socket stays inside the sidecar's container. Give the agent `stop_grace_period: 30s`,
+# because it lets its runs finish, and Docker would kill it after 10 s.
 name: tenure
 
 x-sidecar: &sidecar

@@ -46,6 +46,7 @@ class Runtime:
     metrics: Metrics = field(default_factory=Metrics)
     spans: Spans | None = None  # set before the API is served, if this node exports traces
     draining: bool = False
+    drain_ends_s: float = 0.0  # on the monotonic clock
     # Set just before the gRPC server stops. From then on, a broken stream does not mean that its agent failed.
     stopping: bool = False
     # Readiness checks. Each returns a description of a problem, or "" if there is none. Components register separate

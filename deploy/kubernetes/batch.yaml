@@ -40,6 +40,8 @@ spec:
       subdomain: batch
       # A container that fails is started again in its pod, where its data is.
       restartPolicy: OnFailure
+      # Time for the agent to finish its runs, and for the drain.
+      terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 import grpc
-from tenure.v1 import job_pb2, lease_pb2, session_pb2
+from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.relay import rejections
 from sidecar.relay.rejections import Code, Context
@@ -51,6 +51,7 @@ class Calls(grpc.GenericRpcHandler):
         self._now = asyncio.get_running_loop().time
         self.streams: set[RelayedStream] = set()
         self.draining = False
+        self._drain_ends_s: float | None = None
         self.had_agents = False
         self.socket_id = ""  # identifies the relay's socket file once it exists
         self.stopping = asyncio.Event()
@@ -71,8 +72,9 @@ class Calls(grpc.GenericRpcHandler):
 
     def drain(self, stops_in_ms: int) -> None:
         self.draining = True
+        self._drain_ends_s = self._now() + stops_in_ms / 1000
         for stream in self.streams:
-            stream.push(session_pb2.Push(draining=session_pb2.NodeDraining(stops_in_ms=stops_in_ms)))
+            stream.announce_drain(self._drain_ends_s)
 
     def _mark_busy(self, seconds: float) -> None:
         self._busy_until_s = max(self._busy_until_s, self._now() + seconds)
@@ -84,6 +86,7 @@ class Calls(grpc.GenericRpcHandler):
             if self.draining and not first.attach.session_id:
                 raise rejections.draining()
             stream = RelayedStream(self._voters, context, first, self.stopping, self.socket_id)
+            stream.announce_drain(self._drain_ends_s)
             self.streams.add(stream)
             try:
                 await stream.run()

@@ -96,6 +96,7 @@ class RelayedStream:
         self._attached = False
         self._agent_left = False
         self._sent_session_lost = False
+        self._drain_ends_s: float | None = None  # set until the agent has been notified
         # The number of attach requests that no voter has confirmed. Each may still take effect (rule 5).
         self._attaches_in_doubt = 0
 
@@ -147,6 +148,12 @@ class RelayedStream:
     def push(self, push: Push) -> None:
         if self.session:
             self._to_agent.put_nowait(ConnectResponse(pushes=[push]))
+
+    def announce_drain(self, ends_s: float | None) -> None:
+        """Notify the agent of the time at which this relay stops, if any: now, or once the agent is attached."""
+        self._drain_ends_s = None if self.session else ends_s
+        if ends_s is not None:
+            self.push(Push(draining=session_pb2.NodeDraining(stops_in_ms=max(round((ends_s - self._now()) * 1000), 0))))
 
     def warn(self, cause: str) -> None:
         if not self.session:
@@ -245,6 +252,7 @@ class RelayedStream:
                     self._record_attach(response, sent_s)
                     sending = asyncio.create_task(self._send(call, self._backlog()))
                 await self._deliver(response)
+                self.announce_drain(self._drain_ends_s)
         finally:
             if sending is not None:
                 sending.cancel()

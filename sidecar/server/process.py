@@ -405,6 +405,7 @@ class Sidecar:
         began_s = self._clock.monotonic_s()
         received_index = self._node.status().last_index
         runtime.draining = True
+        runtime.drain_ends_s = began_s + timeout_s
         self._majority_seen_s = began_s
         self._sampler.check_ready()
         for notify in list(runtime.streams.values()):

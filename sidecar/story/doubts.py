@@ -97,6 +97,10 @@ _ONLY_READS = (
     "For the job's author: a function that changes nothing can be marked with @tenure.step (step() in TypeScript), "
     "and is then never held."
 )
+_KILLED_IN_DEPLOY = (
+    "If a deploy killed the agent, give it longer to stop, or set its finish_timeout (finishTimeout in TypeScript) "
+    "below the platform's grace period."
+)
 
 
 class _Doubt(NamedTuple):
@@ -111,7 +115,9 @@ class _Doubt(NamedTuple):
 
 
 _DOUBTS = {
-    job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt("its agent was lost while it ran", _OUTCOMES, remark=_ONLY_READS),
+    job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt(
+        "its agent was lost while it ran", _OUTCOMES, remark=f"{_KILLED_IN_DEPLOY} {_ONLY_READS}"
+    ),
     job_pb2.DOUBT_CAUSE_ERROR: _Doubt("it raised an error or was cancelled", _OUTCOMES, remark=_ONLY_READS),
     job_pb2.DOUBT_CAUSE_RESTORED: _Doubt(
         why="it may have happened after the restored backup",

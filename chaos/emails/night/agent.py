@@ -1,8 +1,9 @@
-"""The agent for tickets: a hand-written loop whose tool sends emails. All settings but the slots are defaults."""
+"""The agent for tickets: a hand-written loop whose tool sends emails. A full night sets only its slots."""
 
 from __future__ import annotations
 
 import json
+import os
 from typing import Any
 
 import tenure
@@ -48,7 +49,10 @@ def main() -> None:
                 await email(**json.loads(call["function"]["arguments"]))
                 messages.append({"role": "tool", "tool_call_id": call["id"], "content": "sent"})
 
-    agent.run()
+    if finish_timeout := os.environ.get("EMAILS_FINISH_TIMEOUT"):
+        agent.run(finish_timeout=finish_timeout)
+    else:
+        agent.run()
 
 
 if __name__ == "__main__":

@@ -14,18 +14,19 @@ from sidecar.dev.cluster import NODES, DevCluster, agent_of
 from sidecar.dev.processes import Process, describe_exit
 from sidecar.dev.state_dir import StateDir
 
-# The time from SIGTERM to SIGKILL, which is the default of Kubernetes.
-GRACE_S = 30.0
+# The time from SIGTERM to SIGKILL. The manual asks for 20 s more than the longest effect.
+GRACE_S = 45.0
 
 
 class Deployment:
-    def __init__(self, folder: StateDir, languages: str, agent_arguments: Sequence[str]) -> None:
+    def __init__(self, folder: StateDir, languages: str, agent_arguments: Sequence[str], finish_timeout: str) -> None:
         self.crashes: list[str] = []
         self.overdue: list[str] = []  # the replicas that outlasted the grace period
         self.cluster = DevCluster(folder, None, self.crashes.append, {"TENURE_PAGE_LISTEN": ""})
         self.replicas: dict[str, Process] = {}  # the newest beside each node
         self._commands = dict(zip(NODES, agent_commands(Program.TICKETS, languages), strict=True))
         self._arguments = agent_arguments
+        self._finish_timeout = finish_timeout
         self._started: list[Process] = []
         self._stops: list[asyncio.Task[None]] = []
 
@@ -46,7 +47,10 @@ class Deployment:
     async def start_replica(self, node: str) -> None:
         name = f"{agent_of(node)}.{len(self._started) + 1}"
         command = [*self._commands[node], "--name", name, *self._arguments]
-        environment = {"TENURE_ADDRESS": self.cluster.agent_address(node)}
+        environment = {
+            "TENURE_ADDRESS": self.cluster.agent_address(node),
+            "EMAILS_FINISH_TIMEOUT": self._finish_timeout,
+        }
         replica = Process(name, command, environment, self.cluster.folder.log(name), self._on_exit, ROOT)
         self.replicas[node] = replica
         self._started.append(replica)

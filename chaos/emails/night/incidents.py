@@ -62,7 +62,7 @@ async def run_night(folder: StateDir, size: Size, seed: int, languages: str) -> 
     file.write_text(json.dumps(DEFINITIONS))
     async with contextlib.AsyncExitStack() as stack:
         await stack.enter_async_context(servers.listening())
-        deployment = Deployment(folder, languages, servers.agent_arguments)
+        deployment = Deployment(folder, languages, servers.agent_arguments, size.finish_timeout)
         await stack.enter_async_context(deployment.running())
         addresses = deployment.cluster.addresses
         shell = Shell(addresses, stack.enter_context(folder.log("operator").open("w")))
@@ -117,8 +117,12 @@ class Incidents:
         for node in NODES * self._size.deploys:
             await asyncio.sleep(self._size.replica_interval_s)
             await self._catch_sending(node)
-            self._night.stopped_at[self._deployment.replicas[node].name] = len(self._servers.emails)
+            replica = self._deployment.replicas[node].name
+            asyncio.get_running_loop().call_later(self._size.finishing_s, self._note_hand_overs, replica)
             await self._deployment.replace_replica(node)
+
+    def _note_hand_overs(self, replica: str) -> None:
+        self._night.stopped_at[replica] = len(self._servers.emails)
 
     async def _restart_sidecars(self) -> None:
         for node in NODES:

@@ -24,11 +24,13 @@ class Size(NamedTuple):
     replica_interval_s: float  # the shortest time between the replacements of two replicas
     effects_s: tuple[float, ...]  # each email takes one of these times
     outage_s: float
+    finish_timeout: str = ""  # empty for the default
+    finishing_s: float = 15  # the time from SIGTERM to the hand-overs, which follows from it
 
 
 SIZES = {
     "full": Size(deploys=20, replica_interval_s=4, effects_s=(1, 2, 4, 6, 12, 25), outage_s=120),
-    "short": Size(deploys=2, replica_interval_s=0, effects_s=(1, 2), outage_s=5),
+    "short": Size(deploys=2, replica_interval_s=0, effects_s=(1, 2), outage_s=5, finish_timeout="16s", finishing_s=1),
 }
 
 

@@ -31,7 +31,7 @@ class Night:
     emails: list[Entry] = field(default_factory=list)
     charges: list[Entry] = field(default_factory=list)
     abandoned: list[Entry] = field(default_factory=list)  # the emails whose sender hung up
-    stopped_at: dict[str, int] = field(default_factory=dict)  # the length of `emails` at each replica's SIGTERM
+    stopped_at: dict[str, int] = field(default_factory=dict)  # the length of `emails` when each replica must hand over
     problems: list[str] = field(default_factory=list)
 
     @property
@@ -58,9 +58,9 @@ def find_violations(night: Night) -> list[str]:
     cut_off = {each for outcome in night.outcomes.values() for each in outcome.cut_off}
     found += [f"{x.agent} abandoned the email to {x.customer}" for x in night.abandoned if x.customer not in cut_off]
     for replica, position in night.stopped_at.items():
-        # One email of a ticket may already have been on its way when the signal arrived.
+        # One email of a ticket may already have been on its way at that moment.
         late = Counter(ticket_of(email.customer) for email in night.emails[position:] if email.agent == replica)
-        found += [f"{replica} continued {ticket} after SIGTERM" for ticket, count in late.items() if count > 1]
+        found += [f"{replica} continued {ticket} past its wait" for ticket, count in late.items() if count > 1]
     routine = {ticket for incident in ROUTINE for ticket in night.outcomes.get(incident, Outcome()).states}
     paid = Counter(f"{charge.text} of {charge.customer}" for charge in night.charges if charge.customer in routine)
     return found + [f"{turn} was paid for {count} times" for turn, count in paid.items() if count > 1]

@@ -35,7 +35,7 @@ describe("a stopping replica", { concurrency: 4 }, () => {
       const own = await startSidecar({ feature_level_max: level });
       t.after(() => own.stop());
       const { start, receiver, result } = await deploy(t, own, "effects", ["a"]);
-      const first = start();
+      const first = start({ finishTimeout: null });
       await receiver.gets("a");
       await first.stop();
       await first.says(/delays the shutdown/);
@@ -45,6 +45,29 @@ describe("a stopping replica", { concurrency: 4 }, () => {
       assert.deepEqual(receiver.got, ["a"]);
       start();
       assert.deepEqual([await result(), receiver.got.join("")], ["a!,b!,c!", "abc"]);
+    });
+  }
+
+  for (const finishTimeout of [null, "10m"]) {
+    test(`lets a short run finish with finishTimeout ${finishTimeout}`, async (t) => {
+      const job = await deploy(t, sidecar, "effects", ["a"]);
+      assert.doesNotMatch(await stopDuring(job, "a", { finishTimeout }), /is handed over/);
+      assert.deepEqual([job.receiver.got.join(""), await job.outcome()], ["abc", "succeeded"]);
+    });
+
+    test(`hands over before its sidecar stops, with finishTimeout ${finishTimeout}`, async (t) => {
+      const own = await startSidecar({ drain_timeout_ms: 14_000 });
+      t.after(() => own.stop());
+      const { start, receiver } = await deploy(t, own, "effects", ["a"]);
+      const first = start({ finishTimeout });
+      await receiver.gets("a");
+      own.signal("SIGTERM");
+      await first.stop();
+      await first.says(/handing over/);
+      receiver.answer("a");
+      await first.exits();
+      assert.match(first.output, /is handed over \(/);
+      assert.deepEqual(receiver.got, ["a"]);
     });
   }
 
@@ -94,7 +117,7 @@ describe("a stopping replica", { concurrency: 4 }, () => {
     });
   }
 
-  for (const finishTimeout of [undefined, "100ms"]) {
+  for (const finishTimeout of [null, "100ms"]) {
     test(`cancels an effect after ${finishTimeout ? "finishTimeout" : "a second signal"}`, async (t) => {
       const { start, receiver, outcome } = await deploy(t, sidecar, "effects", ["a"]);
       const first = start({ finishTimeout });

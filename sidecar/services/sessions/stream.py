@@ -245,7 +245,8 @@ class AgentStream:
             if self._outbox.has_capacity:
                 self._push(push)
         if self._runtime.draining:
-            self.draining(self._runtime.settings.drain_timeout_ms)
+            left_s = self._runtime.drain_ends_s - self._runtime.clock.monotonic_s()
+            self.draining(max(int(left_s * 1000), 0))
 
     def _listen(self) -> None:
         """Subscribe the stream to its session's events, to switch changes and to this node's shutdown."""

@@ -630,8 +630,9 @@ async def test_drain_notifies_streams_and_rejects_new_sessions(folder: Path) -> 
             assert (unary.code, unary.reason) == (Code.UNAVAILABLE, "DRAINING")
             released = await one.do(2, release_lease=Release(name="drain", token=token))
             assert released.HasField("release_lease")
+        runtime.drain_ends_s = runtime.clock.monotonic_s() + 20
         async with agent(stubs, one.session) as resumed:
-            assert await resumed.push("draining")
+            assert 0 < (await resumed.push("draining")).stops_in_ms <= 20_000
 
 
 async def test_a_restart_inside_the_ttl_keeps_the_token(folder: Path) -> None:

@@ -47,7 +47,8 @@ export interface AgentOptions extends ConnectionOptions {
 export interface ServeOptions {
   /**
    * The time that handlers have to finish in a shutdown. Then they are aborted, and have 5 s more. Without this option,
-   * they have 20 s, and a running effect has as long as it needs.
+   * they have 20 s, and a running effect has as long as it needs. Runs with effects are handed over in its last 15 s, or
+   * by default after 15 s. Set it if your platform kills the process in less than 30 s.
    */
   finishTimeout?: Duration;
   /** Starts the shutdown, as SIGTERM does. */

@@ -20,6 +20,7 @@ import { Attempt } from "./attempt.js";
 import type { Wiring } from "./execution.js";
 import { decline, execute, type Served } from "./execution.js";
 import { withStack } from "./failures.js";
+import { HandOverTimer, waitBeforeHandOver } from "./hand-over-timer.js";
 import { deployJobs } from "./jobs/definitions.js";
 import type { JobOptions } from "./jobs/options.js";
 import type { Leader } from "./leaders.js";
@@ -56,7 +57,8 @@ export class Worker {
   /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
   readonly #inCallersContext = AsyncLocalStorage.snapshot();
   #isAborted = false;
-  #handsOver = false;
+  readonly #handOverTimer = new HandOverTimer(() => this.#startHandOvers());
+  #finishMs: number | undefined;
   #isOverdue = false;
   /** True once the cluster knows recorded paths. An older one rejects the field. */
   #followsPaths = false;
@@ -86,6 +88,7 @@ export class Worker {
 
   /** Serves until `stop`, and then shuts down. Rejects if the sidecar rejects the agent or its jobs. */
   async serve(finishMs?: number): Promise<void> {
+    this.#finishMs = finishMs;
     try {
       await this.#announceUntilStopped();
     } finally {
@@ -108,9 +111,13 @@ export class Worker {
     this.wake();
   }
 
-  /** Lets other replicas continue the runs, from their next new calls. Call `stop` too. */
+  /** Lets other replicas continue the runs that do not finish in time. Call `stop` too. */
   handOver(): void {
-    this.#handsOver = true;
+    this.#handOverTimer.start(waitBeforeHandOver(this.#finishMs));
+  }
+
+  #startHandOvers(): void {
+    if (this.#runs.size) this.log.info(`handing over ${this.#runs.size} runs at their next calls, where possible`);
     for (const attempt of this.#runs) attempt.handOver();
   }
 
@@ -234,6 +241,8 @@ export class Worker {
     } else if (event.case === "runInterrupted") {
       const { runId, cause, reason, graceMs, deadlineMs } = event.value;
       this.#byId.get(runId)?.interrupt(cause, reason, graceMs, deadlineMs);
+    } else if (event.case === "draining") {
+      this.#handOverTimer.noteDrain(Number(event.value.stopsInMs));
     } else if (event.case === "runLost") {
       this.#byId.get(event.value.runId)?.lose(event.value.cause || "lost");
     }
@@ -276,7 +285,8 @@ export class Worker {
     const { runId, job } = attempt.message;
     this.#runs.add(attempt);
     this.#byId.set(runId, attempt);
-    if (this.#handsOver) attempt.handOver();
+    // A run that arrives during the shutdown is handed over before its handler starts.
+    if (this.#handOverTimer.isStarted) attempt.handOver();
     // `execute` returns an aborted run to the cluster without calling its handler.
     if (this.#isAborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
     for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());

@@ -43,4 +43,4 @@ async function answer(run: Run): Promise<void> {
 
 agent.job("tickets", patient(answer));
 
-void agent.run();
+void agent.run({ finishTimeout: process.env.EMAILS_FINISH_TIMEOUT || undefined });

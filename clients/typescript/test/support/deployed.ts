@@ -3,7 +3,8 @@
 import { Agent, effect, type Handler, meteredFetch, type Run, step } from "../../src/index.js";
 import { durable } from "../../src/integrations/ai/index.js";
 
-const { job, handler, url, shop, ttl = "60s", finishTimeout } = JSON.parse(String(process.argv[3]));
+// A `finishTimeout` of 15 s hands over without a wait. null selects the default.
+const { job, handler, url, shop, ttl = "60s", finishTimeout = "15s" } = JSON.parse(String(process.argv[3]));
 
 async function post(name: string, run: Run): Promise<string> {
   const response = await fetch(url, { method: "POST", body: name, signal: run.signal });

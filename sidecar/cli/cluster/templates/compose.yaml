@@ -1,5 +1,6 @@
 # In this directory, on the node's host: docker compose up --detach
 # An agent's container mounts the volume tenure-socket at /run/tenure, and joins the group 10001.
+# Give it `stop_grace_period: 30s` too, because it lets its runs finish, and Docker would kill it after 10 s.
 name: tenure
 
 services:

@@ -62,7 +62,7 @@ def test_wrong_outcome_is_a_violation(night: Night, incident: Incident, changes:
         (lambda night: night.emails.append(night.emails[-1]), "received 2 emails"),
         (lambda night: night.emails.pop(), "received 0 emails"),
         (lambda night: night.abandoned.append(night.emails[0]), "old abandoned the email"),
-        (lambda night: night.stopped_at.update(old=0), "old continued deploys after SIGTERM"),
+        (lambda night: night.stopped_at.update(old=0), "old continued deploys past its wait"),
         (lambda night: night.charges.append(night.charges[0]), "turn 0 of deploys was paid for 2 times"),
         (lambda night: night.problems.append("a crash"), "a crash"),
     ],

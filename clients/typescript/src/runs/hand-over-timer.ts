@@ -1,0 +1,46 @@
+/**
+ * Decides when a stopping replica starts to hand its runs over. A hand-over throws into the handler, which runs its
+ * `catch` and `finally` blocks, so runs first get time to finish.
+ *
+ * Hand-overs start `HAND_OVER_MS` before the end of an explicit `finishTimeout`, or else after `DEFAULT_WAIT_MS`. They
+ * start no later than `HAND_OVER_MS` before the sidecar stops, but its drain alone hands nothing over. A drain counts
+ * until its announced end, even after a reconnect, because the next sidecar may be stopping too.
+ */
+
+const HAND_OVER_MS = 15_000;
+const DEFAULT_WAIT_MS = 15_000;
+const TIMER_MAX_MS = 2 ** 31 - 1;
+
+export function waitBeforeHandOver(finishMs: number | undefined): number {
+  return finishMs === undefined ? DEFAULT_WAIT_MS : Math.min(finishMs - HAND_OVER_MS, TIMER_MAX_MS);
+}
+
+export class HandOverTimer {
+  #dueAt = Number.POSITIVE_INFINITY;
+  #drainEndsAt = Number.NEGATIVE_INFINITY;
+  #timer: NodeJS.Timeout | undefined;
+
+  constructor(private readonly onDue: () => void) {}
+
+  get isStarted(): boolean {
+    return Number.isFinite(this.#dueAt);
+  }
+
+  /** Starts hand-overs in `latestMs` at the latest. */
+  start(latestMs: number): void {
+    const now = performance.now();
+    const waitMs = this.#drainEndsAt > now ? Math.min(latestMs, this.#drainEndsAt - now - HAND_OVER_MS) : latestMs;
+    if (now + waitMs >= this.#dueAt) return;
+    clearTimeout(this.#timer);
+    this.#dueAt = now + waitMs;
+    if (waitMs > 0) this.#timer = setTimeout(this.onDue, waitMs).unref();
+    else this.onDue();
+  }
+
+  noteDrain(stopsInMs: number): void {
+    const now = performance.now();
+    // After a reconnect, an older sidecar announces its whole drain timeout again.
+    this.#drainEndsAt = this.#drainEndsAt > now ? Math.min(this.#drainEndsAt, now + stopsInMs) : now + stopsInMs;
+    if (this.isStarted) this.start(stopsInMs - HAND_OVER_MS);
+  }
+}

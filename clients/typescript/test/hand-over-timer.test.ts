@@ -1,0 +1,36 @@
+/** The time at which a stopping replica starts its hand-overs. All numbers are seconds, and the signal comes at 100. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { HandOverTimer, waitBeforeHandOver } from "../src/runs/hand-over-timer.js";
+
+const CASES: [finish: number | undefined, drains: Record<number, number>, expected: number][] = [
+  [undefined, {}, 115],
+  [10, {}, 100],
+  [60, {}, 145],
+  [undefined, { 100: 25 }, 110],
+  [undefined, { 101: 600 }, 115],
+  [Number.POSITIVE_INFINITY, { 120: 25 }, 130],
+  [600, { 85: 25 }, 100],
+  [600, { 95: 25, 99: 25 }, 105],
+  [60, { 50: 25 }, 145],
+];
+
+for (const [finish, drains, expected] of CASES) {
+  test(`finishTimeout ${finish} and the drains ${JSON.stringify(drains)} hand over at ${expected}`, (t) => {
+    let second = 0;
+    let dueAt: number | undefined;
+    t.mock.timers.enable({ apis: ["setTimeout"] });
+    t.mock.method(performance, "now", () => second * 1_000);
+    const timer = new HandOverTimer(() => {
+      dueAt ??= second;
+    });
+    for (; second < 200; second++) {
+      t.mock.timers.tick(1_000);
+      const drain = drains[second];
+      if (drain) timer.noteDrain(drain * 1_000);
+      if (second === 100) timer.start(waitBeforeHandOver(finish && finish * 1_000));
+    }
+    assert.equal(dueAt, expected);
+  });
+}
