@@ -26,4 +26,5 @@ agent.job("typescript-*", async (run) => {
 
 // On a saturated machine the first call can time out, so try it again.
 const connect = () => work.connect(agent).catch(() => sleep(1000).then(connect));
-connect().then(() => agent.run());
+// This hands over without a wait, which short loops would not outlast.
+connect().then(() => agent.run({ finishTimeout: "15s" }));

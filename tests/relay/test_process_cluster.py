@@ -308,6 +308,17 @@ async def test_relay_exit_keeps_sessions(one, number):
                 assert holder.pushed("draining") and relay.exit_status == 0
 
 
+async def test_stream_that_attaches_during_a_drain_is_notified(one):
+    async with running_relay("late", one.folder, one.settings | {"TENURE_DRAIN_TIMEOUT_MS": "60000"}) as relay:
+        await relay.voter()
+        stubs = Stubs(relay.address)
+        async with stubs.channel, agent(stubs) as first:
+            relay.signal(signal.SIGTERM)
+            announced_ms = (await first.push("draining")).stops_in_ms
+            async with agent(stubs, first.session) as second:
+                assert 0 < (await second.push("draining")).stops_in_ms <= announced_ms
+
+
 async def test_partitioned_agent_stops_before_successor_starts(one):
     async with tenure.connect(one.relay.address, ttl_ms=4_000, disconnect_grace_ms=0, **PATIENT) as client:
         lease = await client.acquire("cut-off")

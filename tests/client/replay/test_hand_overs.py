@@ -155,3 +155,65 @@ async def test_task_group_cancels_no_begun_effect(address, acts):
     async with triggered(address, handler) as job:
         await job.reaches("SUCCEEDED")
     assert acts == [(1, "ann"), (2, "bob")]
+
+
+@pytest.mark.parametrize("shape", ["gather", "wait", "thread", "blocking", "cleanup"])
+async def test_async_handler_sees_no_failed_task(address, acts, shape):
+    def send(to):
+        acts.append((tenure.effects.current.get().attempt, to))
+
+    @tenure.effect
+    async def send_async(to):
+        send(to)
+
+    send_sync = tenure.effect(send)
+
+    async def one():
+        try:
+            if shape == "blocking":
+                return send_sync("bob")
+            return await (asyncio.to_thread(send_sync, "bob") if shape == "thread" else send_async("bob"))
+        finally:
+            if shape == "cleanup":
+                await asyncio.create_task(send_async("cy"))
+
+    async def handler(run):
+        await send_async("ann")
+        stop_replica(run)
+        task = asyncio.create_task(one())
+        detached = asyncio.create_task(asyncio.sleep(600 if run.attempt == 1 else 0))
+        detached.add_done_callback(lambda done: done.cancelled() and acts.append("leftover cancelled"))
+        await (asyncio.wait([task]) if shape == "wait" else asyncio.gather(task, return_exceptions=True))
+        acts.append((run.attempt, "ended"))
+
+    async with triggered(address, handler, attempts_max=1) as job:
+        await job.reaches("SUCCEEDED")
+    cleanup = [(2, "cy")] if shape == "cleanup" else []
+    assert acts == [(1, "ann"), "leftover cancelled", (2, "bob"), *cleanup, (2, "ended")]
+
+
+async def test_key_of_another_task_prevents_a_hand_over(address, acts):
+    begun, sent = asyncio.Event(), asyncio.Event()
+
+    @tenure.effect
+    async def send():
+        acts.append(tenure.effects.current.get().attempt)
+        sent.set()
+
+    async def charge():
+        begun.set()
+        await sent.wait()
+
+    async def handler(run):
+        charging = asyncio.create_task(job.client.idempotent(key=lambda: job.name)(charge)())
+        await begun.wait()
+        stop_replica(run)
+        await asyncio.gather(charging, send())
+
+    async with triggered(address, None) as job:
+        job.client.job(job.name)(handler)
+        working = asyncio.create_task(job.client.work())
+        await job.reaches("SUCCEEDED")
+        job.client.stop_work()
+        await working
+    assert acts == [1]

@@ -360,3 +360,25 @@ def test_failed_assertion_leaves_no_active_run(outbox: list[Any]) -> None:
     with pytest.raises(AssertionError, match="by the test"):
         explore(handler, effects={"email": outbox})
     assert not has_active_runs()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_hand_over_finds_a_rolled_back_effect(is_async: bool) -> None:
+    bookings: list[int] = []
+
+    @tenure.effect(key="invoice")
+    def book(write: Any, invoice: int) -> None:
+        write(invoice)
+
+    def handle(run: object) -> None:
+        uncommitted: list[int] = []
+        for invoice in (1, 2):
+            book(lambda each: uncommitted.extend([each]), invoice)
+        bookings.extend(uncommitted)
+
+    async def handle_async(run: object) -> None:
+        await asyncio.gather(asyncio.to_thread(handle, run), return_exceptions=True)
+
+    found = explore(handle_async if is_async else handle, effects={"booking": bookings}, faults=["hand_over"])
+    assert found.never == ["booking"]
+    assert "The run is handed over before book." in found.problems[0].story

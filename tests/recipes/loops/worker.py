@@ -47,4 +47,4 @@ def serve(address, job, framework, mode, base_url, shop_url, mcp_url):
 
     agent = tenure.Agent("support", address, disconnect_grace_ms=0)
     agent.job(job)(sync_handler if mode == "sync" else handler)
-    agent.run()
+    agent.run(finish_timeout=15)  # This hands over without a wait.

@@ -203,7 +203,10 @@ class Turn:
                 raise
             await self._deliver(driver, call, error=None)
         except asyncio.CancelledError as error:
-            self._record(call, error)
+            if self._run.stopping.is_unwinding:  # The cancellation stands for HandedOver.
+                self.changes.note_failure()
+            else:
+                self._record(call, error)
             raise
         # The run stops here and continues in another attempt, so the call has no outcome to record.
         except Suspension:
