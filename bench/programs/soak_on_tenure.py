@@ -56,7 +56,7 @@ async def connect() -> None:
 async def main() -> None:
     await connect()
     work.report_ready(tenure.__version__)
-    await agent.work()
+    await agent.work(finish_timeout=15)  # This hands over without a wait, which short loops would not outlast.
 
 
 if __name__ == "__main__":

@@ -132,7 +132,8 @@ def test_wrappers_change_no_query_request_or_result(billing, receiver):
 def test_approval_repeats_no_query(billing, address):
     async def approve():
         async with tenure.connect(address) as client:
-            (request,) = await eventually(lambda: client.list_approvals(billing.job), 60)
+            await eventually(lambda: client.list_approvals(billing.job), 60)
+            (request,) = await client.list_approvals(billing.job)
             await client.decide_approval(request, approve=True, reason="checked")
 
     replica = billing.start(approval=2)

@@ -58,7 +58,7 @@ def test_check_runs_no_code_of_an_argument():
 
 
 @pytest.mark.parametrize("commits", [False, True])
-async def test_effect_without_a_commit_warns_once(db, caplog, commits):
+def test_effect_without_a_commit_warns_once(db, caplog, commits):
     @tenure.effect
     def book(invoice):
         db.execute("insert into bookings values (?)", [invoice])
@@ -66,5 +66,5 @@ async def test_effect_without_a_commit_warns_once(db, caplog, commits):
             db.commit()
 
     warn_once.cache_clear()
-    await tenure.testing.run(lambda run: [book(1), book(2)])
+    tenure.testing.run(lambda run: [book(1), book(2)])
     assert caplog.text.count("open database transaction") == (not commits)
