@@ -16,11 +16,14 @@ import asyncio
 import contextvars
 import logging
 import os.path
+import threading
 from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
 
 from tenure import errors
+from tenure._base.runtime.django_connections import ConnectionScope
 from tenure._base.runtime.mailbox import CallbackThread, Dispatcher
 from tenure._runs.handlers import is_async
 from tenure._runs.views import RunView, state_of
@@ -56,7 +59,9 @@ class EveryReplica:
     def add(self, job: str, function: Function) -> None:
         """Register a function. An async function runs in the caller's event loop, and a plain one in its own thread."""
         dispatcher: Dispatcher = (
-            self._connection.io_thread.mailbox() if is_async(function) else CallbackThread(f"tenure-{job}")
+            self._connection.io_thread.mailbox()
+            if is_async(function)
+            else CallbackThread(f"tenure-{job}", starts_daemons=threading.current_thread().daemon)
         )
         context = contextvars.copy_context()
 
@@ -132,7 +137,8 @@ def _start_task(job: str, function: Function, due: datetime) -> None:
 
     async def run() -> None:
         try:
-            await function(due)
+            with closing(ConnectionScope()):
+                await function(due)
         except Exception:
             log.exception("%s failed on this replica", job)
 
@@ -143,6 +149,7 @@ def _start_task(job: str, function: Function, due: datetime) -> None:
 
 def _call(job: str, function: Function, due: datetime) -> None:
     try:
-        function(due)
+        with closing(ConnectionScope()) as connections, connections.in_own_thread():
+            function(due)
     except Exception:
         log.exception("%s failed on this replica", job)

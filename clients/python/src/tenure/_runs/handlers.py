@@ -20,10 +20,12 @@ from typing import Any
 from tenure import errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
+from tenure._base.runtime.django_connections import ConnectionScope
 from tenure._base.runtime.host_process.inspection import awaiting_line, current_line
 from tenure._base.runtime.mailbox import Mailbox
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.runtime.stalls import STALL_THRESHOLD_S
+from tenure._base.runtime.user_thread import UserThread
 from tenure._base.serialization import yields
 from tenure._runs import deadlines
 from tenure._runs.active_run import ActiveRun
@@ -71,6 +73,8 @@ class CallerContext:
     def __init__(self, mailbox: Mailbox | None) -> None:
         self.mailbox = mailbox
         self.context = contextvars.copy_context()
+        # The threads that a plain handler starts inherit this, as those of an async handler do.
+        self.is_daemon = threading.current_thread().daemon
 
     def is_blocked_for(self, seconds: float) -> bool:
         return self.mailbox is not None and self.mailbox.stall_detector.blocked_s >= seconds
@@ -85,6 +89,7 @@ class HandlerCall:
         self.tracker = SpawnTracker()
         self.context = caller.context.copy()
         self.tracker.enter(self.context)
+        self.connections = self.context.run(ConnectionScope)
         if caller.mailbox is not None:
             self.tracker.set_loop(caller.mailbox.loop)
         self.task: asyncio.Task[Any] | None = None  # set if the handler runs in an event loop
@@ -132,6 +137,7 @@ class HandlerCall:
 
     def settle(self, value: Any, failure: BaseException | None, cancelled: bool = False) -> None:
         """Set the call's outcome, unless it already has one."""
+        self.connections.close()
         if self.outcome.done():
             return
         self.ended_at = time.perf_counter()
@@ -222,7 +228,8 @@ class Handlers:
             value: Any = None
             failure: BaseException | None = None
             try:
-                value = context.run(_run_sync, handler, run)
+                with call.connections.in_own_thread():
+                    value = context.run(_run_sync, handler, run)
                 if inspect.isawaitable(value):
                     _continue_in_loop(value, run, call)
                     return  # The new task settles the call.
@@ -233,7 +240,7 @@ class Handlers:
             with suppress(errors.ClientClosed):  # the process is exiting, so the result is not needed
                 state_of(run).connection.io_thread.post(call.settle, value, failure)
 
-        thread = threading.Thread(target=work, name=f"tenure-run-{state_of(run).run_id}", daemon=True)
+        thread = UserThread(work, f"tenure-run-{state_of(run).run_id}", starts_daemons=call.caller.is_daemon)
         call.thread = thread
         self._queue_thread(thread, state_of(run), call)
 

@@ -14,6 +14,7 @@ from typing import Any
 from tenure import errors
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime import forks
+from tenure._base.runtime.user_thread import UserThread
 from tenure._replay.tracebacks import describe_error
 from tenure._runs.handlers import SUCCESS, CallerContext, Handler, HandlerCall, is_async
 from tenure._runs.stall_reports import build_stall
@@ -229,9 +230,10 @@ class Term:
         if is_async(function):
             self._post_task(begin)
             return
-        # The thread is a daemon, so that a stuck function does not block the exit of the process.
         name = f"tenure-leader-{self._lease.name}"
-        self.call.thread = threading.Thread(target=self._run_in_thread, args=(begin,), name=name, daemon=True)
+        self.call.thread = UserThread(
+            lambda: self._run_in_thread(begin), name, starts_daemons=self.call.caller.is_daemon
+        )
         try:
             self.call.thread.start()
         except RuntimeError as error:  # the process has reached its thread limit
@@ -248,7 +250,8 @@ class Term:
 
     def _run_in_thread(self, begin: Callable[[], Any]) -> None:
         try:
-            value = self.call.context.run(begin) if self._may_begin() else None
+            with self.call.connections.in_own_thread():
+                value = self.call.context.run(begin) if self._may_begin() else None
         except BaseException as error:  # noqa: BLE001  becomes the term's outcome
             self._settle(error)
             return

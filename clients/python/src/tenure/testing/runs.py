@@ -17,6 +17,7 @@ from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 from tenure import errors
 from tenure._api.jobs.calls import FINISH_TIMEOUT
 from tenure._base.raised import result_of
+from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
 from tenure._extensions.providers.outages import forget_models
 from tenure._runs.handler_specs import specs_of
@@ -141,7 +142,8 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
         raise rejected.for_caller() from None
     if returns_awaitable(handler):
         return case.run()  # The caller awaits it.
-    ended: Ended = call_in_thread(asyncio.run, case.run())
+    with share_transactions():
+        ended: Ended = call_in_thread(asyncio.run, case.run())
     return ended
 
 

@@ -29,7 +29,14 @@ from tenure._base.runtime.host_process.executors import watch_executors
 from tenure._base.runtime.host_process.inspection import anyio_calls, task_contexts
 from tenure._base.runtime.host_process.waits import waits_for_tasks
 
-__all__ = ["SpawnTracker", "count_running_calls", "has_runnable_task", "list_handler_tasks", "runs_alone"]
+__all__ = [
+    "SpawnTracker",
+    "count_running_calls",
+    "has_runnable_task",
+    "list_handler_tasks",
+    "runs_alone",
+    "track_executors",
+]
 
 log = logging.getLogger("tenure")
 
@@ -45,7 +52,7 @@ class SpawnTracker:
     """Tracks the tasks and executor calls that one handler, lease block or idempotent function has started."""
 
     def __init__(self, parent: SpawnTracker | None = None) -> None:
-        watch_executors(_track_call)
+        track_executors()
         self._parent = parent if parent is not None else _current.get()
         self._calls: dict[Future[Any], str] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -131,6 +138,11 @@ class SpawnTracker:
         while each is not None:
             yield each
             each = each._parent
+
+
+def track_executors() -> None:
+    """Apply the technique ``executors`` to the executor classes that are loaded."""
+    watch_executors(_track_call)
 
 
 def runs_alone() -> bool:

@@ -13,12 +13,13 @@ import inspect
 import itertools
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
 from tenure import errors
 from tenure._base.marks import HandedOver
+from tenure._base.runtime.django_connections import ConnectionScope, share_transactions
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._extensions.loops.sharing import note_older_objects
 from tenure._replay.definitions import Caller
@@ -317,7 +318,8 @@ class Occurrence:
         """Return the handler's result or error. Raise a failed assertion, which ends the exploration."""
         outcome: Future[Any] = Future()
         try:
-            outcome.set_result(self._call_handler(run))
+            with share_transactions(), closing(ConnectionScope()):
+                outcome.set_result(self._call_handler(run))
         except asyncio.CancelledError:
             outcome.cancel()
         except SystemExit as end:

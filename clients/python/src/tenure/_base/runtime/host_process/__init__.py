@@ -4,7 +4,7 @@ No other package patches a class, reads another thread's stack, calls ctypes or 
 serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (comma-separated, or ``all``):
 
 * ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``, and
-  to give the calls of a thread pool the run that submitted them.
+  to give the calls of a thread pool the run that submitted them, with its connections of Django.
 * ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed,
   and whether an effect that raised may have happened. A metered client also wraps the handshake of ``websockets``, to
   warn about model calls that bypass it.

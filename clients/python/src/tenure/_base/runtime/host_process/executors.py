@@ -7,21 +7,25 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["Derive", "OnSubmit", "pass_to_thread_pools", "watch_executors"]
+__all__ = ["Derive", "OnSubmit", "pass_to_thread_pools", "surround_pool_calls", "watch_executors"]
 
 OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
 # Returns the value for a call in a pool, given that of its submitter, and the function with its arguments.
 Derive = Callable[[Any, tuple[object, ...]], object]
+# Returns the context manager for a call in a pool, if any, given whether the pool has only one thread.
+Surround = Callable[[bool], AbstractContextManager[None] | None]
 
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
 # The variables that calls in thread pools inherit from their submitter.
 _passed: Mapping[ContextVar[Any], Derive] = {}
+_surround: Surround | None = None
 
 
 def watch_executors(on_submit: OnSubmit) -> None:
@@ -44,7 +48,8 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
         # The pool of interpreters is a subclass of the thread pool, but cannot share objects with its calls.
         in_thread = executor is ThreadPoolExecutor and type(self).__name__ != "InterpreterPoolExecutor"
         values = _derive_values((fn, *args, *kwargs.values())) if in_thread else {}
-        function = functools.partial(_call_with, fn, values) if values else fn
+        manager = _surround(getattr(self, "_max_workers", 1) == 1) if values and _surround else None
+        function = functools.partial(_call_with, fn, values, manager) if values else fn
         call = original(self, function, *args, **kwargs)
         on_submit(call, fn)
         return call
@@ -68,10 +73,24 @@ def pass_to_thread_pools(variable: ContextVar[Any], derive: Derive = lambda valu
         _passed = {**_passed, variable: derive}
 
 
-def _call_with(function: Callable[..., Any], values: dict[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
+def surround_pool_calls(surround: Surround) -> None:
+    """Run each call that inherits a variable inside a context manager. The submitter calls ``surround`` for it."""
+    global _surround
+    _surround = surround
+
+
+def _call_with(
+    function: Callable[..., Any],
+    values: dict[Any, Any],
+    manager: AbstractContextManager[None] | None,
+    /,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
     tokens = [variable.set(value) for variable, value in values.items()]
     try:
-        return function(*args, **kwargs)
+        with manager or nullcontext():
+            return function(*args, **kwargs)
     finally:
         for token in tokens:
             token.var.reset(token)
