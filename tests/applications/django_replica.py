@@ -179,6 +179,12 @@ async def atomic(run):
 
 
 @job
+async def abandoning(run):
+    await sync_to_async(load_django().transaction.atomic().__enter__)()
+    return await sync_to_async(lambda: len(load_django().connection.atomic_blocks))()
+
+
+@job
 async def outsider(run):
     """Share the thread of ``sync_to_async`` with a task that belongs to no run."""
     tasks.append(asyncio.create_task(iterating(run), context=contextvars.Context()))

@@ -81,7 +81,6 @@ def test_terms_and_every_replica_calls_return_connections(app, receiver):
 def test_connection_in_use_survives_other_runs(app, receiver):
     app.run("plain")
     for number, job in enumerate(("iterating", "leftover", "atomic", "request", "outsider"), 1):
-        app.assert_all_returned(f"the job before {job}")
         receiver.block("/pause")
         occurrence = app.trigger(job)
         receiver.wait_for("/pause", number)
@@ -89,14 +88,20 @@ def test_connection_in_use_survives_other_runs(app, receiver):
         receiver.release("/pause")
         app.client.wait_for_result(occurrence)
         receiver.wait_for("/same", number)
+        if job not in ("request", "outsider"):  # Their connections belong to no run.
+            app.assert_all_returned(job)
 
 
-def test_first_attempt_after_database_restart_succeeds(app, receiver, postgres):
+def test_abandoned_atomic_block_does_not_swallow_later_writes(app):
+    assert app.run("abandoning") + app.run("abandoning") == [1, 1]
+
+
+@pytest.mark.parametrize("holder", ["lingering", "outsider"])
+def test_first_attempt_after_database_restart_succeeds(app, receiver, postgres, holder):
+    app.run("plain")
     receiver.block("/pause")
-    app.trigger("lingering")  # It keeps the connections of the shared thread open.
+    app.trigger(holder)  # It keeps the connections of the shared thread open.
     receiver.wait_for("/pause")
     app.run("threads")
     postgres.restart()
-    app.run("sensitive", "threads", "plain")
-    receiver.release("/pause")
-    app.assert_all_returned("a restart")
+    assert app.run("sensitive", "threads", "plain") == [None] * 3

@@ -17,7 +17,9 @@ GUNICORN = block("guide/django-and-flask.md", "# gunicorn.conf.py")
 DJANGO = {
     "shop/__init__.py": "",
     "shop/models.py": block("guide/django-and-flask.md", "# shop/models.py"),
-    "shop/jobs.py": block("guide/django-and-flask.md", "values_list") + block("guide/django-and-flask.md", "archiver"),
+    "shop/jobs.py": block("guide/django-and-flask.md", "values_list")
+    + "\n"
+    + block("guide/django-and-flask.md", "archiver"),
     "shop/management/commands/serve_jobs.py": block("guide/django-and-flask.md", "BaseCommand"),
     "shop/views.py": block("guide/django-and-flask.md", "# shop/views.py"),
     "shop/tests.py": block("guide/django-and-flask.md", "# shop/tests.py"),
