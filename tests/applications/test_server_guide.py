@@ -84,14 +84,20 @@ FLASK = {
 MORE_TESTS = """
     import asyncio
     import tenure.testing
+    from django.core import mail
     from django.db import connection
     from django.test import TestCase
+    from shop.jobs import receipts
     from shop.models import Order
 
+    seen = []
+
     def plain(run):
+        seen.append(1)
         Order.objects.get_or_create(email=Order.objects.earliest("pk").email + "'s friend")
 
     async def async_orm(run):
+        seen.append(1)
         await Order.objects.aget_or_create(email=(await Order.objects.aearliest("pk")).email + "'s friend")
 
     async def in_thread(run):
@@ -112,14 +118,19 @@ MORE_TESTS = """
         async def test_async(self):
             self.assertEqual((await tenure.testing.run(async_orm)).error, "")
 
+        def test_explore_receipts(self):
+            Order.objects.create(email="bob")
+            reset = lambda: Order.objects.update(receipt_sent=False)
+            tenure.testing.explore(receipts, effects={"email": mail.outbox}, setup=reset).assert_ok()
+
         def test_explore_plain(self):
-            tenure.testing.explore(plain, effects={"none": []})
+            tenure.testing.explore(plain, effects={"seen": seen})
 
         def test_explore_async(self):
-            tenure.testing.explore(async_orm, effects={"none": []})
+            tenure.testing.explore(async_orm, effects={"seen": seen})
 
         def test_explore_thread(self):
-            tenure.testing.explore(in_thread, effects={"none": []})
+            tenure.testing.explore(in_thread, effects={"seen": seen})
 """
 TABLE = "create table shop_order (id serial, email text, receipt_sent bool default false, archived bool default false)"
 
@@ -203,4 +214,4 @@ def test_one_receipt_through_reload_restart_and_kill(
 def test_handlers_work_inside_a_test_cases_transaction(replicas, database, engine):
     install(replicas, {**DJANGO, "shop/test_more.py": MORE_TESTS}, database if engine == "postgres" else "")
     tests = replicas.python("manage.py", "test")
-    assert tests.wait() == 0 and "Ran 6 tests" in tests.output
+    assert tests.wait() == 0 and "Ran 7 tests" in tests.output
