@@ -5,6 +5,7 @@ from tenure.v1 import dedup_pb2, job_pb2, story_pb2, story_pb2_grpc, switch_pb2
 from tenure.v1.job_pb2 import Call
 
 from sidecar.core.kernel.levels import LEVEL
+from sidecar.story.doubts import ask_group
 from sidecar.text import display
 from tests.cli.agent import agent
 from tests.services.api import DEADLINE_S, Code, refused
@@ -298,3 +299,8 @@ async def test_unreported_doubt_stays_in_its_attempts(scene, answer, expected):
     assert [state for each in attempts(story) for _, state in calls(each)] == expected
     assert attempts(story)[1].text == "Held for review: an effect is in doubt"
     assert not story.HasField("failed_call")
+
+
+def test_advice_for_a_lost_agent_names_finish_timeout() -> None:
+    assert "finish_timeout" in ask_group(job_pb2.DOUBT_CAUSE_AGENT_LOST, "send").remark
+    assert "finish_timeout" not in ask_group(job_pb2.DOUBT_CAUSE_ERROR, "send").remark

@@ -459,7 +459,12 @@ class Agent(AgentCalls):
                 await self._shut_down(finish_s)
 
         with ShortTraceback(only_rejections=True):
-            asyncio.run(work())
+            try:
+                asyncio.run(work())
+            except RuntimeError as error:
+                # asyncio closes its executor in a new thread, which Python 3.12.0 to 3.12.2 cannot start at exit.
+                if error.args != ("can't create new thread at interpreter shutdown",):
+                    raise
 
     @asynccontextmanager
     async def lifespan(
