@@ -372,6 +372,7 @@ INVALID_OPTIONS: list[tuple[str, dict[str, Any]]] = [
     *(("schedule.zone", {"zone": zone}) for zone in ("Mars/Base", "europe/berlin", "UTC+2", "CEST", "localtime")),
     *(("schedule.exclude", {"schedule": "@daily", "exclude": [day]}) for day in ("13-01", "2026-12-27/2026-12-24")),
     ("schedule.interval.every_ms", {"schedule": timedelta(milliseconds=10)}),
+    ("schedule.interval.anchor_wall_ms", {"schedule": "every 8h", "anchor": datetime(1969, 1, 1, tzinfo=UTC)}),
     ("schedule.end_wall_ms", {"schedule": "@daily", "start": SOON, "end": SOON}),
     ("owner", {"owner": ""}),
     ("runbook_url", {"runbook_url": "wiki"}),

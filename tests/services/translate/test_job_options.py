@@ -35,6 +35,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "runbook_url": {"runbook_url": "https://runbooks.test/other"},
     "schedule.cron": {"schedule": "5 4 * * *"},
     "schedule.interval.every_ms": {"schedule": "every 7s"},
+    "schedule.interval.anchor_wall_ms": {"schedule": "every 7s", "anchor": LATER},
     "schedule.once_wall_ms": {"schedule": LATER},
     "schedule.manual": {"schedule": None},
     "schedule.once_after_ms": {"schedule": None, "after": 7},
@@ -54,10 +55,6 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "expected_by": {"expected_by": "06:00"},
     "limits": {"limits": ["openai"]},
     "approval.otherwise": {"approval": {"otherwise": "approve"}},
-}
-# Only job files and the API set an anchor.
-WITHOUT_KEYWORD = {
-    "schedule.interval.anchor_wall_ms": {"schedule": {"interval": {"every_ms": 7_000, "anchor_wall_ms": 3}}}
 }
 
 
@@ -99,8 +96,6 @@ def defaults() -> job_pb2.JobSpec:
 
 def example(path: str) -> job_pb2.JobSpec:
     """Return a specification in which the Python client has set this field."""
-    if path in WITHOUT_KEYWORD:
-        return job_pb2.JobSpec(**REQUIRED | WITHOUT_KEYWORD[path])  # type: ignore[arg-type]
     options: Any = EXAMPLES.get(path)
     if options is None:
         group, _, name = option_of(path).rpartition(".")

@@ -78,6 +78,11 @@ class JobOptions(TypedDict, total=False):
     Use a five-field cron expression, a macro such as ``"@hourly"``, an interval (``"every 10m"`` or a timedelta), or a
     datetime to run once.
     """
+    anchor: datetime
+    """The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.
+
+    In a decorator, use a fixed time, because the current time would move the schedule at every restart.
+    """
     after: Seconds
     """Run once, this long after the job is applied, by the cluster's clock. Only for `apply_job`, without a schedule.
     """
@@ -215,6 +220,7 @@ _PATHS = {option_of(path): path for path in _REGULAR} | {"timeout": "timeout_ms"
 _TYPE_DESCRIPTIONS = {
     "schedule": "a cron expression, an interval such as 'every 10m', a timedelta or a datetime",
     "exclude": "a list of dates or texts, such as ['12-25']",
+    "anchor": "a datetime",
     "start": "a datetime",
     "end": "a datetime",
     "limits": "a list of names",
@@ -350,6 +356,10 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         schedule.exclude.extend([exclude] if isinstance(exclude, str) else map(str, exclude))
 
     _set_schedule_kind(schedule, options)
+    if "anchor" in options:
+        if not schedule.HasField("interval"):
+            raise ValueError("anchor needs an interval, such as schedule='every 8h'. To delay a schedule, pass start")
+        schedule.interval.anchor_wall_ms = _time_option("anchor", options["anchor"], schedule.zone)
     if "dst_policy" in options:
         _set_plain(schedule, "schedule.dst_policy", "dst_policy", options["dst_policy"])
     if "start" in options:

@@ -11,6 +11,11 @@ export interface SpecOptions {
   description?: string;
   /** A cron expression, `"@hourly"`, `"every 10m"`, or a date to run once. Without it, the job waits for triggers. */
   schedule?: string | Date;
+  /**
+   * The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.
+   * In `agent.job`, use a fixed time, because the current time would move the schedule at every restart.
+   */
+  anchor?: Date;
   /** The time zone of the schedule, such as "Europe/Berlin". Defaults to UTC. */
   zone?: string;
   /** Days or periods without due times: "2026-12-25", "12-25" (every year), "2026-12-24 18:00/2026-12-27 06:00". */

@@ -131,13 +131,16 @@ function group(options: Option[], at = ""): (value: unknown, owner: string) => J
     for (const { name, path, convert } of options) {
       const given = (value as Record<string, unknown>)[name.slice(at.length)];
       if (given === undefined || given === null) continue;
-      const converted = convert(given, name);
-      // A path such as "retry.max_ms" sets one field of a nested message.
-      const [outer = "", inner] = path.slice(at.length).split(".");
-      message[outer] = inner ? { ...(message[outer] as JsonObject), [inner]: converted } : converted;
+      setField(message, path.slice(at.length).split("."), convert(given, name));
     }
     return message;
   };
+}
+
+/** Sets the field at a path such as ["retry", "max_ms"], and creates the messages around it. */
+function setField(message: JsonObject, [name = "", ...rest]: string[], value: JsonValue): JsonObject {
+  message[name] = rest.length ? setField((message[name] ?? {}) as JsonObject, rest, value) : value;
+  return message;
 }
 
 /** Returns the known options that a misspelled name may mean. */
@@ -146,7 +149,9 @@ function similar(name: string, known: string[]): string[] {
   return known.filter((each) => each.toLowerCase().endsWith(plain) || plain.startsWith(each.toLowerCase()));
 }
 
-export const OPTIONS = [...optionsOf(JobSpecSchema)];
+const ANCHOR: Option = { name: "anchor", path: "schedule.interval.anchor_wall_ms", convert: time };
+
+export const OPTIONS = [...optionsOf(JobSpecSchema), ANCHOR];
 
 export function buildSpec(options: AppliedOptions): JobSpec {
   if (options.after != null && options.schedule != null) {
@@ -154,7 +159,14 @@ export function buildSpec(options: AppliedOptions): JobSpec {
   }
   const defaultSchedule = options.after == null ? "manual" : undefined;
   const given = { ...options, schedule: options.schedule ?? defaultSchedule };
-  return fromJson(JobSpecSchema, group(OPTIONS)(given, ""));
+  const message = group(OPTIONS)(given, "");
+  const { interval } = message.schedule as { interval?: JsonObject };
+  if (interval && !("every_ms" in interval)) {
+    throw new InvalidArgument(
+      'anchor needs an interval, such as schedule: "every 8h". To delay a schedule, pass start',
+    );
+  }
+  return fromJson(JobSpecSchema, message);
 }
 
 const OPTION_OF_FIELD = new Map([

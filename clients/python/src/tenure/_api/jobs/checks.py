@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from datetime import date, datetime, timedelta
+from operator import attrgetter
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -127,8 +128,8 @@ def _is_url(text: str) -> bool:
 
 
 def _check_schedule(schedule: job_pb2.Schedule) -> Iterator[Problem]:
-    for name in ("once_wall_ms", "start_wall_ms", "end_wall_ms"):
-        if not 0 <= getattr(schedule, name) <= WALL_MAX_MS:
+    for name in ("once_wall_ms", "interval.anchor_wall_ms", "start_wall_ms", "end_wall_ms"):
+        if not 0 <= attrgetter(name)(schedule) <= WALL_MAX_MS:
             yield Problem(f"schedule.{name}", f"{option_of(f'schedule.{name}')} must be in the years 1970 to 9998")
     if schedule.end_wall_ms and schedule.end_wall_ms <= schedule.start_wall_ms:
         yield Problem("schedule.end_wall_ms", "end must be later than start")

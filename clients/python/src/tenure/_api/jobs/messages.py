@@ -20,6 +20,7 @@ _RENAMED = {
     "timeout_ms": "run_timeout",
     "schedule.cron": "schedule",
     "schedule.interval.every_ms": "schedule",
+    "schedule.interval.anchor_wall_ms": "anchor",
     "schedule.once_wall_ms": "schedule",
     "schedule.once_after_ms": "after",
     "schedule.dst": "dst_policy",
