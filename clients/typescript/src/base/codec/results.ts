@@ -56,9 +56,17 @@ function isAxiosResponse(value: unknown): value is Record<string, unknown> {
   return isPlainObject(value) && ["status", "data", "config", "request"].every((name) => name in value);
 }
 
+/** Returns the public fields of a result of node-postgres, which also holds its parsers. Otherwise undefined. */
+function queryResultData(value: unknown): object | undefined {
+  if (typeof value !== "object" || value === null || isPlainObject(value)) return undefined;
+  if (!("addCommandComplete" in value)) return undefined;
+  const { command, rowCount, oid, rows, fields } = value as Record<string, unknown>;
+  return Array.isArray(fields) ? { command, rowCount, oid, rows, fields: fields.map(asData) } : undefined;
+}
+
 /** Writes plain JSON if no part needs a tag, and otherwise the tagged format. */
 function writeResult(value: unknown, { ascii = false, instances = false, mayBePlain = true }): string {
-  const flatten = instances ? asData : (item: unknown) => item;
+  const flatten = (item: unknown): unknown => queryResultData(item) ?? (instances ? asData(item) : item);
   let plain = mayBePlain;
   const replace = (item: unknown): unknown => {
     if (Array.isArray(item)) return ["list", ...item];

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from tenure._base.codec.database_encoder import DatabaseEncoder
 from tenure._base.codec.decoder import Decoder
 from tenure._base.codec.encoder import Encoder
 
@@ -19,10 +20,18 @@ _FAMILY = b"tenure-value:"
 PREFIX = _FAMILY + b"1:"
 
 
-def encode(value: object) -> bytes:
-    """Serialize a value. If a part cannot be stored, raise a TypeError or ValueError that names the part."""
-    encoder = Encoder()
+def encode(value: object, *, database_objects: bool = True) -> bytes:
+    """Serialize a value. If a part cannot be stored, raise a TypeError or ValueError that names the part.
+
+    Without ``database_objects``, rows and models get no forms of their own. Calls are identified by those bytes.
+    """
+    encoder = DatabaseEncoder() if database_objects else Encoder()
     tree = encoder.encode_root(value)
+    if isinstance(encoder, DatabaseEncoder) and encoder.has_only_simple_models():
+        # Older clients can read this form.
+        reported, encoder = encoder.reported, Encoder()
+        encoder.reported = reported
+        tree = encoder.encode_root(value)
     if encoder.plain:
         try:
             return _dump(value).encode()

@@ -10,9 +10,11 @@ from enum import Enum, Flag
 from typing import Any
 
 from tenure._base.codec import object_state
+from tenure._base.codec.django_models import fill_model, is_django_model, is_model_state
 from tenure._base.codec.error_state import create_error
 from tenure._base.codec.library_objects import find_result_form
 from tenure._base.codec.loaded_classes import ClassFinder, Reference, as_reference, find_loaded
+from tenure._base.codec.rows import find_generated_tuple, row_builder
 from tenure._base.codec.stand_in import StandIn, Stored
 from tenure._base.codec.standard_types import BY_TAG
 
@@ -29,6 +31,7 @@ class Decoder:
         self._finder = ClassFinder(hint)
         self._layouts: dict[type, object_state.Layout | None] = {}
         self._reported: set[Reference] = set()
+        self._models: dict[int, Any] = {}
         self._builders = {
             "instance": self._build_instance,
             "enum": self._build_enum,
@@ -36,6 +39,7 @@ class Decoder:
             "protobuf": self._build_protobuf,
             "numpy": self._build_numpy,
             "url": self._build_url,
+            "row": self._build_row,
         }
 
     def decode(self, node: Any) -> Any:
@@ -44,17 +48,38 @@ class Decoder:
             return {key: self.decode(each) for key, each in node.items()}
         if type(node) is not list:
             return node
+        if node[0] == "model":
+            return self._build_model(*node[1:])
+        if node[0] == "same-model":
+            return self._models[node[1]]
         tag, *parts = [self.decode(each) for each in node]
         if tag in BY_TAG:
             return BY_TAG[tag].build(BY_TAG[tag].cls, *parts)
         class_index = parts[0]
         return self._builders[tag](Stored(tag, self._references[class_index], parts[1:]))
 
+    def _build_model(self, class_index: int, number: int, attributes: dict[str, Any], *rest: Any) -> Any:
+        """Create a Django model before its parts are decoded, because they may refer back to it."""
+        reference = self._references[class_index]
+        cls = self._finder.find(reference)
+        if cls is None or not is_django_model(cls) or object_state.has(cls, "__del__"):
+            raise LookupError(f"the Django model {reference[0]}.{reference[1]} is not loaded or has changed")
+        model = self._models[number] = object.__new__(cls)
+        for name, each in attributes.items():  # The primary key comes early, and a set in a later part hashes it.
+            vars(model)[name] = self.decode(each)
+        fill_model(model, *map(self.decode, rest))
+        return model
+
+    def _build_row(self, stored: Stored) -> Any:
+        return row_builder(*stored.reference)(tuple(stored.parts))
+
     def _build_instance(self, stored: Stored) -> Any:
         """Rebuild an object from its base type's parts and its attributes. ``names`` are a named tuple's fields."""
         tag, parts, state, *names = stored.parts
         base = BY_TAG[tag]
         cls = self._finder.find(stored.reference)
+        if names:
+            cls = find_generated_tuple(stored.reference, names, cls)
         if cls is None:
             return self._substitute_instance(stored)
 
@@ -80,7 +105,9 @@ class Decoder:
     def _find_layout(self, cls: type) -> object_state.Layout | None:
         """Return the layout of a class, or None if its instances cannot be stored."""
         if cls not in self._layouts:
-            self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
+            # ModelState may have been stored before Django gave it a finalizer, which only clears a cache.
+            can_build = is_model_state(cls) or not object_state.obstacle(cls)
+            self._layouts[cls] = object_state.Layout(cls) if can_build else None
         return self._layouts[cls]
 
     def _substitute_instance(self, stored: Stored) -> Any:

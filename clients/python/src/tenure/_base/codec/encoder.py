@@ -28,7 +28,7 @@ VALUES_MAX = 1_000_000
 # Larger integers are not stored as decimal numbers, because Python may reject such long numbers when it parses them
 # (see its int_max_str_digits setting).
 _INT_BITS_MAX = 2000
-_CREDENTIAL = re.compile(
+PRIVATE_CREDENTIAL = re.compile(
     r"_(\w*_)?(client|requestor|api_key|secret|secret_key|password|credentials?|access_token|auth)"
 )
 
@@ -56,7 +56,7 @@ class Encoder:
         self.plain = True
         self.classes: dict[Reference, int] = {}
         self._layouts: dict[type, object_state.Layout] = {}
-        self._reported: set[str] = set()  # the classes and attributes that a warning has named
+        self.reported: set[str] = set()  # the classes and attributes that a warning has named
         self._open: set[int] = set()  # the ids of the objects that contain the current part, to detect a cycle
         # The forms and keys that lead to the current part. A failure leaves them in place for its message.
         self._path: list[tuple[str, object]] = []
@@ -162,24 +162,34 @@ class Encoder:
         # Forget where the first try has failed, and encode a copy that has only the base type.
         del self._path[depth:]
         node = self._encode(base.build(base.cls, *base.split(value)), form="", key=None)
-        if _name(cls) not in self._reported:
-            self._reported.add(_name(cls))
-            log.warning("Later attempts get %s as a plain %s, because the rest cannot be stored.", _name(cls), base.tag)
+        if name_object(cls) not in self.reported:
+            self.reported.add(name_object(cls))
+            log.warning(
+                "Later attempts get %s as a plain %s, because the rest cannot be stored.", name_object(cls), base.tag
+            )
         return node
 
     def _encode_instance(self, value: Any, cls: type) -> list[Any]:
         """Encode an object as its class, the parts of its standard base type, and its attributes."""
         if cls not in self._layouts:
             if reason := object_state.obstacle(cls):
-                raise Unsupported(f"{_name(cls)} {reason}")
+                raise Unsupported(f"{name_object(cls)} {reason}")
             self._layouts[cls] = object_state.Layout(cls)
         layout = self._layouts[cls]
         state = layout.read(value)
         if object_state.may_hold_credentials(cls, state):
-            raise Unsupported(f"{_name(cls)} is a client or a request, which can hold credentials. Leave it out")
+            raise Unsupported(f"{name_object(cls)} is a client or a request, which can hold credentials. Leave it out")
         if private := state.get("__pydantic_private__"):
             state["__pydantic_private__"] = _select_private(cls, private)
 
+        attributes = self._encode_attributes(state, layout)
+        base = layout.base
+        parts = self._encode(list(base.split(value)), form="", key=None)
+        # A named tuple's field names let the decoder cope with fields that were reordered since.
+        names = getattr(cls, "_fields", ()) if base.cls is tuple else ()
+        return ["instance", self._register_class(reference_to(cls)), base.tag, parts, attributes, *map(str, names)]
+
+    def _encode_attributes(self, state: dict[str, Any], layout: object_state.Layout) -> dict[str, Any]:
         attributes = {}
         for name, each in state.items():
             # A cached property can be computed again, so it may be left out.
@@ -190,12 +200,7 @@ class Encoder:
                 attributes[name] = self._encode_private(name, each, optional=layout.is_model)
             else:
                 attributes[name] = self._encode(each, ".{}", name)
-
-        base = layout.base
-        parts = self._encode(list(base.split(value)), form="", key=None)
-        # A named tuple's field names let the decoder cope with fields that were reordered since.
-        names = getattr(cls, "_fields", ()) if base.cls is tuple else ()
-        return ["instance", self._register_class(reference_to(cls)), base.tag, parts, attributes, *map(str, names)]
+        return attributes
 
     def _encode_private(self, name: str, value: object, *, optional: bool) -> Any:
         """Encode a private attribute, or return None to omit its value.
@@ -204,12 +209,12 @@ class Encoder:
         omitted too.
         """
         try:
-            if value is not None and _CREDENTIAL.fullmatch(name):
+            if value is not None and PRIVATE_CREDENTIAL.fullmatch(name):
                 raise _Omitted("its name suggests a client or a credential")
             return self._encode_optional(name, value) if optional else self._encode(value, ".{}", name)
         except _Omitted as error:
-            if name not in self._reported:
-                self._reported.add(name)
+            if name not in self.reported:
+                self.reported.add(name)
                 log.warning("The private attribute %s of a result is stored as None: %s.", name, error)
             return None
 
@@ -282,5 +287,5 @@ def _split_numpy(value: Any, cls: type) -> Stored:
     return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
 
 
-def _name(cls: type) -> str:
+def name_object(cls: type) -> str:
     return f"the {cls.__module__}.{cls.__qualname__} object".replace(" builtins.", " ")

@@ -21,6 +21,7 @@ from tenure._base.codec.error_decoder import Omitted
 from tenure._base.codec.error_state import read_parts, read_state
 from tenure._base.codec.library_objects import find_form
 from tenure._base.codec.loaded_classes import Reference, reference_to
+from tenure._base.codec.orm_objects import is_query
 from tenure._base.codec.standard_types import base_of
 from tenure._base.library_errors.error_outcomes import list_outcomes
 from tenure._base.library_errors.provider_errors import framework_origin
@@ -175,6 +176,8 @@ class ErrorEncoder(Encoder):
 
     def _omit(self, value: object) -> Any:
         """Replace an object with its text if the error's message quotes that text, and otherwise with None."""
+        if is_query(type(value)) and type(value).__name__ not in self._message:
+            return None  # Its text would start the query.
         with suppress(Exception):
             for text in (repr(value), str(value)):
                 if text and text in self._message:

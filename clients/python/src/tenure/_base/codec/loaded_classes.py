@@ -60,6 +60,14 @@ def find_loaded(module: str, name: str) -> Any:
     return found
 
 
+def require_loaded(module: str, name: str) -> Any:
+    """Return a module's attribute, or raise LookupError if the module is not loaded."""
+    found = find_loaded(module, name)
+    if found is None:
+        raise LookupError(f"{module}.{name} is not loaded. Import {module.partition('.')[0]} before the call")
+    return found
+
+
 def derives(cls: type, module: str, name: str) -> bool:
     """Return whether ``cls`` is or inherits from the named class, without importing its module."""
     return find_loaded(module, name) in cls.__mro__

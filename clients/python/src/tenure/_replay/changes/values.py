@@ -39,7 +39,9 @@ class ValueEncoder:
         self.has_omitted = False
 
     def encode(self, values: list[Any]) -> str:
-        return codec.encode(self._convert(values, ())).decode(errors="surrogatepass")
+        converted = self._convert(values, ())
+        # Saving a model whose password or file was left out would erase that column.
+        return codec.encode(converted, database_objects=not self.has_omitted).decode(errors="surrogatepass")
 
     def _convert(self, value: Any, path: Path) -> Any:
         """Return a value without its credentials and clients, and with references in place of known objects."""

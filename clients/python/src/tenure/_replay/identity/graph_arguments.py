@@ -160,5 +160,5 @@ def _describe_object(value: Any) -> Any:
     # Any other object that declares no fields counts by its stored form.
     if fields_of(value) is None:
         with suppress(TypeError, ValueError):
-            return codec.encode(value)
+            return codec.encode(value, database_objects=False)
     return DESCEND
