@@ -72,6 +72,35 @@ def test_celery_beat_schedules_are_imported(client):
         page.import_jobs(client, page.from_celery(app))
 
 
+def test_beat_import_drops_no_option_silently(client):
+    from celery.schedules import crontab, schedule
+
+    app = celery.Celery(set_as_current=False)
+    for extra, message in (
+        ({"relative": True}, "relative"),
+        ({"queue": "misplaced"}, "queue"),
+        ({"schedule": schedule(60, relative=True)}, "relative"),
+        ({"schedule": crontab(nowfun=lambda: FROM)}, "nowfun"),
+        ({"options": {"expires": FROM}}, "datetime is not JSON"),
+    ):
+        app.conf.beat_schedule = {"odd": {"task": "t", "schedule": 60} | extra}
+        with pytest.raises((AssertionError, TypeError), match=message):
+            page.import_jobs(client, page.from_celery(app))
+
+
+def test_apscheduler_interval_keeps_anchor_and_jitter(client):
+    from apscheduler.schedulers.background import BackgroundScheduler
+
+    scheduler = BackgroundScheduler(timezone="UTC")
+    scheduler.add_job(json.dumps, "interval", args=[1], id="anchored", hours=8, start_date=FROM)
+    scheduler.add_job(json.dumps, "cron", args=[1], id="jittered", hour=8, jitter=3)
+    jobs = dict(page.from_apscheduler(scheduler))
+    page.import_jobs(client, jobs.items())
+    assert client.preview_job("anchored", count=2) == [FROM, FROM + timedelta(hours=8)]
+    assert "counted from 2041-04-02" in client.get_job("anchored").schedule_text
+    assert jobs["jittered"]["jitter"] == 3
+
+
 def test_apscheduler_schedules_are_imported(client):
     from apscheduler.schedulers.background import BackgroundScheduler
 

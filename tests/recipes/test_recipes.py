@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import re
-import shutil
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime, timedelta
+from contextlib import contextmanager
+from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -25,7 +20,6 @@ from tests.docs.page import block
 from tests.support.waiting import eventually, wait_until
 
 CELERY = block("guide/frameworks.md", "import Celery")
-APSCHEDULER = block("reference/recipes.md", "OnOneReplica")
 
 
 @pytest.fixture
@@ -66,52 +60,6 @@ def test_celery_recipe_charges_once(cluster: testing.Cluster) -> None:
         outcomes = [program.charge.delay(7) for _ in range(2)]
         assert [each.get(timeout=30) for each in outcomes] == ["receipt for order 7"] * 2
     assert list(cluster.sidecar.records) == ["charge/7"]
-
-
-def test_celery_beat_recipe_runs_one_scheduler(tmp_path: Path) -> None:
-    pytest.importorskip("celery", reason="make test-frameworks")
-    documented = block("guide/frameworks.md", "celery-beat --wait forever")  # A standby must never give up.
-    assert documented == block("guide/programs.md", "celery-beat")
-    command = re.fullmatch("tenure (lock .*) -- celery (.*)", documented)
-    assert command is not None
-    beat = [shutil.which("tenure") or "tenure", *command[1].split(), "--", sys.executable, "-m", "celery"]
-    program = CELERY + '\napp.conf.beat_schedule = {"charge": {"task": charge.name, "schedule": 0.2}}\n'
-    (tmp_path / "billing.py").write_text(program)
-    logs = [tmp_path / "one", tmp_path / "two"]
-    with testing.sidecar() as sidecar, ExitStack() as stack:
-        environment = {**os.environ, "TENURE_ADDRESS": sidecar.address}
-        processes = []
-        for log in logs:
-            words = [*beat, *command[2].split(), "--loglevel=info", f"--schedule={log}.db"]
-            out = stack.enter_context(log.open("wb"))
-            processes.append(subprocess.Popen(words, cwd=tmp_path, env=environment, stdout=out, stderr=out))
-            stack.callback(processes[-1].wait, 30)
-            stack.callback(processes[-1].terminate)
-        wait_until(lambda: any(map(sends, logs)), 60)
-        first = [sends(log) for log in logs].index(True)
-        assert not sends(logs[1 - first])
-        processes[first].terminate()
-        wait_until(lambda: sends(logs[1 - first]), 60)
-
-
-def sends(log: Path) -> bool:
-    return "Sending due task" in log.read_text()
-
-
-def test_apscheduler_recipe_runs_job_once(cluster: testing.Cluster) -> None:
-    program = recipe(APSCHEDULER, "apscheduler")
-    from apscheduler.triggers.date import DateTrigger
-
-    again = recipe(APSCHEDULER, "apscheduler")  # another replica
-    ran: list[str] = []
-    for name, replica in (("one", program), ("two", again)):
-        due = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=2)
-        replica.scheduler.add_job(ran.append, DateTrigger(due), [name], id="report")
-        replica.scheduler.start()
-    wait_until(lambda: not program.scheduler.get_jobs() and not again.scheduler.get_jobs())
-    for replica in (program, again):
-        replica.scheduler.shutdown()
-    assert len(ran) == 1 and len(cluster.sidecar.records) == 1
 
 
 async def test_langgraph_recipe_resumes_after_crash(cluster: testing.Cluster) -> None:

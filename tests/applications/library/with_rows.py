@@ -83,7 +83,8 @@ def describe(created, found):
     row, lite, record = found["orm"], found.pop("sqlite"), found["asyncpg"][1]
     columns = Reader.__table__.c
     assert isinstance(row, sa.Row) and isinstance(found["mapping"], sa.RowMapping)
-    assert row == (1, "ann", "ANN", 2) == pickle.loads(pickle.dumps(row)) and hash(row) == hash(tuple(row))
+    assert row == (1, "ann", "ANN", 2) and hash(row) == hash(tuple(row))
+    assert pickle.loads(pickle.dumps(row)) == row  # noqa: S301  as a cache would
     assert created._mapping[columns.address] == found["mapping"][columns.address] == row._mapping[Reader.email] == "ann"
     return [
         found,

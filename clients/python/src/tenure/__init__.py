@@ -16,7 +16,7 @@ Run a job on a schedule::
 
     agent.run()
 
-Or take a lease, if another scheduler starts the work::
+Or take a lease, so that one replica works at a time::
 
     async with agent.lease("nightly-report", wait=60) as lease:
         await write_report(fencing_token=lease.token)

@@ -32,3 +32,18 @@ def test_the_vectors_use_every_option() -> None:
     """Both clients derive plain options from the descriptor, and test each of them. The others need a vector."""
     used = {name for vector in VECTORS for name in vector["python"]}
     assert JobOptions.__annotations__.keys() - _PATHS.keys() <= used <= JobOptions.__annotations__.keys()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({}, "anchor needs an interval"),
+        ({"schedule": "@daily"}, "anchor needs an interval"),
+        ({"after": 60}, "anchor needs an interval"),
+        ({"schedule": "every 8h"}, "anchor has no time zone"),
+        ({"schedule": "every 8h", "anchor": "now"}, "anchor must be a datetime"),
+    ],
+)
+def test_wrong_anchor_is_explained(options, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        job_spec({"anchor": datetime.fromisoformat("2030-01-01T07:12")} | options)
