@@ -1,4 +1,4 @@
-"""One call of a step or an effect: its place among the enclosing calls, and the HTTP requests that it has made."""
+"""One call of a step or an effect: its place among the enclosing calls, and the requests that it has made."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
-from tenure._base.runtime.sent_requests import SentRequest
+from tenure._base.runtime.sent_requests import SentEmail, SentRequest
+from tenure._base.runtime.spawned import is_tracked
 from tenure._replay.changes.tracker import Change, Root, Watch
 from tenure._replay.observed_requests import ObservedRequests
 
@@ -26,6 +28,9 @@ DEPTH_MAX = 60
 current_call: ContextVar[Call | None] = ContextVar("tenure_call", default=None)
 pass_to_thread_pools(current_call)
 _counting = threading.Lock()
+_observing = threading.Lock()
+# The calls whose functions are observed now, each with the threads that it cannot have started.
+_older_threads: WeakKeyDictionary[Call, list[threading.Thread]] = WeakKeyDictionary()
 
 
 # One call asks for the same few ids many times.
@@ -107,6 +112,7 @@ class Call:
         self.blocked = 0  # the number of effects at or below it that wait in path.py
         self.is_observed = False  # True once its HTTP requests are recorded
         self.requests = ObservedRequests()
+        self.possible_emails = ObservedRequests()  # those of plain threads that this call may have started
 
     def with_parents(self) -> Iterator[Call]:
         each: Call | None = self
@@ -136,18 +142,39 @@ class Call:
         """Start to record the requests of this call. The requests of inner steps and effects are not included."""
         watch_requests(_observe_request)
         self.is_observed = True
+        with _observing:
+            _older_threads[self] = threading.enumerate()
+
+    def stop_observing_threads(self) -> None:
+        with _observing:
+            _older_threads.pop(self, None)
 
     @property
     def may_have_acted(self) -> bool:
         """True if a request that decides the outcome was not clearly rejected, or if the call has started a command."""
-        return self.requests.may_have_acted or bool(self.commands)
+        return self.requests.may_have_acted or self.has_written
 
     @property
     def has_written(self) -> bool:
         """True if a writing request was not clearly rejected, or if the call has started a command."""
-        return self.requests.has_written or bool(self.commands)
+        return self.requests.has_written or self.possible_emails.has_written or bool(self.commands)
 
 
 def _observe_request(request: SentRequest) -> OnRequestEnd | None:
     call = current_call.get()
+    if call is None and isinstance(request, SentEmail) and not is_tracked():
+        return _observe_plain_thread(request)
     return call.requests.add(request) if call is not None and call.is_observed else None
+
+
+def _observe_plain_thread(email: SentEmail) -> OnRequestEnd:
+    """Give an email to each call that may have started its thread. A plain thread inherits no context to tell which."""
+    thread = threading.current_thread()
+    with _observing:
+        ends = [call.possible_emails.add(email) for call, older in _older_threads.items() if thread not in older]
+
+    def finish(result: object) -> None:
+        for end in ends:
+            end(result)
+
+    return finish

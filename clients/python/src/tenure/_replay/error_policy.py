@@ -118,7 +118,7 @@ def find_unconfirmed_write(call: Call | None) -> errors.Indefinite | None:
     """Return the error for a function that has returned without knowing the outcome of one of its requests."""
     if call is None or not call.requests.has_unconfirmed_write:
         return None
-    message = f"{call.name} returned although one of its HTTP requests has an unknown outcome"
+    message = f"{call.name} returned although one of its requests or emails has an unknown outcome"
     return errors.Indefinite(f"{message}, so it is in doubt. Make each write an effect of its own")
 
 

@@ -127,13 +127,15 @@ async def perform(
         options.policy.prepare(call)
     value, error, cancelled = await driver.call(function)
     leave()
+    if call is not None:
+        call.stop_observing_threads()
 
     # A function can also fail without raising, such as by returning an HTTP 500 response. ``judged_error`` covers both
     # cases and decides what is recorded. ``error`` is the exception for the caller.
     judged_error = options.policy.error_in(value, call) if error is None else error
     if call is not None and call.requests.may_have_written_twice:
         log.warning(
-            "%s has repeated an HTTP request whose outcome was unknown, so it may have happened twice. Turn off the "
+            "%s has repeated a request or email whose outcome was unknown, so it may have happened twice. Turn off the "
             "retries inside the effect, or send an Idempotency-Key header",
             call,
         )

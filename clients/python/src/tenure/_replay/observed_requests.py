@@ -1,21 +1,23 @@
-"""The HTTP requests that one effect has made, and what they show about its outcome.
+"""The HTTP requests and the emails that one effect has sent, and what they show about its outcome.
 
 Rules
   * The writes decide. Without a write, the reads do, because some services act on a GET.
   * A login and an export of telemetry are no writes. They are recognized narrowly, because they may be repeated.
   * A write with an unknown outcome is a doubt, unless a repeat of that same request has succeeded.
+  * An email is a write from the command DATA on. One that the server rejects counts as no request, at whichever stage.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
+import smtplib  # Loading it here also has it observed if an effect is the first to import it.
 from enum import Enum, auto
 
 from tenure._base.library_errors.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
 from tenure._base.library_errors.retry_after import status_of
 from tenure._base.runtime.host_process.requests import OnRequestEnd
-from tenure._base.runtime.sent_requests import SentRequest
+from tenure._base.runtime.sent_requests import SentEmail, SentRequest
 
 __all__ = ["ObservedRequests"]
 
@@ -43,6 +45,7 @@ class _Purpose(Enum):
     READ = auto()
     LOGIN = auto()
     TELEMETRY = auto()
+    NONE = auto()  # a rejected email
 
 
 def _purpose_of(sent: SentRequest) -> _Purpose:
@@ -97,12 +100,29 @@ class _Request:
         return not self.has_succeeded and self._status not in ALREADY_DONE
 
 
+class _Email(_Request):
+    def __init__(self, sent: SentEmail) -> None:
+        super().__init__(sent)
+        self.purpose = _Purpose.WRITE
+        # An LMTP server replies once for each recipient, and smtplib reads only the first reply.
+        self._has_unread_replies = sent.is_lmtp and len(sent.recipients) != 1
+
+    def end(self, result: object) -> None:
+        match result:
+            case (int(code), _) if 200 <= code < 300:
+                self._status = code
+            case (int(code), _) if 400 <= code < 600 and not self._has_unread_replies:
+                self.purpose = _Purpose.NONE
+            case smtplib.SMTPDataError():  # The server has rejected the command, so the text was not sent.
+                self.purpose = _Purpose.NONE
+
+
 class ObservedRequests:
     def __init__(self) -> None:
         self._all: list[_Request] = []
 
     def add(self, sent: SentRequest) -> OnRequestEnd:
-        request = _Request(sent)
+        request = _Email(sent) if isinstance(sent, SentEmail) else _Request(sent)
         self._all.append(request)
         return request.end
 

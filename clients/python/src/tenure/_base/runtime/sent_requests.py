@@ -1,4 +1,4 @@
-"""Describes the requests of every HTTP library in one form."""
+"""Describes the requests of every HTTP library, and the emails of smtplib, in one form."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = ["SentRequest", "describe_request", "note_body", "note_bytes"]
+__all__ = ["SentEmail", "SentRequest", "describe_request", "note_body", "note_bytes", "note_recipient", "start_email"]
 
 BODY_BYTES_MAX = 4_000_000
 # The attribute of a connection, or of an aiohttp response, that has what was sent before the response is awaited.
 _SENT = "_tenure_sent"
+_RECIPIENTS = "_tenure_recipients"
 _REQUEST_LINE = re.compile(rb"(?P<method>[A-Z]+) (?P<target>\S+) HTTP/1\.[01]\r\n")
 
 
@@ -23,6 +24,32 @@ class SentRequest:
     url: str = ""
     headers: dict[str, str] = field(default_factory=dict)  # with lowercase names
     body: bytes | bytearray | None = None
+
+
+@dataclass(slots=True, repr=False)
+class SentEmail(SentRequest):
+    """The command DATA. ``recipients`` are those that the server has accepted."""
+
+    recipients: list[str] = field(default_factory=list)
+    is_lmtp: bool = False
+
+
+def start_email(connection: object) -> None:
+    vars(connection)[_RECIPIENTS] = []
+
+
+def note_recipient(connection: object, recipient: object, reply: object) -> None:
+    with suppress(Exception):
+        if isinstance(reply, tuple) and reply[0] < 400:
+            vars(connection)[_RECIPIENTS].append(str(recipient))
+
+
+def _describe_email(connection: object, message: object, *, is_lmtp: bool) -> SentEmail:
+    recipients = vars(connection).pop(_RECIPIENTS, [])
+    body = message.encode(errors="replace") if isinstance(message, str) else message
+    # The same text for other recipients is no repeat, so the body identifies an email only together with them.
+    known_body = body if recipients and isinstance(body, bytes | bytearray) else None
+    return SentEmail("DATA", f"mailto:{','.join(recipients)}", {}, known_body, recipients, is_lmtp)
 
 
 def note_bytes(connection: object, data: object) -> None:
@@ -68,6 +95,8 @@ def describe_request(sender: Any, request: object = None) -> SentRequest:
     ``sender`` is the ``self`` of the waiting method. ``request`` is its first argument, if it has one.
     """
     with suppress(Exception):
+        if smtp_classes := [each.__name__ for each in type(sender).__mro__ if each.__module__ == "smtplib"]:
+            return _describe_email(sender, request, is_lmtp="LMTP" in smtp_classes)
         # The requests of http.client and aiohttp were noted while they were sent.
         noted: SentRequest | None = vars(sender).pop(_SENT, None)
         if noted is not None:

@@ -33,6 +33,7 @@ __all__ = [
     "SpawnTracker",
     "count_running_calls",
     "has_runnable_task",
+    "is_tracked",
     "list_handler_tasks",
     "runs_alone",
     "track_executors",
@@ -214,3 +215,8 @@ def _name(function: Callable[..., Any]) -> str:
         runs_its_argument = function.args and callable(function.args[0])  # as `Context.run` does
         function = function.args[0] if runs_its_argument else function.func
     return getattr(function, "__qualname__", None) or repr(function)
+
+
+def is_tracked() -> bool:
+    """Return whether the calling code is known to belong to a handler or to another tracked block."""
+    return _current.get() is not None

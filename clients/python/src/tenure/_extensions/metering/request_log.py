@@ -22,7 +22,7 @@ from tenure._base.library_errors.retry_after import attribute, headers_of, statu
 from tenure._base.marks import Suspension
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
-from tenure._base.runtime.sent_requests import SentRequest
+from tenure._base.runtime.sent_requests import SentEmail, SentRequest
 from tenure._extensions.providers.rejections import rejection_in
 
 __all__ = ["RequestLog", "cause_of", "current_logs", "was_rejected"]
@@ -51,6 +51,8 @@ class RequestLog:
 
 def _record_request(sent: SentRequest) -> OnRequestEnd | None:
     """Count a request as billable in all open logs. Return a callback that undoes this if it is rejected."""
+    if isinstance(sent, SentEmail):
+        return None
     logs = [log for log in current_logs.get() if log.is_open]
     request = object()
     for log in logs:

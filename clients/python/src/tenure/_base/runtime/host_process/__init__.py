@@ -6,8 +6,8 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
 * ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``, and
   to give the calls of a thread pool the run that submitted them, with its connections of Django.
 * ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed,
-  and whether an effect that raised may have happened. A metered client also wraps the handshake of ``websockets``, to
-  warn about model calls that bypass it.
+  and whether an effect that raised may have happened. For effects, it also wraps ``mail``, ``rcpt`` and ``data`` of
+  smtplib. A metered client wraps the handshake of ``websockets``, to warn about model calls that bypass it.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
   To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.

@@ -1,4 +1,4 @@
-"""The technique ``requests``: wraps the methods with which HTTP libraries send a request."""
+"""The technique ``requests``: wraps the methods with which HTTP libraries send a request, and smtplib an email."""
 
 from __future__ import annotations
 
@@ -12,7 +12,14 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base.runtime.host_process.techniques import enabled
-from tenure._base.runtime.sent_requests import SentRequest, describe_request, note_body, note_bytes
+from tenure._base.runtime.sent_requests import (
+    SentRequest,
+    describe_request,
+    note_body,
+    note_bytes,
+    note_recipient,
+    start_email,
+)
 
 __all__ = ["OnRequest", "OnRequestEnd", "watch_requests", "watch_websockets"]
 
@@ -22,7 +29,7 @@ OnRequest = Callable[[SentRequest], OnRequestEnd | None]
 
 _wrapping = threading.Lock()
 _request_observers: frozenset[OnRequest] = frozenset()
-# For each HTTP library that is not wrapped yet: the classes and methods that wait for the response to one request.
+# For each library that is not wrapped yet: the classes and methods that wait for the response to one request.
 # urllib and requests use http.client. So does boto3, but its retries of a refused connection never get that far.
 _unwrapped_senders = {
     "httpx": (("Client", "send"), ("AsyncClient", "send")),
@@ -30,11 +37,12 @@ _unwrapped_senders = {
     "http.client": (("HTTPConnection", "getresponse"),),
     "botocore.httpsession": (("URLLib3Session", "send"),),
     "aiohttp": (("ClientResponse", "start"),),
+    "smtplib": (("SMTP", "data"),),
 }
 
 
 def watch_requests(on_request: OnRequest) -> None:
-    """Call ``on_request`` for each request of the HTTP libraries that are loaded. Each is wrapped only once."""
+    """Call ``on_request`` for each request of the libraries that are loaded. Each is wrapped only once."""
     global _request_observers
     if on_request not in _request_observers:
         with _wrapping:
@@ -54,19 +62,21 @@ def _wrap_library_if_loaded(library: str, methods: Sequence[tuple[str, str]]) ->
     del _unwrapped_senders[library]
     for sender, (_, method) in zip(classes, methods, strict=True):
         setattr(sender, method, _wrap_sender(getattr(sender, method)))
-    # In these two libraries, the wrapped method is not given the request, so a further wrapper has to note it.
+    # In these libraries, the wrapped method is not given the whole request, so a further wrapper has to note it.
     if library == "http.client":
         _wrap_connection(classes[0])
     elif library == "aiohttp":
         _wrap_aiohttp_request(_find_class(library, "ClientRequest"))
+    elif library == "smtplib":
+        _wrap_envelope(classes[0])
 
 
 def _find_class(library: str, name: str) -> Any:
     """Return a library's real class of this name, or None if the library is not loaded."""
     found = getattr(sys.modules.get(library), name, None)
-    if found is None or library != "http.client":
+    if found is None or library not in ("http.client", "smtplib"):
         return found
-    # While a cassette of vcrpy is in use, the module's attribute is a temporary class.
+    # While a mock or a cassette of vcrpy is in use, the module's attribute is a temporary class.
     originals = [each for each in object.__subclasses__() if each.__name__ == name and each.__module__ == library]
     is_replaced = bool(originals) and found not in originals
     return originals[0] if is_replaced else found
@@ -95,6 +105,26 @@ def _wrap_aiohttp_request(request: Any) -> None:
 
     if inspect.iscoroutinefunction(original):
         request.send = functools.wraps(original)(send)
+
+
+def _wrap_envelope(smtp: Any) -> None:
+    """Record the recipients of each email, because ``SMTP.data`` knows only its text."""
+    original_mail = smtp.mail
+    original_rcpt = smtp.rcpt
+
+    @functools.wraps(original_mail)
+    def mail(self: object, *args: Any, **kwargs: Any) -> Any:
+        start_email(self)
+        return original_mail(self, *args, **kwargs)
+
+    @functools.wraps(original_rcpt)
+    def rcpt(self: object, recip: object, *args: Any, **kwargs: Any) -> Any:
+        reply = original_rcpt(self, recip, *args, **kwargs)
+        note_recipient(self, recip, reply)
+        return reply
+
+    smtp.mail = mail
+    smtp.rcpt = rcpt
 
 
 def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
