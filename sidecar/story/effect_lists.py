@@ -26,7 +26,8 @@ _NOTICES = {
     ),
     job_pb2.CALL_NOTICE_OTHER_PROMPT: (
         "{} continued with recorded turns, although the prompt had changed",
-        "Check the result. If a prompt says whom or which day its loop is for, pass that as key= to the adapter.",
+        "Check the result. If a prompt says whom or which day its loop is for, pass that as key= to the adapter. "
+        "With record=True, put it into a user message.",
     ),
     job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: (
         "{} changed data that a replay does not restore",

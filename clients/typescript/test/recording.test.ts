@@ -38,7 +38,10 @@ async function twice<T>(work: (run: Run) => Promise<T>) {
     results.push(await work(run));
     if (run.attempt === 1) throw new Error("a later failure");
   };
-  return { results, ...(await runHandler(handler, { attempts: 2 })) };
+  const warnings: string[] = [];
+  const logger = { info() {}, error() {}, warn: (text: string) => warnings.push(text) };
+  const ended = await runHandler(handler, { attempts: 2, logger });
+  return { results, hasNotice: warnings.some((each) => each.includes("its prompt has changed")), ...ended };
 }
 
 for (const ask of [chat, chatStream, messagesStream, aiStream]) {
@@ -139,6 +142,45 @@ test("a date in the system prompt counts only between requests", async () => {
     return ids;
   });
   assert.deepEqual([results[1], server.bill.requests], [results[0], 3]);
+});
+
+const askAt = async (time: unknown, background = false) =>
+  (await openai.responses.create({ model, input: "hi", instructions: `At ${time}`, background })).id;
+
+for (const later of [["09:00", "14:30"], ["14:30"], ["9:00 PM"], ["14:30", "9:00 PM", "09:00"]]) {
+  test(`an appointment gets only its own answer (${later})`, async () => {
+    const first = ["09:00", "14:30"];
+    const { results, hasNotice } = await twice(({ attempt }) =>
+      Promise.all((attempt === 1 ? first : later).map((time) => askAt(time))),
+    );
+    const answered = results[1]?.map((id) => results[0]?.indexOf(id));
+    assert.deepEqual([answered, hasNotice], [later.map((time) => first.indexOf(time)), false]);
+  });
+}
+
+test("a shorter list of reminders is held", async () => {
+  const { state } = await twice(async ({ attempt }) => {
+    const to = attempt === 1 ? "09:00" : "14:30";
+    await mail({ to, text: await askAt(to) });
+  });
+  assert.deepEqual([state, server.bill.requests], ["held", 2]);
+});
+
+for (const background of [false, true]) {
+  test(`the current time continues with a notice (background: ${background})`, async (t) => {
+    t.mock.timers.enable({ apis: ["Date"], now: Date.now() });
+    const { results, hasNotice } = await twice(() => {
+      t.mock.timers.tick(7_777_000);
+      const local = new Date().toLocaleTimeString("en-US", { timeZone: "Asia/Kathmandu" });
+      return askAt(`09:00 we open. It is ${local}, or ${Date.now()}`, background);
+    });
+    assert.deepEqual([results[1], hasNotice], [results[0], true]);
+  });
+}
+
+test("a pending response does not continue for another time", async () => {
+  const { results } = await twice(({ attempt }) => askAt(attempt === 1 ? "09:00" : "14:30", true));
+  assert.equal(new Set(results).size, 2);
 });
 
 test("generated IDs do not count, but IDs in data do", () => {

@@ -17,6 +17,8 @@ export interface RunContext {
   readonly effects: OpenEffects;
   /** True if this replica is stopping, and the cluster would let another one continue the run. */
   readonly shouldHandOver: boolean;
+  /** When the attempt began, on the clock of `now`. */
+  readonly receivedAt: number;
   /** True if a shutdown waits only for the open effects, so that no other call may start. */
   readonly isOverdue: boolean;
   /** Aborts with `RunEnded` when the handler must stop. */

@@ -13,7 +13,7 @@ const TEXTS = {
   [CallNotice.SKIPPED]:
     "happened in an earlier attempt, and this attempt has skipped it. If the rest of that work is missing, make the work list a step",
   [CallNotice.OTHER_PROMPT]:
-    "continues its recorded turns, although its prompt has changed. If the prompt says whom or which day the loop is for, pass that as { key } to the adapter",
+    "continues its recorded turns, although its prompt has changed. If the prompt says whom or which day the loop is for, pass that as { key } to the adapter. With record: true, put it into a user message",
   [CallNotice.STATE_NOT_RESTORED]:
     "may have changed data that a replay does not restore. Return that data, or keep it in a loop's context that the handler creates",
 };

@@ -35,6 +35,8 @@ export class Turn implements OpenCall {
   /** True if this call has left its effect in doubt. */
   isInDoubt = false;
   hasNumber = false;
+  /** The numbers whose stored results are known to belong to other calls. */
+  foreignNumbers: ReadonlySet<number> | undefined;
   /** Set inside a tool that has a context. */
   changes: Recording | undefined;
   readonly #replay: Replay;
@@ -86,13 +88,19 @@ export class Turn implements OpenCall {
       await this.state.path.whileBlocked(this.#scope.inside, turn);
     }
 
-    this.#claim(exact ?? journal.guess(this.#group, this.trail));
+    this.#claim(this.#replaceIfForeign(exact ?? journal.guess(this.#group, this.trail)));
     this.#open();
     if (hasFailed(this.entry)) this.#decideAboutError();
     this.entry.bare = numbering?.isBare ?? false;
     // An `await` between `#claim` and this point would let another call take the entry's number.
     const mayStoreResult = !hasFailed(this.entry);
     if (numbering && mayStoreResult) this.#takeNumber(numbering.taken);
+  }
+
+  #replaceIfForeign(entry: Entry | undefined): Entry | undefined {
+    const foreign = this.foreignNumbers;
+    if (!entry || !holdsNumber(entry) || !foreign?.has(entry.number)) return entry;
+    return this.#journal.listUnclaimedOf(this.#group).find((each) => holdsNumber(each) && !foreign.has(each.number));
   }
 
   /** Takes the recorded entry or adds a new one, and starts the call in the journal. */
@@ -183,7 +191,8 @@ export class Turn implements OpenCall {
   /** Numbers the call among the identical calls of its step. */
   #takeNumber(taken: TakenNumbers): void {
     const { entry } = this;
-    const isFree = (number: number) => !taken.has(number) && !this.#journal.isReserved(this.#group, number);
+    const isFree = (number: number) =>
+      !taken.has(number) && !this.foreignNumbers?.has(number) && !this.#journal.isReserved(this.#group, number);
     const keepsRecordedNumber = this.#hasRecordedNumber && !taken.has(entry.number);
     if (!keepsRecordedNumber) {
       entry.number = taken.lowestFree;

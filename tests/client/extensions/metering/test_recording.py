@@ -3,6 +3,8 @@
 import asyncio
 import itertools
 import json
+import time
+from datetime import UTC, datetime
 
 import httpx2
 import pytest
@@ -89,8 +91,9 @@ class Model:
             return None
         return int(text.partition("<")[2].partition(">")[0]) if "stop" in text else None
 
-    async def research(self):
-        started = await self.style.done(self.http.post("/responses", json={"model": "local", "background": True}))
+    async def research(self, **fields):
+        body = {"model": "local", "background": True, **fields}
+        started = await self.style.done(self.http.post("/responses", json=body))
         started.raise_for_status()
         return (await self.style.done(self.http.get(f"/responses/{started.json()['id']}"))).json()
 
@@ -153,8 +156,64 @@ async def test_request_inside_a_step_is_not_recorded(start, model, style):
 
 
 async def test_changed_date_continues_with_a_notice(twice, model, caplog):
-    assert await twice(lambda run: model.ask(system=f"Now:\n2030-01-0{run.attempt} 1{run.attempt}:00")) == [1, 1]
-    assert "although its prompt has changed" in caplog.text
+    assert await twice(lambda run: model.ask(system=f"Now:\n2030-01-0{run.attempt}")) == [1, 1]
+    assert steps.OTHER_TIME in caplog.text
+
+
+@pytest.mark.parametrize("now", [lambda: datetime.now(UTC).isoformat(), time.time], ids=["iso", "unix"])
+async def test_current_time_continues_with_a_notice(twice, model, caplog, now):
+    async def work(run):
+        return [await model.ask(system=f"We open at 09:00. It is {now()}") for _ in range(2)]
+
+    assert await twice(work) == [[1, 2], [1, 2]]
+    assert steps.OTHER_TIME in caplog.text
+
+
+@both_forms
+@pytest.mark.parametrize("later", [[1, 2], [2], [3], [2, 3, 1]], ids=str)
+async def test_appointment_gets_only_its_own_answer(twice, model, caplog, stream, later):
+    times = {1: "09:00", 2: "14:30", 3: "9:00 PM"}
+
+    async def work(run):
+        return [await model.ask("hi", stream, f"At {times[each]}") for each in ([1, 2] if run.attempt == 1 else later)]
+
+    assert await twice(work) == [[1, 2], later]
+    assert steps.OTHER_TIME not in caplog.text
+
+
+async def test_shorter_list_of_reminders_is_held(start, model, style):
+    sent = {}
+    send = style.effect(lambda at, text: sent.update({at: text}), name="send", key="at")
+
+    async def handler(run):
+        for at in sorted({"09:00", "14:30"} - sent.keys()):
+            await send(at, await model.ask(system=f"At {at}"))
+            fail_first(run)
+
+    async with start(handler) as job:
+        await job.doubt()
+        await job.accept_new_path()
+        await job.reaches("SUCCEEDED")
+    assert sent == {"09:00": 1, "14:30": 2}
+
+
+async def test_answer_stored_without_clocks_replays_with_a_notice(twice, model, caplog, monkeypatch):
+    async def work(run):
+        with monkeypatch.context() as patch:
+            if run.attempt == 1:
+                patch.setattr(steps, "read_times", lambda identity, _: {"dates": identity.dates})
+            return [await model.ask(system=f"At {at}") for at in ("09:00", "14:30")]
+
+    assert await twice(work) == [[1, 2], [1, 2]]
+    assert steps.OTHER_TIME in caplog.text
+
+
+@pytest.mark.parametrize(("later", "expected"), [("09:00", "r1"), ("14:30", "r2")])
+async def test_pending_response_continues_only_for_its_time(twice, model, caplog, later, expected):
+    model.polls = ["in_progress"] * 3
+    results = await twice(lambda run: model.research(instructions=f"At {'09:00' if run.attempt == 1 else later}"))
+    assert results[1]["id"] == expected
+    assert steps.OTHER_TIME not in caplog.text
 
 
 @pytest.mark.parametrize("days", [[2, 3], [2, 1, 3]])

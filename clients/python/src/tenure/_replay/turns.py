@@ -68,6 +68,7 @@ class Turn:
         self._rebuilt_error: Exception | None = None
         self._why_not_restored = ""  # why the call's changes to its loop's state could not be restored
         self.has_number = False
+        self.foreign_numbers: set[int] = set()  # those whose stored results are known to belong to other calls
         # A loop sets these for its own calls. A handler's timeout covers the whole loop, whose start replays quickly.
         self.records_errors = is_decorated
         self.timed_since: float | None = None
@@ -106,6 +107,9 @@ class Turn:
                 entry = journal.guess(self._group, self._trail, self._site)
                 if entry is not None and not may_guess:
                     return False
+            if entry is not None and entry.holds_number and entry.number in self.foreign_numbers:
+                others = (each for each in journal.list_unclaimed(self._group) if each.holds_number)
+                entry = next((each for each in others if each.number not in self.foreign_numbers), None)
             if entry is None:
                 entry = journal.add(self._group)
             else:
@@ -134,7 +138,7 @@ class Turn:
             """Return whether the journal keeps this number for another call."""
             # A failed call shares its number with its next try, and may now take the result of that try.
             is_own = number == entry.number and (self._owns_number or entry.has_failed)
-            return not is_own and self._journal.is_reserved(self._group, number)
+            return number in self.foreign_numbers or (not is_own and self._journal.is_reserved(self._group, number))
 
         with self._replay.lock:
             if self._may_store_result():

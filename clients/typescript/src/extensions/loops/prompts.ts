@@ -49,9 +49,18 @@ function digestUnlessEmpty(part: string | undefined): string {
   return part ? digest(part) : "";
 }
 
+/** Returns the times of day and the Unix times that `digestParts` omits. */
+export function listClocks(prompt: string): string[] {
+  const text = prompt.replace(DATES, "");
+  const numbers = text.replace(CLOCKS, "").match(TIMESTAMPS) ?? [];
+  return [...(text.match(CLOCKS) ?? []), ...numbers.filter((each) => !omitIfNow(each))];
+}
+
+/** Drops a Unix time within a day of now. Any other number of that length may be an account or a phone number. */
+function omitIfNow(number: string): string {
+  return Math.abs(Number(number.slice(0, 10)) - Date.now() / 1000) < DAY_S ? "" : number;
+}
+
 function withoutTimes(text: string): string {
-  // Any other number of that length may be an account or a phone number.
-  const omitIfNow = (number: string, seconds: string) =>
-    Math.abs(Number(seconds) - Date.now() / 1000) < DAY_S ? "" : number;
   return text.replace(DATES, "").replace(CLOCKS, "").replace(TIMESTAMPS, omitIfNow);
 }

@@ -224,6 +224,10 @@ export class Journal {
     }
   }
 
+  listUnclaimedOf(group: string): Entry[] {
+    return [...this.#listUnclaimed(group)];
+  }
+
   isUnclaimed(entry: Entry): boolean {
     return this.#listUnclaimed(entry.group).has(entry);
   }

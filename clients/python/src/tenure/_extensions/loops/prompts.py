@@ -50,6 +50,12 @@ class Prompt(NamedTuple):
     def digest_for_key(self) -> str:
         return digest(_TIMES_IN_KEYS.sub("", self.text))[:32]
 
+    def list_clocks(self) -> list[str]:
+        """Return the times of day and the Unix times that `digest_parts` omits."""
+        text = _DATES.sub("", self.text)
+        numbers = _TIMESTAMPS.finditer(_CLOCKS.sub("", text))
+        return _CLOCKS.findall(text) + [each.group() for each in numbers if not _omit_if_now(each)]
+
     def digest_parts(self) -> PromptDigests:
         return PromptDigests(
             whole=_digest_part(_without_times(self.text)),

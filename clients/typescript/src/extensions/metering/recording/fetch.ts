@@ -90,7 +90,7 @@ class Recording {
   /** Sends the request, and returns the result to store. A stream or a pending response has none yet. */
   async #ask(): Promise<Stored | undefined> {
     const { step } = this;
-    const { isStream, isBackground, dates } = step.identity;
+    const { isStream, isBackground } = step.identity;
     if (isStream) {
       this.#accept(await this.send());
       return undefined;
@@ -99,7 +99,7 @@ class Recording {
     const resumed = isBackground ? await this.#resume() : undefined;
     const tape = resumed ?? (await readWhole(this.#accept(await this.send())));
     const id = isBackground ? tape.reader.backgroundId : undefined;
-    if (tape.isSuccess) return tape.pack(dates, id);
+    if (tape.isSuccess) return tape.pack(step.times, id);
     if (!tape.isPending || !id)
       throw new RequestFailed(`the response is ${tape.hasFailed ? "an error" : "incomplete"}`);
     // The provider is still working. The stored ID lets a later attempt resume, and `poll` completes the step.
@@ -110,16 +110,16 @@ class Recording {
 
   /** Fetches the response that an earlier try has started. Returns undefined if the model must be asked. */
   async #resume(): Promise<Tape | undefined> {
-    const id = await this.step.loadTicket();
-    if (!id) return undefined;
-    const response = await this.retrieve(id);
+    const ticket = await this.step.loadTicket();
+    if (!ticket) return undefined;
+    const response = await this.retrieve(ticket.id);
     if (EXPIRED.includes(response.status)) {
       await response.body?.cancel();
       return undefined;
     }
     const tape = await readWhole(this.#accept(response));
     if (tape.hasFailed) return undefined;
-    this.step.reach();
+    this.step.reach(ticket.times);
     return tape;
   }
 
@@ -137,7 +137,7 @@ async function poll(step: RequestStep, endpoint: string, send: () => Promise<Res
   const response = await send();
   const tape = response.ok ? await step.run.account.saving(step.key, () => readWhole(response)) : undefined;
   if (tape?.isSuccess) {
-    const stored = tape.pack(step.identity.dates, endpoint.split("/").at(-1));
+    const stored = tape.pack(step.times, endpoint.split("/").at(-1));
     await step.save(stored);
     background.set(endpoint, stored);
   } else if (tape?.hasFailed || EXPIRED.includes(response.status)) {

@@ -1,7 +1,7 @@
 /** Identifies a model request by what the model gets to see, apart from generated IDs and the system prompt's times. */
 
 import { createHash } from "node:crypto";
-import { digestParts } from "../../loops/prompts.js";
+import { digestParts, listClocks } from "../../loops/prompts.js";
 import { entries, type Fields, fields, parse } from "../../providers/json.js";
 
 /** Frameworks put the IDs of their traces and sessions here. */
@@ -14,6 +14,8 @@ export interface Identity {
   digest: string;
   /** A digest of the system prompt's dates, or "". */
   dates: string;
+  /** As in times.ts. */
+  clocks: string[];
   isStream: boolean;
   isBackground: boolean;
   choices: number;
@@ -26,13 +28,15 @@ export function identify(url: string, content: string | Buffer): Identity {
   const messages = [...entries(body.messages), ...entries(body.input)];
   numberIds(messages, new Map());
   const dates: string[] = [];
-  for (const key of ["system", "instructions"]) body[key] = withoutTimes(body[key], dates);
+  const clocks: string[] = [];
+  for (const key of ["system", "instructions"]) body[key] = withoutTimes(body[key], dates, clocks);
   for (const each of messages) {
-    if (each.role === "system" || each.role === "developer") each.content = withoutTimes(each.content, dates);
+    if (each.role === "system" || each.role === "developer") each.content = withoutTimes(each.content, dates, clocks);
   }
   return {
     digest: digest([url, isJson ? body : content.toString("hex")]),
     dates: dates.some(Boolean) ? digest(dates) : "",
+    clocks,
     isStream: body.stream === true,
     isBackground: body.background === true,
     choices: Number(body.n) || 1,
@@ -53,12 +57,14 @@ function numberIds(parts: Fields[], numbers: Map<string, number>): void {
   }
 }
 
-/** Replaces each text of a system prompt with a digest that omits times. Adds the digest of its dates to `dates`. */
-function withoutTimes(value: unknown, dates: string[]): unknown {
-  if (Array.isArray(value)) return entries(value).map((each) => ({ ...each, text: withoutTimes(each.text, dates) }));
+/** Replaces each text of a system prompt with a digest that omits times. Collects its dates' digests and its clocks. */
+function withoutTimes(value: unknown, dates: string[], clocks: string[]): unknown {
+  if (Array.isArray(value))
+    return entries(value).map((each) => ({ ...each, text: withoutTimes(each.text, dates, clocks) }));
   if (typeof value !== "string") return value;
   const digests = digestParts({ text: value, built: "" });
   dates.push(digests.dates);
+  for (const clock of listClocks(value)) clocks.push(clock);
   return digests.whole;
 }
 

@@ -4,11 +4,13 @@
  * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed. The step
  * of a stream or of a background response returns when that begins, and its result is saved later. The end of a stream
  * has an entry of its own in the journal, so concurrent streams end in their recorded order.
+ * Requests that differ only in clocks (times.ts) share their numbering, but none takes the number of another.
  *
  * A *group* is the key that identical requests share, without their numbers. A *ticket* is a step that stores the ID of
  * a background response, so that a later attempt can fetch that instead of asking again.
  */
 
+import { now } from "../../../base/clock.js";
 import { callId, runKey } from "../../../base/codec/keys.js";
 import { quoted } from "../../../base/descriptions.js";
 import { RecordUnknown } from "../../../base/errors.js";
@@ -23,8 +25,14 @@ import type { MeteredRun } from "../../account.js";
 import { fields, parse } from "../../providers/json.js";
 import type { Identity } from "./identity.js";
 import type { Stored } from "./tape.js";
+import { areEqual, mayReplay, readTimes, type Times } from "./times.js";
 
 const NAME = "model";
+
+interface Ticket {
+  id: string;
+  times: Times;
+}
 
 /** What the recorded requests of one attempt share, whichever functions make them. */
 class Memory {
@@ -32,6 +40,8 @@ class Memory {
   hasWarned = false;
   /** By `Identity.digest`. */
   readonly firstDates = new Map<string, string>();
+  /** By group, and then by number. */
+  readonly recordedTimes = new Map<string, Promise<Map<number, Times>>>();
   /** The background responses by their URLs: the result, or the step that still waits for it. */
   readonly background = new Map<string, Stored | RequestStep>();
 }
@@ -46,6 +56,7 @@ export function memoryOf({ state }: MeteredRun): Memory {
 
 export class RequestStep {
   readonly memory: Memory;
+  readonly times: Times;
   key = "";
   shown!: Entry;
   readonly #detail: string;
@@ -59,6 +70,7 @@ export class RequestStep {
     readonly identity: Identity,
   ) {
     this.memory = memoryOf(run);
+    this.times = readTimes(identity, now() - run.context.receivedAt);
     this.memory.count += 1;
     this.#detail = `request ${this.memory.count}`;
   }
@@ -104,23 +116,24 @@ export class RequestStep {
     this.#takenNumbers = state.scope.taken.get(group) ?? this.#takenNumbers;
     state.scope.taken.set(group, this.#takenNumbers);
     this.#turn = new Turn(state, call, group);
+    const mayHaveOtherTimes = this.times.clocks && this.run.context.message.mayHaveSteps;
+    if (mayHaveOtherTimes) this.#turn.foreignNumbers = await this.#findForeignNumbers(group);
     await this.#turn.enter({ taken: this.#takenNumbers, isBare: false });
     this.#turn.entry.request = true;
     this.key = `${group}-${this.#turn.entry.number}`;
   }
 
-  /** Notes that the caller gets the same answer as in the earlier attempt. */
-  reach(): void {
+  /** Notes that the caller gets an earlier attempt's answer. Adds a notice unless that was for the same times. */
+  reach(recorded: Times): void {
     this.#isReached = true;
     this.run.state.facts.noteRequestReached(this.key);
+    if (areEqual(recorded, this.times)) return;
+    this.run.state.notices.add(CallNotice.OTHER_PROMPT, { key: `${NAME}-${recorded.dates}`, name: NAME, detail: "" });
   }
 
-  /** Accounts for a stored response. Adds a notice if its system prompt had other dates. */
-  #noteReplay({ dates }: Stored): void {
-    this.reach();
+  #noteReplay(stored: Stored): void {
+    this.reach(stored);
     this.run.account.release({}, { micros: 0, tokens: 0 }); // A run that reports no cost would be charged its allowance.
-    if (dates === this.identity.dates) return;
-    this.run.state.notices.add(CallNotice.OTHER_PROMPT, { key: `${NAME}-${dates}`, name: NAME, detail: "" });
   }
 
   /** Warns, once in an attempt, if a request was sent while one of the last attempt has not been replayed. */
@@ -162,6 +175,32 @@ export class RequestStep {
     return stored.dates === dates ? undated : dated;
   }
 
+  /** Returns the numbers in the request's group whose answers were recorded for other times. */
+  async #findForeignNumbers(group: string): Promise<Set<number>> {
+    const loading = this.memory.recordedTimes.get(group) ?? this.#loadTimes(group);
+    this.memory.recordedTimes.set(group, loading);
+    const recorded = await loading.catch((error) => {
+      this.run.state.reject(group, error);
+      throw error;
+    });
+    return new Set([...recorded].filter(([, times]) => !mayReplay(times, this.times)).map(([number]) => number));
+  }
+
+  /** Fetches the times of a group's stored requests. Only the journal knows the numbers that follow a gap. */
+  async #loadTimes(group: string): Promise<Map<number, Times>> {
+    const { state } = this.run;
+    await state.replay.load();
+    const last = Math.max(0, ...state.replay.journal.listUnclaimedOf(callId(group)).map((each) => each.number));
+    const recorded = new Map<number, Times>();
+    for (let number = 0; ; number++) {
+      const { result, savedMs } = await loadStep(state, `${group}-${number}`, { peek: true });
+      if (!savedMs && number >= last) return recorded;
+      if (!result?.length) continue;
+      const { dates, clocks, spans }: Times = JSON.parse(Buffer.from(result).toString());
+      recorded.set(number, { dates, clocks, spans });
+    }
+  }
+
   async save(stored: Stored): Promise<void> {
     const call = this.#describeCall(() => stored);
     await performStep(this.run.state, call, this.key);
@@ -198,25 +237,27 @@ export class RequestStep {
     this.#turn.hasNumber = false;
   }
 
-  /** Returns the ID of the last background response that this request has started, or "". */
-  async loadTicket(): Promise<string> {
-    let last = "";
+  /** Returns the ID and the times of the last background response that this request has started, if any. */
+  async loadTicket(): Promise<Ticket | undefined> {
+    let last: Ticket | undefined;
     for (;;) {
-      const ticket = await this.#loadOrSaveTicket("");
-      if (!ticket) return last;
-      last = ticket;
+      const id = await this.#loadOrSaveTicket<string>("");
+      if (!id) return last;
+      const times = (await this.#loadOrSaveTicket<Times>("-times")) ?? { dates: "" };
+      if (mayReplay(times, this.times)) last = { id, times };
       this.#ticketNumber += 1;
     }
   }
 
   async saveTicket(responseId: string): Promise<void> {
-    await this.#loadOrSaveTicket(responseId);
+    await this.#loadOrSaveTicket("", responseId);
+    if (this.times.dates || this.times.clocks) await this.#loadOrSaveTicket("-times", this.times);
   }
 
-  /** Returns the ID that is stored under the present number, or else stores `responseId`. With "", it only reads. */
-  #loadOrSaveTicket(responseId: string): Promise<string> {
-    const call = this.#describeCall(() => responseId, "start");
-    return performStep(this.run.state, call, `${this.key}-background-${this.#ticketNumber}`);
+  /** Returns a stored part of the present ticket, or else stores `value`. Without a value, it only reads. */
+  #loadOrSaveTicket<T>(suffix: string, value?: T): Promise<T | undefined> {
+    const call = this.#describeCall(() => value, "start");
+    return performStep(this.run.state, call, `${this.key}-background-${this.#ticketNumber}${suffix}`);
   }
 
   /** Returns a call that stores any result but an empty one. */

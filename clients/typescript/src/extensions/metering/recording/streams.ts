@@ -27,7 +27,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
       if (mayPass) yield value;
     }
     isRecording = false;
-    if (tape.isSuccess) await step.endStream(tape.pack(step.identity.dates));
+    if (tape.isSuccess) await step.endStream(tape.pack(step.times));
     else step.fail(tape.hasFailed ? "the response is an error" : "the response was cut off");
     step.shown.end();
     handOver.unfinished.delete(step);

@@ -2,19 +2,18 @@
 
 import { deflateSync, inflateSync } from "node:zlib";
 import { ResponseReader, UNFINISHED } from "../responses.js";
+import type { Times } from "./times.js";
 
 /** Other headers can hold cookies, or describe a rate limit that is long over. */
 const HEADERS = ["content-type", "request-id", "x-request-id"];
 
 /** The result of a request's step. */
-export interface Stored {
+export interface Stored extends Times {
   headers: Record<string, string>;
   /** zlib and base64, because a stream repeats its envelope for every word. */
   body: string;
   /** How many bytes of a stream the caller got before it was stored. */
   live: number;
-  /** As in `Identity`. */
-  dates: string;
   /** The ID under which the caller may fetch it again, or "". */
   background: string;
 }
@@ -60,9 +59,9 @@ export class Tape {
     return this.reader.hasOutputEnded && !this.hasFailed && !this.isPending;
   }
 
-  pack(dates: string, background = ""): Stored {
+  pack(times: Times, background = ""): Stored {
     const body = deflateSync(Buffer.concat(this.#chunks)).toString("base64");
-    return { headers: this.#headers, body, live: this.#passedBytes, dates, background };
+    return { headers: this.#headers, body, live: this.#passedBytes, background, ...times };
   }
 }
 

@@ -29,6 +29,7 @@ class Identity(NamedTuple):
     is_stream: bool
     is_background: bool = False
     choices: int = 1
+    clocks: tuple[str, ...] = ()  # as in times.py
 
 
 def identify(url: str, content: bytes) -> Identity:
@@ -45,16 +46,18 @@ def identify(url: str, content: bytes) -> Identity:
     messages = [each for key in CONVERSATION_KEYS for each in _objects(body.get(key))]
     _number_ids(messages, {})
     dates: list[str] = []
+    clocks: list[str] = []
     prompts = [(body, key) for key in SYSTEM_KEYS if key in body]
     prompts += [(each, "content") for each in messages if each.get("role") in ("system", "developer")]
     for holder, key in prompts:
-        holder[key] = _without_times(holder.get(key), dates)
+        holder[key] = _without_times(holder.get(key), dates, clocks)
     return Identity(
         digest=_digest([url, body]),
         dates=_digest(dates) if any(dates) else "",
         is_stream=is_stream,
         is_background=body.get("background") is True,
         choices=count_choices(body),
+        clocks=tuple(clocks),
     )
 
 
@@ -74,15 +77,16 @@ def _number_ids(parts: list[dict[str, Any]], numbers: dict[str, int]) -> None:
         _number_ids([each for key in PART_KEYS for each in _objects(part.get(key))], numbers)
 
 
-def _without_times(value: object, dates: list[str]) -> object:
-    """Replace each text in ``value`` by a digest that omits times. Append the digests of its dates to ``dates``."""
+def _without_times(value: object, dates: list[str], clocks: list[str]) -> object:
+    """Replace each text in ``value`` by a digest that omits times. Collect its dates' digests and its clocks."""
     if isinstance(value, str):
         digests = Prompt(value).digest_parts()
         dates.append(digests.dates)
+        clocks += Prompt(value).list_clocks()
         return digests.whole
     if isinstance(value, dict):
-        return {key: _without_times(value[key], dates) for key in sorted(value)}
-    return [_without_times(each, dates) for each in value] if isinstance(value, list) else value
+        return {key: _without_times(value[key], dates, clocks) for key in sorted(value)}
+    return [_without_times(each, dates, clocks) for each in value] if isinstance(value, list) else value
 
 
 def _digest(value: object) -> str:

@@ -2,6 +2,7 @@
 
 Rules
   * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed.
+  * Requests that differ only in clocks (times.py) share their numbering, but none takes the number of another.
   * The step of a stream or of a background response returns when that begins, and its result is saved later.
   * The end of a stream has an entry of its own in the journal, so concurrent streams end in their recorded order.
 
@@ -11,11 +12,13 @@ got the same answer as the earlier one.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import itertools
 import json
 import logging
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -23,6 +26,7 @@ from tenure import errors
 from tenure._extensions.metering.account import Account, account_of
 from tenure._extensions.metering.recording.identity import Identity
 from tenure._extensions.metering.recording.tape import Stored
+from tenure._extensions.metering.recording.times import Times, are_equal, may_replay, read_times
 from tenure._replay.calls import Call, call_id
 from tenure._replay.drivers import Driver, bind_work
 from tenure._replay.journal.entries import Outcome
@@ -38,6 +42,10 @@ __all__ = ["RequestStep", "memory_of"]
 log = logging.getLogger("tenure")
 
 NAME = "model"
+OTHER_TIME = (
+    "got its recorded answer, although a date or a time in its system prompt may have changed. If that says which work "
+    "to do, put it into a user message"
+)
 
 
 class Memory:
@@ -48,6 +56,7 @@ class Memory:
         self.first_dates: dict[str, str] = {}  # by `Identity.digest`
         # The background responses by their URLs: the result, or the step that still waits for it.
         self.background: dict[str, Stored | RequestStep] = {}
+        self.recorded_times: dict[str, asyncio.Task[dict[int, Times]]] = {}  # by group; used on the I/O thread
         self.has_warned = False
 
 
@@ -70,6 +79,7 @@ class RequestStep:
     def __init__(self, run: RunState, identity: Identity) -> None:
         self.run = run
         self.identity = identity
+        self.times = read_times(identity, time.monotonic() - run.received_at)
         self.memory = memory_of(run)
         self._detail = f"request {next(self.memory.count)}"
         self._tickets = 0  # A ticket is a step with the ID of a background response that this request has started.
@@ -82,7 +92,9 @@ class RequestStep:
         """
         run = self.run
         self._group = await self._choose_group(driver)
-        self._turn = await Turn(run, self._group, is_decorated=True).enter(driver)
+        self._turn = Turn(run, self._group, is_decorated=True)
+        self._turn.foreign_numbers = await self._find_foreign_numbers(driver)
+        await self._turn.enter(driver)
         entry = self._turn.entry
         entry.request = True
         self.key = f"{self._group}-{self._turn.take_number(run.root.numbers, self._group)}"
@@ -119,23 +131,18 @@ class RequestStep:
             entry.answered = True
             run.replay.journal.amend(entry)
         if stored is not None and not was_sent:
-            self._note_replay(stored)
+            self.reach(stored)
+            account_of(run).charge(usd=0, tokens=0)  # A run that reports no cost would be charged its allowance.
         elif not self._is_reached:
             self._notice_changed_request()
         return stored
 
-    def reach(self) -> None:
-        """Note that the caller gets the same answer as in the earlier attempt."""
+    def reach(self, recorded: Times) -> None:
+        """Note that the caller gets an earlier attempt's answer. Show a notice unless that was for the same times."""
         self._is_reached = True
         self.run.path.note_request_reached(self.key)
-
-    def _note_replay(self, stored: Stored) -> None:
-        """Account for a stored response. Show a notice if its system prompt had other dates."""
-        self.reach()
-        # A run that reports no cost would be charged its allowance.
-        account_of(self.run).charge(usd=0, tokens=0)
-        if stored["dates"] != self.identity.dates:
-            self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{stored['dates']}")
+        if not are_equal(recorded, self.times):
+            self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{recorded['dates']}", OTHER_TIME)
 
     def _notice_changed_request(self) -> None:
         """Warn, once in an attempt, if a request was sent while one of the last attempt has not been replayed."""
@@ -152,7 +159,7 @@ class RequestStep:
         log.warning("run %s of %s: %s", run.run_id, run.job, why)
         run.replay.note_unreplayable(why)
 
-    # ---- dates -----------------------------------------------------------------------------------------------------
+    # ---- times -----------------------------------------------------------------------------------------------------
 
     async def _choose_group(self, driver: Driver) -> str:
         """Return the request's group, with or without the dates of its system prompt.
@@ -183,10 +190,48 @@ class RequestStep:
 
     async def _peek(self, driver: Driver, group: str) -> Any:
         """Fetch the first stored step of a group, without replaying it."""
+        with self.run.replay.order.loading():
+            return await driver.io(self.run.connection.io_thread, lambda: self._fetch(f"{group}-0"))
+
+    async def _fetch(self, key: str) -> Any:
         run = self.run
-        ask = functools.partial(run.ask, GET_STEP, job_pb2.GetStepRequest(run_id=run.run_id, key=f"{group}-0"))
-        with run.replay.order.loading():
-            return await driver.io(run.connection.io_thread, lambda: persist(run.message, run.remaining, ask))
+        ask = functools.partial(run.ask, GET_STEP, job_pb2.GetStepRequest(run_id=run.run_id, key=key))
+        return await persist(run.message, run.remaining, ask)
+
+    async def _find_foreign_numbers(self, driver: Driver) -> set[int]:
+        """Return the numbers in the request's group whose answers were recorded for other times."""
+        run = self.run
+        if not self.identity.clocks or not run.message.may_have_steps:
+            return set()
+
+        async def load_once() -> dict[int, Times]:
+            tasks = self.memory.recorded_times
+            if self._group not in tasks:
+                tasks[self._group] = asyncio.create_task(self._load_times())
+            return await asyncio.shield(tasks[self._group])
+
+        try:
+            await run.replay.load(driver)
+            with run.replay.order.loading():
+                recorded = await driver.io(run.connection.io_thread, load_once)
+        except errors.TenureError as error:
+            raise run.reject(error) from None
+        return {number for number, times in recorded.items() if not may_replay(times, self.times)}
+
+    async def _load_times(self) -> dict[int, Times]:
+        """Fetch the times of the group's stored requests. Only the journal knows the numbers that follow a gap."""
+        with self.run.replay.lock:
+            last = max(
+                (each.number for each in self.run.replay.journal.list_unclaimed(call_id(self._group))), default=0
+            )
+        recorded: dict[int, Times] = {}
+        for number in itertools.count():
+            step = await self._fetch(f"{self._group}-{number}")
+            if step.result:
+                recorded[number] = json.loads(step.result) | {"body": ""}
+            elif not step.saved_ms and number >= last:
+                break
+        return recorded
 
     # ---- responses that end later ------------------------------------------------------------------------------------
 
@@ -226,16 +271,28 @@ class RequestStep:
             self._turn.has_number = False
             self.run.root.numbers.release(self._group, self._turn.entry.number)
 
-    async def load_ticket(self, driver: Driver) -> str:
-        """Return the ID of the last background response that this request has started, or ""."""
-        last = ""
+    async def load_ticket(self, driver: Driver) -> tuple[str, Times] | None:
+        """Return the ID and the times of the last background response that this request has started, if any."""
+        last = None
         while (ticket := await self._ticket().load(driver)) is not MISSING:
-            last = ticket
+            stored = await self._ticket_times().load(driver) if self._has_times else MISSING
+            times = Times(dates="") if stored is MISSING else stored
+            if may_replay(times, self.times):
+                last = (ticket, times)
             self._tickets += 1
         return last
 
     async def save_ticket(self, driver: Driver, response_id: str) -> None:
         await self._ticket(response_id).run(driver)
+        if self._has_times:
+            await self._ticket_times().run(driver)
+
+    @property
+    def _has_times(self) -> bool:
+        return bool(self.identity.dates or self.identity.clocks)
+
+    def _ticket_times(self) -> Step:
+        return self._fact(f"{self.key}-background-{self._tickets}-times", "start", self.times)
 
     def _ticket(self, response_id: str = "") -> Step:
         return self._fact(f"{self.key}-background-{self._tickets}", "start", response_id)

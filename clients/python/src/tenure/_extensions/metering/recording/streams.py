@@ -67,7 +67,7 @@ class LiveStream:
         # The stream has ended.
         self._stop_recording()
         if tape.is_success:
-            await step.end_stream(self._driver, tape.pack(step.identity.dates))
+            await step.end_stream(self._driver, tape.pack(step.times))
             step.shown.end()
         else:
             step.fail("the response is an error" if tape.has_failed else "the response was cut off")

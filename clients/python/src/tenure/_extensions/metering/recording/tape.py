@@ -5,8 +5,8 @@ from __future__ import annotations
 import base64
 import zlib
 from collections.abc import Mapping
-from typing import TypedDict
 
+from tenure._extensions.metering.recording.times import Times
 from tenure._extensions.metering.responses import UNFINISHED, ResponseReader
 
 __all__ = ["Stored", "Tape", "split_body"]
@@ -15,13 +15,12 @@ __all__ = ["Stored", "Tape", "split_body"]
 HEADERS = ("content-type", "request-id", "x-request-id")
 
 
-class Stored(TypedDict):
+class Stored(Times):
     """The result of a request's step."""
 
     headers: dict[str, str]
     body: str  # zlib and base64, because a stream repeats its envelope for every word
     live: int  # how many bytes of a stream the caller got before it was stored
-    dates: str  # as in `Identity`
     background: str  # the ID under which the caller may fetch it again, or ""
 
 
@@ -75,9 +74,9 @@ class Tape:
     def is_success(self) -> bool:
         return self._has_ended and not self.has_failed and not self.is_pending
 
-    def pack(self, dates: str, background: str = "") -> Stored:
+    def pack(self, times: Times, background: str = "") -> Stored:
         body = base64.b64encode(self._compressed + self._compressor.flush()).decode()
-        return Stored(headers=self._headers, body=body, live=self._live, dates=dates, background=background)
+        return {"headers": self._headers, "body": body, "live": self._live, "background": background, **times}
 
 
 def split_body(stored: Stored) -> tuple[bytes, bytes]:

@@ -111,7 +111,7 @@ class Recording:
         if step.identity.is_background and tape.reader.id:
             response_id = tape.reader.id
         if tape.is_success:
-            return tape.pack(step.identity.dates, response_id)
+            return tape.pack(step.times, response_id)
         can_be_polled = tape.is_pending and bool(response_id)
         if not can_be_polled:
             raise RequestFailed("the response is an error" if tape.has_failed else "the response is incomplete")
@@ -126,9 +126,10 @@ class Recording:
 
     async def _resume(self, step: RequestStep) -> Tape | None:
         """Fetch the response that an earlier try has started. Return None if the model must be asked."""
-        response_id = await step.load_ticket(self._driver)
-        if not response_id:
+        ticket = await step.load_ticket(self._driver)
+        if ticket is None:
             return None
+        response_id, times = ticket
         request = self._request
         url = request.url.copy_with(path=f"{request.url.path.rstrip('/')}/{response_id}")
         headers = [(name, value) for name, value in request.headers.raw if name.lower() not in BODY_HEADERS]
@@ -141,7 +142,7 @@ class Recording:
             return None
         if tape.has_failed:
             return None
-        step.reach()
+        step.reach(times)
         return tape
 
     async def _poll(self, step: RequestStep) -> Any:
@@ -155,7 +156,7 @@ class Recording:
             return self._response
         if tape.is_success:
             response_id = self._url.rpartition("/")[2]
-            stored = tape.pack(step.identity.dates, response_id)
+            stored = tape.pack(step.times, response_id)
             await step.save(self._driver, stored)
             step.memory.background[self._url] = stored
         elif tape.has_failed:
