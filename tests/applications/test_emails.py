@@ -188,12 +188,12 @@ def test_email_of_an_older_thread_is_unrelated(notify):
     with mail_server() as mail:
         view = threading.Thread(target=lambda: has_begun.wait(PATIENCE) and sendmail(mail.port))
         view.start()
-        assert state_of(post) in ("retrying", "failed")
+        assert state_of(post) == "retrying"
         assert mail.delivered == 1
 
 
 PROGRAM = """
-import asyncio, sys, tenure
+import sys, tenure
 from tenure import testing
 
 @tenure.effect
@@ -207,7 +207,7 @@ def welcome():
     for to in ("ann@shop.test", "nobody@shop.test"):
         mail.send_mail("Welcome", "Hello", "shop@shop.test", [to])
 
-print(asyncio.run(testing.run(lambda run: welcome(), attempts=3)).state)
+print(testing.run(lambda run: welcome(), attempts=3).state)
 """
 
 

@@ -18,7 +18,6 @@ import itertools
 import json
 import logging
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -56,7 +55,8 @@ class Memory:
         self.first_dates: dict[str, str] = {}  # by `Identity.digest`
         # The background responses by their URLs: the result, or the step that still waits for it.
         self.background: dict[str, Stored | RequestStep] = {}
-        self.recorded_times: dict[str, asyncio.Task[dict[int, Times]]] = {}  # by group; used on the I/O thread
+        self.recorded_times: dict[str, dict[int, Times]] = {}  # by group, and then by number
+        self.loading_times = asyncio.Lock()  # used on the I/O thread
         self.has_warned = False
 
 
@@ -79,7 +79,7 @@ class RequestStep:
     def __init__(self, run: RunState, identity: Identity) -> None:
         self.run = run
         self.identity = identity
-        self.times = read_times(identity, time.monotonic() - run.received_at)
+        self.times = read_times(identity, run.session.clock() - run.received_at)
         self.memory = memory_of(run)
         self._detail = f"request {next(self.memory.count)}"
         self._tickets = 0  # A ticket is a step with the ID of a background response that this request has started.
@@ -205,10 +205,11 @@ class RequestStep:
             return set()
 
         async def load_once() -> dict[int, Times]:
-            tasks = self.memory.recorded_times
-            if self._group not in tasks:
-                tasks[self._group] = asyncio.create_task(self._load_times())
-            return await asyncio.shield(tasks[self._group])
+            known = self.memory.recorded_times
+            async with run.connection.reading_page(self.memory.loading_times):
+                if self._group not in known:
+                    known[self._group] = await self._load_times()
+            return known[self._group]
 
         try:
             await run.replay.load(driver)
