@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import socket
 import sys
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict, Unpack
@@ -86,7 +87,7 @@ def async_transport(
     """Return a metered transport, for an ``AsyncClient`` that you configure yourself. See `async_client`."""
     meter = _meter(limit, price, options)
     library = _library(options, "AsyncBaseTransport")
-    inner = options.get("transport") or library.AsyncHTTPTransport(limits=_pool(library))
+    inner = options.get("transport") or library.AsyncHTTPTransport(limits=_pool(library), socket_options=_keep_alive())
     transport_class = _async_class(library, options)
     return transport_class(library, meter, inner)
 
@@ -97,7 +98,7 @@ def transport(
     """Return a metered transport, for a synchronous ``Client`` that you configure yourself. See `async_client`."""
     meter = _meter(limit, price, options)
     library = _library(options, "BaseTransport")
-    inner = options.get("transport") or library.HTTPTransport(limits=_pool(library))
+    inner = options.get("transport") or library.HTTPTransport(limits=_pool(library), socket_options=_keep_alive())
     transport_class = _sync_class(library, options)
     return transport_class(library, meter, inner)
 
@@ -116,6 +117,11 @@ def _client(client_class: Any, transport_class: Any, library: Any, meter: Meter,
     """Create an HTTP client, and wrap each of its transports in the metered ``transport_class``."""
     # Pass no timeout. The SDKs apply their own only to a client that has the default timeout.
     made = client_class(transport=options.get("transport"), limits=_pool(library), follow_redirects=True)
+    if options.get("transport") is None:
+        # A client takes no socket options, so give them to the connection pools that it has created.
+        for each in (made._transport, *made._mounts.values()):
+            if hasattr(each, "_pool"):
+                each._pool._socket_options = _keep_alive()
     # Passing the metered transport above would make httpx ignore HTTPS_PROXY, so wrap the transports afterwards.
     # `_transport` is the default one. `_mounts` maps URL patterns to a proxy's transport, or to None for the default.
     made._transport = transport_class(library, meter, made._transport)
@@ -128,6 +134,16 @@ def _client(client_class: Any, transport_class: Any, library: Any, meter: Meter,
 def _pool(library: Any) -> Any:
     """Return the pool size that the SDKs use for their own clients."""
     return library.Limits(max_connections=1_000, max_keepalive_connections=100)
+
+
+def _keep_alive() -> list[tuple[int, int, int]]:
+    """Return the socket options that keep a NAT from dropping a connection while the model works on a long answer."""
+    # TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
+    values = {"TCP_KEEPIDLE": 60, "TCP_KEEPALIVE": 60, "TCP_KEEPINTVL": 60, "TCP_KEEPCNT": 5}
+    tcp = [
+        (socket.IPPROTO_TCP, getattr(socket, name), value) for name, value in values.items() if hasattr(socket, name)
+    ]
+    return [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1), *tcp]
 
 
 def _meter(limit: object, price: object, options: Options) -> Meter:

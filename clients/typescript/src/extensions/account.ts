@@ -55,11 +55,24 @@ export interface Reservation extends AsyncDisposable {
   doubt(): void;
 }
 
+/** An error inside a response with status 200. */
+export interface BodyError {
+  readonly error: Record<string, unknown>;
+  readonly url: string;
+  readonly kind: "temporary" | "rejection" | "unknown";
+  /** True if it comes with an answer, which may be cut off. */
+  readonly hasOutput: boolean;
+  /** True once a later request of the run has been answered, as after a fallback. */
+  isOvertaken?: boolean;
+}
+
 /** The outcomes of one run's metered requests. */
 export class RunRequests {
   answers = 0;
   /** The requests whose last try has failed, and whether each is at fault. */
   readonly failed = new Map<string, boolean>();
+  /** By request, for its last try. */
+  readonly bodyErrors = new Map<string, BodyError>();
 }
 
 export interface MeteredRun extends CurrentRun {

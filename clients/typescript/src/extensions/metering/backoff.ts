@@ -14,7 +14,7 @@ import { now } from "../../base/clock.js";
 import { TenureError } from "../../base/errors.js";
 import type { RunContext } from "../../replay/context.js";
 import { acquireLimit, holdLimit } from "../../runs/limits.js";
-import type { MeteredRun, RunRequests } from "../account.js";
+import type { BodyError, MeteredRun, RunRequests } from "../account.js";
 import { BACKOFF_HEADER, RETRY_WITHHELD, WITHHELD } from "../providers/deferrals.js";
 import { type Backoff, type Model, modelOf } from "../providers/outages.js";
 
@@ -30,6 +30,7 @@ export class Try {
   /** The numbers of answers that the model had given, and the run had got, when this try started. */
   readonly #modelAnswersAtStart: number;
   readonly #runAnswersAtStart: number;
+  readonly #earlierErrors: BodyError[];
   /** The backoffs that this try probes, often none. */
   readonly #probed: Backoff[];
   /** False if the request is withheld, or already has its outcome. */
@@ -46,6 +47,8 @@ export class Try {
       .digest("hex");
     this.#modelAnswersAtStart = this.#model.answers;
     this.#runAnswersAtStart = this.#runRequests.answers;
+    account.requests.bodyErrors.delete(this.#requestDigest);
+    this.#earlierErrors = [...account.requests.bodyErrors.values()];
     const probed = this.#model.admit(this.#requestDigest, now());
     this.#isOpen = probed !== undefined;
     this.#probed = probed ?? [];
@@ -91,6 +94,14 @@ export class Try {
     this.#runRequests.answers++;
     this.#runRequests.failed.delete(this.#requestDigest);
     this.#model.noteAnswer(this.#requestDigest);
+    for (const each of this.#earlierErrors) each.isOvertaken = true;
+  }
+
+  /** Remembers an error inside a 200. A known kind ends the try, as the status of the same meaning would. */
+  noteBodyError(error: BodyError): void {
+    this.#runRequests.bodyErrors.set(this.#requestDigest, error);
+    if (error.kind === "temporary") this.fail({ needsPause: true });
+    else if (error.kind === "rejection") this.skip();
   }
 
   /** Ends an aborted try. SDKs abort at their own timeouts, so it counts as a failure unless the run was stopped. */

@@ -8,7 +8,7 @@ import type { CallLog, Entry } from "../../replay/reporting/call-log.js";
 import { acquireLimit } from "../../runs/limits.js";
 import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
 import type { MeteredRun } from "../account.js";
-import { isOwnError } from "../providers/deferrals.js";
+import { isOwnError, judgeBodyError } from "../providers/deferrals.js";
 import { fields } from "../providers/json.js";
 import { lastFailures } from "../providers/rejections.js";
 import { awaitUsage, countFinished } from "./background.js";
@@ -122,9 +122,11 @@ export class ModelCall {
   endWithErrorStatus(thisTry: Try, { status, statusText, headers }: Response): void {
     // A clear rejection and the provider's own 500 are not billed. After a gateway's error, the cost is unconfirmed.
     const isProvidersError = isOwnError(status, headers);
+    const isRedirect = status < 400 && headers.has("location");
     const isRejected = outcomeOfStatus(status) === "notDone";
     this.#settleFailure({ isFree: isProvidersError || isRejected, cause: `http_${status}` });
     if (isRejected) thisTry.skip();
+    else if (isRedirect) thisTry.succeed();
     else thisTry.fail({ needsPause: !isProvidersError });
     this.#report.end(`HTTP ${status} ${statusText}`.trim());
   }
@@ -133,6 +135,8 @@ export class ModelCall {
   endAfterBody(thisTry: Try, response: Response, { hidesUsage }: { hidesUsage: boolean }): Response {
     const reader = new ResponseReader(this.request.choices, hidesUsage);
     reader.reportedMicros = reportedCost({ cost: response.headers.get("x-litellm-response-cost") });
+    reader.onError = (error, hasOutput) =>
+      thisTry.noteBodyError({ error, hasOutput, url: this.target.endpoint, kind: judgeBodyError(error) });
     // A background response keeps its reservation until some request fetches the finished response.
     const settleBackground = (finished?: ResponseReader) => this.#settleUsage(finished ?? reader, "background");
     reader.onBackground = (id) => awaitUsage(this.run, `${this.target.host} ${id}`, settleBackground);
@@ -155,7 +159,7 @@ export class ModelCall {
       const lacksUsage = hasBodyEnded && !reader.answer;
       if (lacksUsage) this.meter.warnOnce(this.run, `${endpoint} reported no usage, so its cost is unconfirmed`);
     }
-    this.#report.end(error);
+    this.#report.end(error ?? (reader.status === "failed" ? "the response is an error" : undefined));
   }
 
   #settleUsage(reader: ResponseReader, causeIfUnconfirmed: string): void {

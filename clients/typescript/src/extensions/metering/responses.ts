@@ -7,6 +7,8 @@ import { reportedCost } from "./usage.js";
 const BYTES_MAX = 2 ** 26;
 export const ID_MAX = 256;
 export const UNFINISHED: unknown[] = ["queued", "in_progress"];
+/** The second is DeepSeek's. */
+const FAILED_FINISHES: unknown[] = ["error", "insufficient_system_resource"];
 const LAST_EVENTS: unknown[] = ["message_stop", "response.completed", "response.incomplete"];
 
 export function withBody({ status, statusText, headers, url }: Response, body: Response["body"]): Response {
@@ -42,6 +44,8 @@ export class ResponseReader {
   backgroundId?: string;
   /** Called once, as soon as that ID is known. */
   onBackground?: (id: string) => void;
+  /** Called for the first error of the body or of a choice, before the caller sees it. */
+  onError?: (error: Fields, hasOutput: boolean) => void;
   /** The number of choices that have not stated why they finished. */
   #unfinishedChoices: number;
   readonly #hidesUsage: boolean;
@@ -89,6 +93,7 @@ export class ResponseReader {
     }
     const document = fields(parse(this.#buffered.slice(this.#buffered.indexOf("{"))));
     this.hasError = Boolean(document.error);
+    if (this.hasError) this.#noteError(document.error, "output" in document || "choices" in document);
     this.hasOutputEnded = this.#format === "unread" || Object.keys(document).length > 0;
     if (this.#noteAnswer(document)) this.hasFullUsage = !UNFINISHED.includes(document.status);
     return new Uint8Array();
@@ -101,6 +106,8 @@ export class ResponseReader {
     const data = dataLines.map((line) => line.slice("data:".length)).join("\n");
     const event = fields(parse(data));
     this.hasError ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
+    if (this.hasError)
+      this.#noteError(event.error || (event.response ? fields(event.response).error : event), !event.error);
     this.hasLastEvent ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
     this.hasOutputEnded ||= this.hasLastEvent;
 
@@ -149,10 +156,16 @@ export class ResponseReader {
     return !isHidden;
   }
 
+  #noteError(error: unknown, hasOutput: boolean): void {
+    this.onError?.(typeof error === "object" ? fields(error) : { message: error }, hasOutput);
+    this.onError = undefined;
+  }
+
   /** Notes the status, the background ID and the usage of an answer. Returns whether it has a usage. */
   #noteAnswer(answer: Fields): boolean {
-    const hasFailedChoice = entries(answer.choices).some((choice) => choice.finish_reason === "error");
-    this.status = hasFailedChoice ? "failed" : (answer.status ?? this.status);
+    const failedChoice = entries(answer.choices).find((choice) => FAILED_FINISHES.includes(choice.finish_reason));
+    if (failedChoice) this.#noteError(failedChoice.error || { code: failedChoice.finish_reason }, true);
+    this.status = failedChoice ? "failed" : (answer.status ?? this.status);
     // An unfinished status shows background work only in a JSON document, because every stream starts as unfinished.
     const isUnfinishedDocument = this.#format === "json" && UNFINISHED.includes(answer.status);
     const isBackground = answer.background === true || isUnfinishedDocument;

@@ -10,7 +10,8 @@ import { checkOptions, wrongValue } from "../../base/arguments.js";
 import { TenureError } from "../../base/errors.js";
 import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
 import type { Costs, Deferral, ProviderErrors } from "../../runs/extensions.js";
-import { currentMeteredRun } from "../account.js";
+import { type BodyError, currentMeteredRun } from "../account.js";
+import { findTemporaryCause } from "./body-errors.js";
 import { fields, parse } from "./json.js";
 import { causesOf, rejectionIn } from "./rejections.js";
 import { readDelay } from "./retry-after.js";
@@ -26,6 +27,10 @@ const outageDeferrals = new WeakSet<NotNow>();
 const WITHHELD_REASON = "the model has not answered recent requests, so this one waits";
 /** The codes of a 500 inside a stream. */
 const SERVER_CODE = /^(500|servererror|apierror|internalserver(error|exception))$/;
+/** The codes of a timeout, of a gateway's error and of an answer that was cut off. Unlike a 500, these may be billed. */
+const UNANSWERED_CODE = /^(408|499|5(?!01|05)\d\d|timeout(error)?|insufficientsystemresource)$/;
+/** The codes with which a provider blames the request, inside a response with status 200. */
+const REJECTION_CODE = /^(4(?!08|29|99)\d\d$|invalid|authentication|permission|notfound|content(filter|policy))/;
 const UNANSWERED = /Timeout|Abort|APIConnectionError|^(fetch failed|terminated)$|^(ECONN|UND_ERR_)/;
 const MODEL_PATH = /\/(completions|embeddings|v1\/responses|v1\/messages|converse(-stream)?)$|[gG]enerateContent$/;
 const TEXT_MAX = 16_384;
@@ -80,11 +85,28 @@ export function patient<A extends unknown[], R>(
 /** Returns the `NotNow` for a handler's error, or undefined if that should count as a failure. */
 function defer(cause: unknown, limit: string | null | undefined): NotNow | undefined {
   const known = deferralOf(cause);
-  if (!known) return deferForOutage(cause, undefined);
+  if (!known) {
+    const read = findBodyError(cause);
+    return read && deferralOf(read) ? defer(read, limit) : deferForOutage(cause, undefined);
+  }
   const limitToHold = known.hasHeldLimit ? null : limit; // A metered `fetch` may have held its own limit already.
   const deferral = new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: limitToHold });
   const isThrottling = !known.isModelFailure;
   return isThrottling ? deferral : deferForOutage(cause, deferral);
+}
+
+/** Returns the temporary error inside a 200 that has caused a handler's error, if there is one. */
+function findBodyError(error: unknown): BodyError | undefined {
+  const chain = readChain(error);
+  const isRejected = chain.some(({ status, isPermanent }) => isPermanent || (status && status < 500));
+  return chain.length && !isRejected ? findTemporaryCause([...causesOf(error)]) : undefined;
+}
+
+export function judgeBodyError(error: object): BodyError["kind"] {
+  const { codes, isPermanent, isOverload, blamesRequest } = readError({ error });
+  if (isPermanent || (blamesRequest && !isOverload)) return "rejection";
+  const isOutage = codes.some((code) => SERVER_CODE.test(code) || UNANSWERED_CODE.test(code));
+  return isOverload || isOutage ? "temporary" : "unknown";
 }
 
 /** Returns a deferral if a model is down, unless the run's own request is at fault. `deferral` is that of a 500. */
@@ -110,6 +132,8 @@ function deferForOutage(cause: unknown, deferral: NotNow | undefined): NotNow | 
 function describeUnanswered(error: unknown, isMetered: boolean): string | undefined {
   const chain = readChain(error);
   if (chain.some((each) => each.headers.has(BACKOFF_HEADER))) return WITHHELD_REASON;
+  const read = findBodyError(error);
+  if (read) return `${new URL(read.url).hostname} reports an error: ${JSON.stringify(read.error).slice(0, 300)}`;
   // The innermost cause that says how the request has ended.
   const last = chain.findLast((each) => each.status || each.isUnanswered);
   if (!isMetered) return undefined; // The error may not come from a model at all.
@@ -215,17 +239,35 @@ function readError(error: object) {
   const { status, headers, text, codes, url } = readResponseIn(error);
   const sdk = findSdkClass(error);
 
-  const isOverload = [String(status), ...codes].some((code) => OVERLOAD_CODE.test(code));
-  const forbidden = status === 402 || status === 413 || headers.get("x-should-retry") === "false";
+  // OpenRouter's limit on requests in flight is a 402 that names a delay.
+  const isInFlightLimit = status === 402 && headers.has("retry-after");
+  const isOverload = isInFlightLimit || [String(status), ...codes].some((code) => OVERLOAD_CODE.test(code));
+  const forbidden = (status === 402 && !isInFlightLimit) || status === 413 || headers.get("x-should-retry") === "false";
   const isPermanent = forbidden || codes.some((code) => PERMANENT_CODE.test(code)) || PERMANENT_MESSAGE.test(text);
 
   const servesModels = sdk !== "" || MODEL_PATH.test(url?.pathname ?? "");
   const isOfModel = servesModels || fields(error).name === "AI_APICallError";
-  const isServerError = status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code));
+  const blamesRequest = codes.some((code) => REJECTION_CODE.test(code));
+  const isServerError = status
+    ? isOwnError(status, headers)
+    : !blamesRequest && codes.some((code) => SERVER_CODE.test(code));
   const isModelFailure = isOfModel && isServerError;
 
   const isUnanswered = showsNoAnswer(error, status);
-  return { status, headers, text, url, sdk, isOverload, isPermanent, servesModels, isModelFailure, isUnanswered };
+  return {
+    status,
+    headers,
+    text,
+    url,
+    sdk,
+    codes,
+    blamesRequest,
+    isOverload,
+    isPermanent,
+    servesModels,
+    isModelFailure,
+    isUnanswered,
+  };
 }
 
 /** Returns whether an error is a timeout, an abort, a failed connection or a server's error. */

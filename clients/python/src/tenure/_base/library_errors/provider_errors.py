@@ -5,7 +5,7 @@ A *chain* is an exception with its causes, outermost first. A *deferral* makes t
 Rules:
 
 * A billing error, a request that can never fit, and a response with ``x-should-retry: false`` are failures, whatever
-  their HTTP status.
+  their HTTP status. A 402 is a billing error, unless it has ``Retry-After``.
 * Overload and throttling are deferrals. They are recognized by the error's type or code, or else by its HTTP status.
   An error inside a stream has only the type or code.
 * A model provider's own 500 is a deferral too. The request may have caused it, so that wait is bounded (providers.py).
@@ -21,7 +21,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from traceback import walk_tb
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from tenure import errors
@@ -42,6 +42,7 @@ __all__ = [
     "RETRY_WITHHELD",
     "WITHHELD",
     "Verdict",
+    "causes_of",
     "classify",
     "classify_response",
     "find_delay",
@@ -49,6 +50,7 @@ __all__ = [
     "has_left_limit",
     "is_own_error",
     "is_unanswered",
+    "judge_body_error",
     "mark_left_limit",
     "restore_origin",
     "retry_after",
@@ -73,7 +75,8 @@ _PERMANENT_MESSAGE = re.compile(
     r"|message larger than max",  # gRPC uses RESOURCE_EXHAUSTED for this, too
     re.IGNORECASE,
 )
-_PERMANENT_STATUSES = (402, 413)
+# The codes with which a provider blames the request, inside a response with status 200.
+_REJECTION_CODE = re.compile(r"4(?!08|29|99)\d\d$|invalid|authentication|permission|notfound|content(filter|policy)")
 # Maps a code to the HTTP status that the same error has outside a stream.
 _OVERLOAD_CODES = {
     **dict.fromkeys(("ratelimiterror", "ratelimitexceeded", "toomanyrequests", "resourceexhausted"), 429),
@@ -84,6 +87,8 @@ _OVERLOAD_CODES = {
 }
 # The codes of a 500 inside a stream.
 _SERVER_CODES = frozenset({"500", "servererror", "apierror", "internalservererror", "internalserverexception"})
+# The codes of a timeout, of a gateway's error and of an answer that was cut off. Unlike a 500, these may be billed.
+_UNANSWERED_CODE = re.compile(r"408|499|5(?!01|05)\d\d|timeout(error)?|insufficientsystemresource")
 _UNANSWERED_CLASS = re.compile(r"Timeout|^(Connection|Network|RemoteProtocol)Error$")
 # The codes of the response to a request that a metered client has withheld, before and after a failure in the same run.
 WITHHELD = "tenure_request_withheld"
@@ -134,7 +139,7 @@ class _Facts:
 
     @property
     def is_permanent(self) -> bool:
-        if self.status in _PERMANENT_STATUSES or self.headers.get("x-should-retry") == "false":
+        if self.status == 413 or self.headers.get("x-should-retry") == "false":
             return True
         return any(map(_PERMANENT_CODE.search, self.codes)) or bool(_PERMANENT_MESSAGE.search(self.text))
 
@@ -143,11 +148,17 @@ class _Facts:
         """429, 503 or 529 if the error reports throttling or overload, and otherwise None."""
         if self.status in OVERLOAD_STATUSES:
             return self.status
+        if self.status == 402 and "retry-after" in self.headers:  # OpenRouter's limit on requests in flight
+            return 429
         return min((_OVERLOAD_CODES[code] for code in self.codes if code in _OVERLOAD_CODES), default=None)
 
     @property
+    def blames_request(self) -> bool:
+        return any(map(_REJECTION_CODE.match, self.codes))
+
+    @property
     def is_model_failure(self) -> bool:
-        in_stream = self.status in (None, 200) and bool(self.codes & _SERVER_CODES)
+        in_stream = self.status in (None, 200) and bool(self.codes & _SERVER_CODES) and not self.blames_request
         is_server_error = in_stream or is_own_error(self.status, self.headers)
         return is_server_error and is_model_request(self.url, self.module)
 
@@ -163,7 +174,7 @@ def is_own_error(status: int | None, headers: Mapping[str, str]) -> bool:
 def is_unanswered(error: BaseException) -> bool:
     """Return whether an error comes from a timeout, a failed connection or a gateway."""
     # The innermost cause is closest to the provider, so it decides first.
-    for each in reversed(list(_causes_of(error))):
+    for each in reversed(list(causes_of(error))):
         status = status_of(each) or 0
         if status >= 400:
             # 408 is a request timeout, and 499 is a proxy's status for a closed connection.
@@ -180,6 +191,15 @@ def classify_response(
     return _decide([_Facts(status, headers_of(headers) or {}, _normalize(_codes_in(body)), _format_body(body), url)])
 
 
+def judge_body_error(error: Mapping[str, Any]) -> Literal["temporary", "rejection", "unknown"]:
+    """Return the kind of an error inside a response with status 200."""
+    facts = _Facts(200, {}, _normalize(_codes_in(error)), _format_body(error))
+    if facts.is_permanent or (facts.blames_request and not facts.overload_status):
+        return "rejection"
+    is_outage = facts.codes & _SERVER_CODES or any(map(_UNANSWERED_CODE.fullmatch, facts.codes))
+    return "temporary" if facts.overload_status or is_outage else "unknown"
+
+
 def classify(error: BaseException) -> Verdict | None:
     """Classify an exception and its causes. Return None if none of them is the answer of a provider.
 
@@ -193,7 +213,7 @@ def classify(error: BaseException) -> Verdict | None:
 
 def _classify(error: BaseException, depth: int) -> Verdict | None:
     """Return the verdict, or None if no cause has a status or a code. ``depth`` limits the nesting of groups."""
-    chain = list(_causes_of(error))
+    chain = list(causes_of(error))
     if chain and isinstance(chain[-1], BaseExceptionGroup):
         return _classify_group(chain[-1], depth)
     facts = [each for each in map(_read_error, chain) if each.status is not None or each.codes]
@@ -226,6 +246,9 @@ def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
     """Decide from the facts of a chain of causes, outermost first. The innermost are closest to the provider."""
     provider = _identify_sender(chain)
     permanent = next((each for each in chain if each.is_permanent), None)
+    # A framework's wrapper keeps the status and drops the headers, so any cause can have the delay.
+    if permanent is None and not any("retry-after" in each.headers for each in chain):
+        permanent = next((each for each in chain if each.status == 402), None)
     overload = next((each for each in chain if each.overload_status), None)
     reason = _describe(provider, permanent or overload or chain[0])
 
@@ -275,7 +298,7 @@ def _best_delay(chain: Sequence[_Facts]) -> Delay | None:
 def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
     """Return the delay in an exception, a response or headers, whether or not it is a deferral, and the verdict."""
     if isinstance(answer, BaseException):
-        chain = [_read_error(each) for each in _causes_of(answer)]
+        chain = [_read_error(each) for each in causes_of(answer)]
         verdict = classify(answer)
     elif headers_of(answer) is not None:
         facts = _read(answer, response=answer)
@@ -312,13 +335,13 @@ def mark_left_limit(error: BaseException) -> None:
 
 def has_left_limit(error: BaseException) -> bool:
     """Return whether ``error`` or one of its causes has left a limit's block, or a metered client with a limit."""
-    chain = [each for cause in (error, *_causes_of(error)) for each in errors.flatten_group(cause)]
+    chain = [each for cause in (error, *causes_of(error)) for each in errors.flatten_group(cause)]
     # A limit's block marks the exception. A metered client sees only the response, and marks its ``extensions``.
     extensions = [attribute(attribute(each, "response"), "extensions") for each in chain]
     return any(isinstance(marks, dict) and LEFT_LIMIT in marks for marks in (*map(vars, chain), *extensions))
 
 
-def _causes_of(error: BaseException) -> Iterator[BaseException]:
+def causes_of(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception and its causes, up to a group or one of Tenure's own exceptions."""
     for _ in range(ERRORS_MAX):
         is_from_tenure = any(cls.__module__ in ("tenure", "tenure.errors", "tenure.run") for cls in type(error).__mro__)

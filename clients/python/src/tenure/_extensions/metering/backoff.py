@@ -18,6 +18,7 @@ from typing import Any
 from tenure import errors
 from tenure._base.library_errors.provider_errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
 from tenure._extensions.metering.account import account_of
+from tenure._extensions.providers.body_errors import BodyError
 from tenure._extensions.providers.outages import model_of
 from tenure._replay.drivers import Driver
 from tenure._replay.state import RunState
@@ -40,6 +41,8 @@ class Try:
         self._request = hash((run.message.idempotency_key, url, content))
         self._model_answers_before = self._model.answers
         self._run_answers_before = self._requests.answers
+        self._requests.body_errors.pop(self._request, None)
+        self._earlier_errors = list(self._requests.body_errors.values())
         # The backoffs that this try probes. None if it is withheld, or has had its outcome.
         self._probed = self._model.admit(self._request, run.session.clock())
 
@@ -85,6 +88,16 @@ class Try:
             self._requests.answers += 1
             self._requests.failed.pop(self._request, None)
             self._model.note_answer(self._request)
+            for each in self._earlier_errors:
+                each.is_overtaken = True
+
+    def note_body_error(self, error: BodyError) -> None:
+        """Remember an error inside a 200. A known kind ends the try, as the status of the same meaning would."""
+        self._requests.body_errors[self._request] = error
+        if error.kind == "temporary":
+            self.fail(is_free=False)
+        elif error.kind == "rejection":
+            self.skip()
 
     def cancel(self) -> None:
         """End a cancelled try. It counts as a failure if the caller's timeout may have cancelled it."""

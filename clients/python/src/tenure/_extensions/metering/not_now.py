@@ -5,6 +5,7 @@ from __future__ import annotations
 from tenure._base.library_errors.provider_errors import classify, is_unanswered
 from tenure._base.marks import Mark
 from tenure._extensions.metering.account import account_of
+from tenure._extensions.providers.body_errors import find_temporary_cause
 from tenure._extensions.providers.rejections import rejection_in
 from tenure._runs.handler_errors import NotNow, Permanent, Retry
 from tenure._runs.views import current_run
@@ -22,6 +23,16 @@ def not_now(error: BaseException) -> NotNow | None:
     if isinstance(error, (Retry, Permanent)):
         return error if isinstance(error, NotNow) else None
     verdict = classify(error)
+    run = current_run()
+    # The exception may be only the consequence of an error that a metered client has read inside a 200.
+    cause = None
+    is_decided = verdict is not None and (verdict.defer or verdict.permanent)
+    if run is not None and not is_decided and not rejection_in(error):
+        cause = find_temporary_cause(error, list(account_of(run).requests.body_errors.values()))
+    if cause is not None:
+        error = cause
+        verdict = classify(cause)
+
     # A request to slow down always defers. For a failure, the run's other requests decide.
     if verdict is not None and verdict.defer:
         is_outage = verdict.failed or verdict.withheld
@@ -29,7 +40,6 @@ def not_now(error: BaseException) -> NotNow | None:
             return NotNow(verdict.reason, after=error)
 
     # Rule out what waiting cannot cure. ``failed`` maps each failed metered request to whether it is at fault.
-    run = current_run()
     failed = {} if run is None else account_of(run).requests.failed.copy()
     is_request_at_fault = any(failed.values())
     is_permanent = verdict is not None and verdict.permanent
@@ -43,7 +53,7 @@ def not_now(error: BaseException) -> NotNow | None:
     # What remains is an outage. Only the provider's own error can name a delay.
     if verdict is not None and verdict.defer:
         deferral = NotNow(verdict.reason, after=error if verdict.failed else None)
-    elif failed and is_unanswered(error):
+    elif failed and (cause is not None or is_unanswered(error)):
         deferral = NotNow(verdict.reason if verdict else f"the model has not answered: {type(error).__name__}")
     else:
         return None

@@ -30,6 +30,7 @@ IN_STRING = re.compile(rb'["\\]')
 LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 USAGE_KEYS = ("usage", "usageMetadata")
 UNFINISHED = ("queued", "in_progress")
+FAILED_FINISHES = ("error", "insufficient_system_resource")  # The second is DeepSeek's.
 BEDROCK_METRICS = "amazon-bedrock-invocationMetrics"
 DATA = b"data:"
 # White space and a byte order mark, which can precede both JSON and events.
@@ -146,6 +147,8 @@ class ResponseReader:
         # Whether the body has held an error, and whether it has reached its end, with or without a usage.
         self.failed = False
         self.ended = False
+        self.error: dict[str, Any] | None = None  # the first error of the body or of a choice
+        self.has_output = False  # True if that error comes with an answer, which may be cut off
         self.closed = False  # True after the event that closes a stream
         self.status: object = None  # the last one that the response has stated
         # The ID under which the provider stores the response, and whether it has said that it works in the background.
@@ -239,8 +242,10 @@ class ResponseReader:
     def _read_whole_response(self, response: dict[str, Any]) -> None:
         """Read a response that was not streamed."""
         self._note_id_and_status(response, waiting=UNFINISHED)
-        self._note_failed_choice(response.get("choices"))
         self.failed = bool(response.get("error"))
+        if self.failed:
+            self._note_error(response["error"], has_output="output" in response or "choices" in response)
+        self._note_failed_choice(response.get("choices"))
         self.ended = True
         has_usage = self._keep_if_usage(response)
         self.complete = has_usage and response.get("status") not in UNFINISHED
@@ -289,6 +294,8 @@ class ResponseReader:
         inner = event.get("response") or event.get("interaction")
         if event.get("error") or kind in ("error", "response.failed"):
             self.failed = True
+            error = event.get("error") or (as_object(inner).get("error") if inner else event)
+            self._note_error(error, has_output=not event.get("error"))
         if kind in ("message_stop", "response.completed", "response.incomplete"):
             self.ended = True
             self.closed = True
@@ -341,8 +348,15 @@ class ResponseReader:
             self.complete = self._unfinished_choices <= 0 or is_final_usage
 
     def _note_failed_choice(self, choices: object) -> None:
-        if isinstance(choices, list) and any(as_object(each).get("finish_reason") == "error" for each in choices):
-            self.status = "failed"
+        for choice in map(as_object, choices if isinstance(choices, list) else ()):
+            if choice.get("finish_reason") in FAILED_FINISHES:
+                self.status = "failed"
+                self._note_error(choice.get("error") or {"code": choice["finish_reason"]}, has_output=True)
+
+    def _note_error(self, error: object, *, has_output: bool) -> None:
+        if self.error is None:
+            self.error = error if isinstance(error, dict) else {"message": error}
+            self.has_output = has_output
 
     def _note_id_and_status(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
         """Note a response's ID and status. A status in ``waiting`` shows that it runs in the background."""

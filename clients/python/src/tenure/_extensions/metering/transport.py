@@ -23,6 +23,7 @@ from tenure._extensions.metering.backoff import Try
 from tenure._extensions.metering.meter import Call, Meter
 from tenure._extensions.metering.requests import fetched_id, kind_of, parse_json
 from tenure._extensions.metering.responses import COST_HEADER, ResponseReader
+from tenure._extensions.providers.body_errors import BodyError
 from tenure._extensions.providers.rejections import carried
 from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
 from tenure._runs.views import current_run
@@ -57,6 +58,7 @@ class Exchange:
         self._url = f"{request.url.scheme}://{request.url.netloc.decode()}{request.url.path}"
         self._handled = sys.exception()
         self._asked_for_usage = False
+        self._has_noted_error = False
         self._reader: ResponseReader | None = None
         self._call: Call | None = None
         self._run = current_run()
@@ -120,7 +122,7 @@ class Exchange:
             self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage, cost=cost)
             return False
         self._end_with_error_status(call, response)
-        may_ask_for_pause = self._meter.limit is not None and status >= 429
+        may_ask_for_pause = self._meter.limit is not None and (status >= 429 or status == 402)
         return self._may_reject_usage_option(status) or may_ask_for_pause
 
     def _end_with_error_status(self, call: Call, response: Any) -> None:
@@ -135,6 +137,8 @@ class Exchange:
         is_rejection = outcome == NOT_DONE and not is_providers_own
         if is_rejection:
             self._try.skip()
+        elif response.has_redirect_location:  # The HTTP client fetches the answer with another request.
+            self._try.succeed()
         else:
             self._try.fail(is_free=is_providers_own)
 
@@ -171,6 +175,7 @@ class Exchange:
             return chunk
         chunk = self._reader.feed(chunk)
         self._notice_background()
+        self._notice_body_error()
         # Settle before the caller sees the last event, because it may stop reading there and never close the stream.
         if self._reader.final:
             self.finish()
@@ -182,6 +187,7 @@ class Exchange:
             return b""
         rest = reader.end()
         self._notice_background()
+        self._notice_body_error()
         if reader.answer is None and self._background_key is None:
             self._meter.warn_once(f"a response of {self._url} reported no usage, so its cost is unconfirmed")
         if reader.complete or reader.ended or reader.failed:
@@ -189,6 +195,13 @@ class Exchange:
         else:
             self.finish(ConnectionResetError("the response was cut off"))
         return rest
+
+    def _notice_body_error(self) -> None:
+        """Pass on an error before the caller sees it, because the caller may raise without closing the stream."""
+        reader = self._reader
+        if self._call is not None and reader is not None and reader.error is not None and not self._has_noted_error:
+            self._has_noted_error = True
+            self._try.note_body_error(BodyError(reader.error, self._url, has_output=reader.has_output))
 
     def _notice_background(self) -> None:
         """Once a response turns out to run in the background, leave its reservation to background.py."""
@@ -219,7 +232,7 @@ class Exchange:
     def _report_end(self, call: Call, reader: ResponseReader, error: BaseException | None) -> None:
         if error is not None:
             call.report(error)
-        elif reader.failed:
+        elif reader.error is not None:
             call.report("the response is an error")
         elif self._background_key is not None:  # The request has ended, although its reservation stays open.
             call.report()

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
+from tenure._extensions.providers.body_errors import BodyError
+
 __all__ = ["Model", "RunRequests", "forget_models", "model_of"]
 
 K = TypeVar("K")
@@ -37,6 +39,8 @@ class RunRequests:
     answers: int = 0
     # The requests whose last try has failed, and whether each is at fault.
     failed: dict[int, bool] = field(default_factory=dict)
+    # The requests whose last try has had an error inside a response with status 200.
+    body_errors: dict[int, BodyError] = field(default_factory=dict)
 
 
 @dataclass
