@@ -120,8 +120,8 @@ def _client(client_class: Any, transport_class: Any, library: Any, meter: Meter,
     if options.get("transport") is None:
         # A client takes no socket options, so give them to the connection pools that it has created.
         for each in (made._transport, *made._mounts.values()):
-            if hasattr(each, "_pool"):
-                each._pool._socket_options = _keep_alive()
+            if (pool := getattr(each, "_pool", None)) is not None:
+                pool._socket_options = _keep_alive()
     # Passing the metered transport above would make httpx ignore HTTPS_PROXY, so wrap the transports afterwards.
     # `_transport` is the default one. `_mounts` maps URL patterns to a proxy's transport, or to None for the default.
     made._transport = transport_class(library, meter, made._transport)

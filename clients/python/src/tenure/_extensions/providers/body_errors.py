@@ -25,7 +25,10 @@ _MISSING_ANSWER = re.compile(
     r"KeyError: '(choices|candidates|content|output|usage)'|.*(`response\.completed`|No embedding data|no choices)"
 )
 _UNREADABLE_ANSWER = re.compile(r"UnexpectedModelBehavior|ModelBehaviorError|APIResponseValidationError")
-_UNREADABLE_TEXT = re.compile(r"JSONDecodeError|ValidationError: .*json_invalid|OutputParserException", re.DOTALL)
+_UNREADABLE_TEXT = re.compile(
+    r"JSONDecodeError|TypeError: the JSON.*NoneType|ValidationError: .*json_(invalid|type)|OutputParserException",
+    re.DOTALL,
+)
 
 
 class BodyError(Exception):
@@ -53,13 +56,14 @@ class BodyError(Exception):
             return True
         if attribute(error, "body") == self.body or _MISSING_ANSWER.match(text):
             return True
+        if _UNREADABLE_TEXT.match(text):
+            return self._has_output and not self.is_overtaken
         if _MISSING_VALUE.match(text):
             line = "".join(frame.line or "" for frame in extract_tb(error.__traceback__, -1))
             if self.is_overtaken:  # A good answer can lack any other field too.
                 return isinstance(error, TypeError) and "choices" in line and "subscriptable" in text
             return not line or bool(_ANSWER_FIELD.search(line))
-        is_unreadable = _UNREADABLE_ANSWER.match(text) or (self._has_output and _UNREADABLE_TEXT.match(text))
-        return bool(is_unreadable) and not self.is_overtaken
+        return bool(_UNREADABLE_ANSWER.match(text)) and not self.is_overtaken
 
 
 def find_temporary_cause(error: BaseException, read: Sequence[BodyError]) -> BodyError | None:
