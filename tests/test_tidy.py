@@ -695,6 +695,7 @@ MIRRORED = {
 }
 # These tests may use `tenure.testing.sidecar()`, because they either test it or run as a user's tests do.
 USERS_OF_THE_PUBLIC_SIDECAR = (
+    "applications/",
     "client/testing/test_testing.py",
     "client/testing/test_sidecar.py",
     "databases/",
