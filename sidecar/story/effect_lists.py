@@ -31,7 +31,8 @@ _NOTICES = {
     ),
     job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: (
         "{} changed data that a replay does not restore",
-        "Check the result. Return that data from the call, or keep it in dependencies that the handler creates.",
+        "Check the result, unless that data is only a cache. Return it from the call, commit it there, or keep it in "
+        "a public field of dependencies that the handler creates.",
     ),
 }
 # What a notice is about, if not an effect.

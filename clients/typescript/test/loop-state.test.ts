@@ -2,6 +2,8 @@ import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
 import { describe, test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
+import { setFlagsFromString } from "node:v8";
+import { runInNewContext } from "node:vm";
 import { attachChanges, readChanges, readResult, storeResult } from "../src/base/codec/results.js";
 import { Agent, effect, NotDone, NotNow, type Run, step } from "../src/index.js";
 import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
@@ -179,6 +181,8 @@ describe("what is not restored", () => {
 
   for (const [name, item] of Object.entries({
     "an instance": new URL("https://shop.example"),
+    "a password": "postgres://app:hunter2@db/shop",
+    "a key": { stripe: "sk_live_hunter2" },
     "a large text": "x".repeat(1e6),
   })) {
     test(`${name} repeats a step, and holds an effect`, async () => {
@@ -197,6 +201,104 @@ describe("what is not restored", () => {
     const { warnings } = await runAgain(() => Promise.all([fill([]), hand([]), put.call(new Cart(), 1)]));
     assert.deepEqual(warnings.match(/(?<=call ")\w+(?=.*Return that data)/g)?.sort(), ["fill", "put"]);
   });
+});
+
+describe("private and secret changes", () => {
+  class Basket {
+    _items: unknown[] = [];
+    _index: Record<string, unknown> | undefined;
+    _lines: unknown[] = [];
+    credentials = { user: "ann" };
+    options = { page: 1 };
+    pixels = new Uint8Array(4);
+
+    get items() {
+      return this._items;
+    }
+
+    get index() {
+      return this._index;
+    }
+  }
+  type Change = (basket: Basket) => unknown;
+  const change =
+    (...changes: Change[]) =>
+    () =>
+      runScript(new Basket(), ...changes.map((each) => [using((basket: Basket) => void each(basket))]));
+
+  test("an exposed collection and a signed URL are restored", async () => {
+    const url = "https://s3.example/a?X-Amz-Credential=AKIA&X-Amz-Signature=0f";
+    const { results, warnings } = await runAgain(change((basket) => basket.items.push(url, "Basic training")));
+    assert.deepEqual([results[1]?.items, warnings], [[url, "Basic training"], ""]);
+  });
+
+  const omitted: Record<string, Change[]> = {
+    "a private list": [(basket) => basket._lines.push(1)],
+    "a token": [(basket) => Object.assign(basket, { bookingToken: "a" })],
+    "a token in new data": [(basket) => Object.assign(basket, { booking: { token: "a" } })],
+    "a token in a copy": [(basket) => Object.assign(basket, { options: { ...basket.options, token: "a" } })],
+    "the inside of credentials": [(basket) => Object.assign(basket.credentials, { user: "bob" })],
+    "an unstorable cache": [
+      (basket) => Object.assign(basket, { _index: { a: new Cart() } }),
+      (basket) => Object.assign(basket.index ?? {}, { b: 1 }),
+    ],
+  };
+  for (const [name, changes] of Object.entries(omitted)) {
+    test(`${name} prevents a hand-over, and is named`, async () => {
+      const { results, warnings } = await runAgain(async () => {
+        await change(...changes)();
+        return currentRun.getStore()?.state.handOver.hasUnstoredChanges;
+      });
+      assert.equal(results[0], true);
+      assert.match(warnings, /tool00.*does not restore/);
+    });
+  }
+
+  test("a class that writes its #private fields is named", async () => {
+    class Closed {
+      readonly #items: string[] = [];
+      add(item: string): number {
+        return this.#items.push(item);
+      }
+    }
+    const { warnings } = await runAgain(() => runScript(new Closed(), [using((cart: Closed) => cart.add("tea"))]));
+    assert.match(warnings, /tool00.*does not restore/);
+  });
+
+  test("a plain step's private change is named once, in the replay", async () => {
+    const note = step("note", (basket: Basket) => basket._lines.push(1), { key: () => 1 });
+    const { results, warnings } = await runAgain(() => note(new Basket()));
+    assert.deepEqual([results, warnings.match(/does not restore/g)?.length], [[1, 1], 1]);
+  });
+
+  test("a changed typed array holds an effect", async () => {
+    const { error } = await runAgain(
+      change((basket) => basket.pixels.fill(1)),
+      "held",
+    );
+    assert.match(error, /typed array/);
+  });
+});
+
+test("a getter that no identity needs is not called", async (t) => {
+  const get = t.mock.fn();
+  const order = () => Object.defineProperty(new Cart(), "lines", { enumerable: true, get });
+  await runAgain(() => runScript({ order: order() }, [() => "done"]));
+  assert.equal(get.mock.callCount(), 0);
+});
+
+test("finished loops release their contexts", async () => {
+  setFlagsFromString("--expose-gc");
+  const { results } = await runAgain(async () => {
+    const carts: WeakRef<Cart>[] = [];
+    for (let count = 0; count < 12; count++) {
+      carts.push(new WeakRef(await runScript(Object.assign(new Cart(), { count }), [add("tea")])));
+    }
+    await turn();
+    runInNewContext("gc")();
+    return carts.filter((each) => each.deref()).length;
+  });
+  assert.ok(Math.max(...results) <= 2, String(results));
 });
 
 test("a result with changes keeps the format of release 0.4.0", () => {

@@ -12,6 +12,7 @@ from tenure import errors
 from tenure._api.older_forms import once_effect, once_policy
 from tenure._api.older_messages import choose_effect, choose_step
 from tenure._base.forwarding import forward_old_names
+from tenure._base.lazy_values import NotLoadable
 from tenure._base.notices import warn_once
 from tenure._replay.approvals import Approval
 from tenure._replay.calls import Call, call_id, current_call
@@ -204,7 +205,7 @@ def effect(
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
 
         def check_arguments_unchanged() -> None:
-            if _digest_now(run, definition, args, kwargs) != identity.digest:
+            if _digest_now(run, definition, args, kwargs, identity) != identity.digest:
                 raise _changed_arguments(run, call, "another task has changed them since the call")
 
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
@@ -216,13 +217,14 @@ def effect(
         bound = bind(ids.marking(function), args, kwargs)
         this_effect = Effect(run, call, identity.caller, options, bound, lookup, request if may_have_decision else None)
         this_effect.arguments = functools.partial(function, *args, **kwargs)
+        this_effect.digest_loaded_arguments = lambda: definition.digest_arguments(args, kwargs, may_load=True)
         try:
             return ids.resolve(await this_effect.run(driver, check_arguments_unchanged))
         finally:
             # If the function has changed its arguments, a repeat with the same objects would look like a new effect.
             # Remember the changed arguments, so that such a repeat is rejected above.
             if call.has_begun:
-                digest_after = _digest_now(run, definition, args, kwargs)
+                digest_after = _digest_now(run, definition, args, kwargs, identity)
                 if digest_after != identity.digest:
                     run.mutated.add((call.name, digest_after))
 
@@ -324,11 +326,18 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
         return definition.identify(args, kwargs, run.conversations)
     except errors.InvalidArgument as error:
         raise run.reject(error) from None
+    except NotLoadable as error:
+        message = f"the arguments of {definition.name!r} cannot identify it ({error}). Pass the primary key, or key="
+        raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
 
 
-def _digest_now(run: RunState, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+def _digest_now(
+    run: RunState, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any], before: Identity
+) -> str:
     """Return the digest of the arguments as they are now, or "" if they can no longer be identified."""
     with suppress(Exception):
+        if definition.has_expired_key(args, kwargs):
+            return before.digest
         return definition.identify(args, kwargs, run.conversations).digest
     return ""
 

@@ -60,7 +60,7 @@ export function describeArguments(input: unknown): string {
       text = JSON.stringify(summarize(input, depth, length, "...")) ?? "";
       if (Buffer.byteLength(text) <= ARGUMENTS_BYTES_MAX) break;
     }
-  } catch {} // A getter can throw.
+  } catch {} // A proxy can throw.
   return shorten(text, ARGUMENTS_BYTES_MAX);
 }
 
@@ -75,7 +75,16 @@ function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more 
   };
   if (depth && Array.isArray(value)) return truncate([...maskPairs(value, isSecretName)], more).map(summarizeItem);
   if (depth && isPlainObject(value)) {
-    const shown = truncate(Object.entries(value), [more, more]);
+    const read = (key: string): [string, unknown] => {
+      const property = Object.getOwnPropertyDescriptor(value, key);
+      return [key, property?.get ? "<getter>" : property?.value]; // A getter may start a query.
+    };
+    const shown = truncate(
+      Object.keys(value)
+        .slice(0, ITEMS_SHOWN_MAX + 1)
+        .map(read),
+      [more, more],
+    );
     return Object.fromEntries(shown.map(([key, item]) => [key, isSecretName(key) ? MASK : summarizeItem(item)]));
   }
   if (value instanceof Date) return value.toJSON();

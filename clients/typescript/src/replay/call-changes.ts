@@ -17,7 +17,8 @@ import { Differences, pathTo } from "./changes/differences.js";
 import type { Changes, Patch } from "./changes/patches.js";
 import type { ChangingCall, LoopState } from "./changes/restorer.js";
 import { inSlice, observe } from "./changes/slices.js";
-import { routeTo, Snapshot } from "./changes/snapshots.js";
+import { isInExposed, routeTo, Snapshot } from "./changes/snapshots.js";
+import { Unrestored } from "./changes/unrestored.js";
 import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
 import type { Entry } from "./reporting/call-log.js";
@@ -35,6 +36,8 @@ export class Recording implements ChangingCall {
   #isRunning = false;
   #hasResult = false;
   #hasChangedShared = false;
+  #unrestored: Unrestored | undefined;
+  #hasOmitted = false;
 
   constructor(
     private readonly state: RunState,
@@ -69,7 +72,10 @@ export class Recording implements ChangingCall {
   }
 
   startSlice(): void {
-    this.#forEachRunning((call) => call.#refreshSnapshot());
+    this.#forEachRunning((call) => {
+      call.#refreshSnapshot();
+      if (call.#snapshot) call.#unrestored ??= new Unrestored(call.#snapshot);
+    });
   }
 
   endSlice(): void {
@@ -115,13 +121,16 @@ export class Recording implements ChangingCall {
     // The changes of the replayed calls inside this one count as its own, so they are applied first.
     const [conflict] = restorer.settle((call) => call.lineage.includes(this));
     if (conflict) this.whyLost ||= `those of ${show(conflict.call.about)} were not restored`;
-    if (!this.#patches.length && !this.whyLost && !this.#hasChangedShared) return "";
+    this.#compareUnrestored();
+    if (this.#hasOmitted) this.state.handOver.hasUnstoredChanges = true;
+    const isIncomplete = this.#hasChangedShared || this.#hasOmitted || this.#snapshot?.isPartial === true;
+    if (!this.#patches.length && !this.whyLost && !isIncomplete) return "";
 
     const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
     const text = JSON.stringify({
       ...origin,
       patches: this.#patches,
-      shared: this.#hasChangedShared,
+      shared: isIncomplete,
     } satisfies Changes);
     if (measure(text) > VALUE_BYTES_MAX) this.whyLost ||= "they are too large";
     if (!this.whyLost) return text;
@@ -153,6 +162,7 @@ export class Recording implements ChangingCall {
     this.hasReturned = true;
     this.#isRunning = false;
     this.#snapshot = undefined;
+    this.#unrestored = undefined;
     this.#patches.length = 0;
     this.state.restorer.restore((call) => call === this);
   }
@@ -169,9 +179,24 @@ export class Recording implements ChangingCall {
     throw await holdPath(state, this.about, `${why}. Accept the new path to continue without them`);
   }
 
+  noteOmitted(): void {
+    this.#hasOmitted = true;
+  }
+
   /** Reports that some of the call's changes are not restored. */
   reportNotRestored(): void {
     this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.about, this.#entry);
+  }
+
+  #compareUnrestored(): void {
+    if (!this.#unrestored) return;
+    const { lost, hasOmitted, isBlind } = this.#unrestored.compare();
+    this.#hasOmitted ||= hasOmitted || isBlind;
+    for (const visit of lost) {
+      const isShared = this.state.restorer.claimAndCheckShared(routeTo(visit).map((each) => each.container));
+      if (isShared) this.#hasChangedShared = true;
+      else this.whyLost ||= "a change inside a typed array cannot be stored";
+    }
   }
 
   /** Applies `action` to this call and those around it. A hook must not throw, so an error only loses the changes. */
@@ -221,8 +246,9 @@ export class Recording implements ChangingCall {
       const edits = differences.list(visit);
       if (!edits.length) continue;
       restorer.noteEdits(writer, route, edits);
-      patch.targets.push({ path: pathTo(visit), edits });
+      patch.targets.push({ path: pathTo(visit), edits, ...(isInExposed(visit) && { exposed: true }) });
     }
+    this.#hasOmitted ||= differences.hasOmitted;
     if (patch.targets.length) this.#patches.push(patch);
   }
 }

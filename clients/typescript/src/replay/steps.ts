@@ -6,7 +6,7 @@
  */
 
 import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
-import { readChanges, readResult, storeResult } from "../base/codec/results.js";
+import { attachChanges, readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
@@ -14,7 +14,7 @@ import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import type { Call, Callee, RunUserCode } from "./calls.js";
-import { watchArguments } from "./changes/arguments.js";
+import { OMITTED, watchArguments } from "./changes/arguments.js";
 import type { RunContext } from "./context.js";
 import { persistInRun } from "./context.js";
 import { decideStep } from "./decisions.js";
@@ -97,7 +97,9 @@ class Step<T> {
     const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
       this.#noteReplay(savedMs, position);
-      await turn?.changes?.load(readChanges(result));
+      const changes = readChanges(result);
+      if (changes === OMITTED) this.#reportNotRestored();
+      await turn?.changes?.load(changes);
       this.#noteStored();
       return decoded?.value as T;
     }
@@ -143,29 +145,33 @@ class Step<T> {
     context.throwIfEnded();
 
     const started = performance.now();
-    const hasChangedArguments = call.given && watchArguments(call.given);
+    const compareArguments = call.given && watchArguments(call.given);
     const invoke = () => (turn ? turn.invoke(call.work) : state.enter(key, call.work));
     const value = await this.runUserCode(() => new RequestLog().observe(invoke));
-    if (hasChangedArguments?.(value, state.scope.loop?.roots)) {
-      state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...call.description, key });
-      handOver.hasUnstoredChanges = true;
-    }
+    const change = compareArguments?.(value, state.scope.loop?.roots);
+    if (change) handOver.hasUnstoredChanges = true;
+    if (change === "public") this.#reportNotRestored();
+    if (change === "omitted") turn?.changes?.noteOmitted();
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (call.keeps?.(value) === false) return value;
-    return this.#store(value, performance.now() - started, isNew);
+    return this.#store(value, performance.now() - started, isNew, change === "omitted" ? OMITTED : "");
+  }
+
+  #reportNotRestored(): void {
+    this.state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...this.call.description, key: this.key });
   }
 
   /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
-  async #store(value: T, durationMs: number, isNew: boolean): Promise<T> {
+  async #store(value: T, durationMs: number, isNew: boolean, changes: string): Promise<T> {
     const { call, key, turn } = this;
     const { context, replay } = this.state;
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
     let whyNot: string;
     if (stored.bytes) {
-      const result = turn?.changes?.attachTo(stored.bytes) ?? stored.bytes;
+      const result = turn?.changes?.attachTo(stored.bytes) ?? attachChanges(stored.bytes, changes);
       whyNot = this.#explainLostChanges();
       if (!whyNot) whyNot = await save(context, { ...fields, result });
     } else {

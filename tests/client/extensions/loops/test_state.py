@@ -430,15 +430,6 @@ def saved(monkeypatch):
     return results
 
 
-async def test_clients_credentials_and_private_attributes_do_not_count(saved, caplog):
-    async def log_in(context):
-        vars(context.data).update(api_key="hunter2", _cache=[1], lock=threading.Lock(), other=contextlib.ExitStack())
-
-    await replay(lambda: run_agent(Cart(), log_in, kind=Kind.STEP))
-    assert saved[-1] == b"null"
-    assert NOTICE not in caplog.text
-
-
 async def test_credential_inside_new_data_is_left_out(caplog):
     _, second = await replay(lambda: run_agent(Cart(), setting(lambda: {"user": "ann", "password": "hunter2"})))
     assert second.other == {"user": "ann", "password": None}

@@ -21,8 +21,10 @@ from typing import Any
 from uuid import UUID
 
 from tenure import errors
+from tenure._base.lazy_values import is_proxy
 from tenure._base.serialization import yields
 from tenure._replay.calls import current_call
+from tenure._replay.changes.rows import find_session
 from tenure._replay.identity.arguments import (
     NAME_BYTES_MAX,
     captured_by,
@@ -31,9 +33,11 @@ from tenure._replay.identity.arguments import (
     fields_of,
     summarize,
 )
+from tenure._replay.identity.expired_rows import would_only_reload_keys
 from tenure._replay.identity.graph_arguments import describe_objects, list_threads, stabilize
 from tenure._replay.identity.hashing import EMPTY_HASH, Conversations, Hash, start_step_hash
 from tenure._replay.identity.instances import plain_data, public_attributes
+from tenure._replay.identity.tool_contexts import identify_context, is_context, list_agent_runs
 
 __all__ = ["Caller", "Definition", "Key", "is_current"]
 
@@ -129,6 +133,10 @@ class Definition:
     def has_key(self) -> bool:
         return self._key is not None
 
+    def has_expired_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Return whether computing the key again would start a query, only to get the same primary keys."""
+        return would_only_reload_keys(self._key, [*args, *kwargs.values()])
+
     def with_generated_ids(self) -> Definition:
         """Return a copy that keeps the generated IDs of messages in a call's identity, as an older release did."""
         other = copy.copy(self)
@@ -153,7 +161,7 @@ class Definition:
         return f"{self.key_source}.{digest(field_names)[:8]}"
 
     def _bind(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, reads_contexts: bool = True
     ) -> tuple[inspect.BoundArguments, dict[str, Any], Any]:
         """Return all arguments, those other than ``self``, and ``self``.
 
@@ -163,10 +171,13 @@ class Definition:
         bound.apply_defaults()
 
         # Inside an agent loop, a framework passes its own context object, which differs in every attempt.
-        if (parent := current_call.get()) is not None:
-            for name, value in bound.arguments.items():
-                if isinstance(value, parent.loop.contexts):
-                    bound.arguments[name] = parent.loop.stand_in
+        parent = current_call.get()
+        for name, value in bound.arguments.items():
+            if parent is not None and issubclass(type(value), parent.loop.contexts):
+                bound.arguments[name] = parent.loop.stand_in
+            elif is_context(value):
+                is_key = isinstance(self._key, list | tuple) and name in self._key
+                bound.arguments[name] = identify_context(value) if reads_contexts or is_key else None
         without_self = {name: each for name, each in bound.arguments.items() if name != "self"}
         bound.arguments.update(self._stabilize(without_self))
 
@@ -193,35 +204,41 @@ class Definition:
         _, named, instance = self._bind(args, kwargs)
         return named, instance
 
-    def digest_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    def digest_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, may_load: bool = False) -> str:
         """Return `Placement.arguments`: a digest of each of the first arguments, and one of ``self`` and the rest."""
-        bound, named, instance = self._bind(args, kwargs)
-        hashes = [_digest_loosely(each, COMPARED_DEPTH_MAX) for each in _list_values(bound.signature, named)]
-        self_data = comparable_fields(instance) or _naming_attributes(instance)
-        rest = digest([hashes[DIGESTS_MAX:], self_data])
+        bound, named, instance = self._bind(args, kwargs, reads_contexts=may_load or not self.has_key)
+        values = _list_values(bound.signature, named)
+        hashes = [_digest_loosely(each, COMPARED_DEPTH_MAX, may_load=may_load) for each in values]
+        self_data = comparable_fields(instance, may_load=may_load) or _naming_attributes(instance)
+        rest = digest([hashes[DIGESTS_MAX:], self_data], may_load=may_load)
         return ".".join(each[:DIGEST_DIGITS] for each in (*hashes[:DIGESTS_MAX], rest))
 
     def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any], earlier: Conversations) -> Identity:
         """Identify a call. Raises TypeError if the function does not take the arguments."""
-        bound, named, instance = self._bind(args, kwargs)
+        bound, named, instance = self._bind(args, kwargs, reads_contexts=not self.has_key)
         values = _list_values(bound.signature, named)
         # ``which`` selects the record. ``arguments`` only detects a different call that would share it (`Caller`).
         if self._key is None:
             fields = self._stabilize(comparable_fields(instance))
             which: object = self._list_identifying(instance, fields, values)
-            detail = summarize(fields | named)
+            shown: object = fields | named
             arguments = _list_distinguishing(instance, fields, values)
             if self._kind == "effect":
                 # The identity omits a generated LangGraph thread ID, but two such threads must not share an effect.
                 arguments += list_threads([*args, *kwargs.values()])
+                # Nor must two runs of an agent whose contexts look alike. With an adapter, their loops differ.
+                parent = current_call.get()
+                if parent is None or parent.loop.stand_in is None:
+                    arguments += list_agent_runs([*args, *kwargs.values()])
         else:
             which = self._evaluate_key(bound, args, kwargs)
-            detail = summarize(None, key=which) if isinstance(which, str) else summarize(which)
+            shown = which
             arguments = _digest_each(values) if self._kind == "effect" else []
         try:
             hashed = earlier.hash(self._start_hash(), which)
         except (TypeError, ValueError, RecursionError) as error:
             raise errors.UnsupportedType(self._explain_unidentified(error), facts={"field": "key"}) from None
+        detail = summarize(None, key=shown) if isinstance(shown, str) else summarize(shown)
 
         # Calls of a step with the same key may share its result, so only their functions are compared.
         if self.has_key and self._kind == "step":
@@ -304,7 +321,7 @@ def _naming_attributes(instance: object) -> dict[str, object]:
 
     Other attributes, such as times and collections, are left out because they change between attempts.
     """
-    attributes = public_attributes(instance).items()
+    attributes = [(name, each) for name, each in public_attributes(instance).items() if not is_proxy(each)]
     return plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
 
 
@@ -323,22 +340,25 @@ def _digest_each(values: list[object]) -> list[str]:
     hashes = [type(value).__name__ for value in values]
     for at, value in enumerate(values):
         with suppress(TypeError, ValueError, RecursionError):
-            hashes[at] = digest(value)
+            hashes[at] = digest(value, may_load=False)
     return hashes
 
 
-def _digest_loosely(value: object, depth: int) -> str:
+def _digest_loosely(value: object, depth: int, *, may_load: bool) -> str:
     """Hash the parts of a value that can be compared. A client or a lock among them counts by its class."""
     with suppress(TypeError, ValueError, RecursionError):
-        return digest(value)
+        return digest(value, may_load=may_load)
     if not depth:
         return digest(type(value).__name__)
+    # A session has a serial number, which differs in every attempt.
+    if not may_load and (is_proxy(value) or find_session(value) is not None):
+        return digest([type(value).__name__, []])
     parts = dict(enumerate(value)) if isinstance(value, list | tuple) else _named_parts(value)
     # An object that declares no fields counts by its public attributes, one level deep.
     if parts is None:
         parts = {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
         depth = 1
-    hashes = [_digest_loosely(each, depth - 1) for each in list(parts.values())]
+    hashes = [_digest_loosely(each, depth - 1, may_load=may_load) for each in list(parts.values())]
     return digest([type(value).__name__, hashes])
 
 

@@ -22,7 +22,7 @@ import functools
 import inspect
 import shlex
 from collections.abc import Callable, Sized
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -82,6 +82,8 @@ class Effect:
         self._recorded_arguments = ""  # With job scope, they can be those of another occurrence.
         self._was_settled = False
         self.arguments: object = None  # for the report of a failure
+        # Returns the digests of the arguments as older releases stored them, for which it may load rows.
+        self.digest_loaded_arguments: Callable[[], str] = lambda: call.arguments
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or perform the effect and record its outcome. ``check`` can stop its start."""
@@ -210,7 +212,8 @@ class Effect:
         state = self._state
         call = self._call
         changes = self._turn.changes
-        options = replace(self._options, attach_changes=changes.attach_to) if call.watch else self._options
+        may_attach = call.watch is not None or call.decorated
+        options = replace(self._options, attach_changes=changes.attach_to) if may_attach else self._options
 
         found = await self._look_up(driver, attempt)
         if found is not None:
@@ -232,6 +235,7 @@ class Effect:
         call.has_begun = True
         # Take a snapshot of the arguments, because a replay would lack any change that the function makes to them.
         given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
+        changes.arguments = given
         value = await perform(driver, options, attempt, changes.watch(self._function), call)
         if given is not None:
             given.warn_if_changed()
@@ -288,11 +292,20 @@ class Effect:
         call = self._call
         if not decisions.has_other_arguments(state.facts, call):
             return
+        record = state.facts.effects.get(call.key)
+        if record is not None and self._has_arguments(record.placement.arguments):
+            call.arguments = record.placement.arguments
+            return
         decision = decisions.decide_other_arguments(state.facts, call, has_swapped_steps=state.path.has_swapped_steps)
         if decision.action is Action.HOLD:
             raise await hold_path(state, driver, call, decision.why)
         state.path.with_other_arguments.add(call_id(call.key))
         state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+
+    def _has_arguments(self, recorded: str) -> bool:
+        with suppress(Exception):  # Loading can fail in any way.
+            return recorded in ("", self._call.arguments) or recorded == self.digest_loaded_arguments()
+        return False
 
     async def _find_in_job(self, driver: Driver) -> Known | None:
         """Return the outcome of this effect in another occurrence of the job, or None.
@@ -470,7 +483,7 @@ class Effect:
             )
 
         # With job scope, the record may come from another occurrence, which `_compare_arguments` does not see.
-        if call.has_job_scope and self._recorded_arguments not in ("", call.arguments):
+        if call.has_job_scope and not self._has_arguments(self._recorded_arguments):
             state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
         # This attempt has called a decorated effect twice with one identity, and it has happened only once.
         if call.arguments and is_repeat:

@@ -144,7 +144,7 @@ def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     is_written_for_replays = call.decorated or run.facts.has_path or run.stopping.has_loop
     if not is_written_for_replays:
         return False
-    if run.replay.why_unreplayable:
+    if run.replay.why_unreplayable or run.replay.has_omitted_change:
         return False
     # A doubt, a stop or a request for approval has to end the attempt with its own report.
     if run.facts.doubts or run.facts.why_no_effects or run.requests:

@@ -60,6 +60,7 @@ class Replay:
         self.has_new_effect = False
         self.has_retried = False
         self.why_unreplayable = ""
+        self.has_omitted_change = False  # True if a replay would lack a private or secret change
 
     def note_unreplayable(self, why: str) -> None:
         """Record that another attempt may not come to the same point. ``why`` names the call."""

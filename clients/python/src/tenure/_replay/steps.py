@@ -207,7 +207,10 @@ class Step:
         self._state.observer.note_performed()
         started_at = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
-        function = self._function if self.turn is None else self.turn.changes.watch(self._function)
+        function: Callable[[], Any] = self._function
+        if self.turn is not None:
+            self.turn.changes.arguments = arguments
+            function = self.turn.changes.watch(function)
         value, self._call.own_error, cancelled = await driver.call(function)
         # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
         failure = first_error(self._call.own_error, self._call.rejection)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 from tenure import errors
+from tenure._base.lazy_values import is_proxy
 
 __all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function"]
 
@@ -71,6 +72,8 @@ def _leaves(value: object) -> Iterator[object]:
     seen = set[int]()
     while waiting:
         each = waiting.pop()
+        if is_proxy(each):
+            continue
         if not isinstance(each, (dict, list, tuple)):
             yield each
         elif id(each) not in seen:

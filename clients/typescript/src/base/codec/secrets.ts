@@ -11,6 +11,19 @@ const JSON_FIELD = /"([\w.-]{1,40})"(\s*:\s*)"[^"\\]*(?:\\.[^"\\]*)*"/g;
 const SCHEME = /\b(Bearer|(?<=[Aa]uthorization: )\w+) [\w.~+/=-]{8,}/g;
 /** Each match of the four patterns above needs one of these texts. */
 const SECRET_MARKERS = ["://", "=", '"', "Bearer ", "uthorization: "];
+const KNOWN_KEY = /\b(?:(?:[sr]k_(?:live|test)_|whsec_|xox[abps]-|gh[ops]_|github_pat_)[\w-]|(?:sk-|AIza)[\w-]{20})/;
+const SECRET_FORMS = [
+  KNOWN_KEY,
+  /:\/\/(?:[^\s/:"']{0,256}:(?!\*{3}|\$\{|<)[^\s/"']+|[\w-]{20,}:?)@/,
+  /(?<!\(|, )\b(?:password|pwd)=(?!\*{3}|\$\{|<)[^\s&;"'\\)]/i,
+  /\bBearer (?![A-Za-z][a-z]*\b(?![-=]))[\w.~+/=-]{12}/,
+  /(?:\/services\/T\w+\/B\w+\/|\/api\/webhooks\/\d+\/|\/bot\d+:)[\w-]/,
+];
+const SIGNED_QUERY = /\?(?:[^\s"'?]*&)?(?:sig|(?:[\w-]*-)?signature)=[^\s"']*/gi;
+const QUERY_NAME = /(?<=[?&])[\w.-]{1,64}(?==[^\s&#"'])/g;
+const BASIC = /(?<=\bBasic )(?:[A-Za-z\d+/=]{4}){2,}/g;
+/** These tokens name one thing or a position. */
+const REFERENCE = /(^|(page|next|continuation|sync|card|payment|idempotency|fencing|current).?)token$/i;
 const COMMENT_OR_STRING = /\/\*.*?\*\/|\/\/[^\n]*|(["'`])(?:\\.|(?!\1)[^\\])*\1/gs;
 const BARE_ARROW_PARAMETER = /^(?:async\s+)?([\w$]+)\s*=>/;
 
@@ -33,6 +46,14 @@ export function maskText(text: string): string {
     .replace(PARAMETER, maskParameter)
     .replace(JSON_FIELD, (all, name, colon) => (isCredentialName(name) ? `"${name}"${colon}"${MASK}"` : all))
     .replace(SCHEME, `$1 ${MASK}`);
+}
+
+/** Returns whether a text has a password or a key in a known form. A signed URL or a link with a token does not count. */
+export function hasSecret(whole: string): boolean {
+  const text = whole.replace(SIGNED_QUERY, "");
+  if (text.match(QUERY_NAME)?.some((name) => isCredentialName(name) && !REFERENCE.test(name))) return true;
+  if (text.match(BASIC)?.some((each) => /^[ -~]+:[ -~]*$/.test(Buffer.from(each, "base64").toString()))) return true;
+  return SECRET_FORMS.some((form) => form.test(text));
 }
 
 /** Masks the value of a pair such as `["Authorization", "..."]`, and those in a flat list of such pairs. */

@@ -24,15 +24,16 @@ export function plainValues(data: unknown, depth = DEPTH_MAX, adjust?: Adjust): 
   if (isRun(data)) return undefined; // Its ID is new in every attempt.
   const isData = isPlainObject(data) || Array.isArray(data);
   const isNested = depth !== DEPTH_MAX;
-  const counts = (name: string, value: unknown): boolean => {
+  const counts = (name: string): boolean => {
     if (name.startsWith("_") && name !== "_id") return false;
-    if (isData) return true;
-    // This is an instance of a class. Its lists tend to change, like the calls that a fake has received.
-    if (Array.isArray(value)) return false;
-    return !isNested || NAMES.test(name);
+    return isData || !isNested || NAMES.test(name);
   };
-  const found = Object.entries(data)
-    .filter(([name, each]) => counts(name, each))
+  // A getter may start a query, so only the properties that count are read.
+  const found = Object.keys(data)
+    .filter(counts)
+    .map((name) => [name, Reflect.get(data, name)])
+    // The lists of an instance tend to change, like the calls that a fake has received.
+    .filter(([, each]) => isData || !Array.isArray(each))
     .map(([name, each]) => [name, plainValues(each, depth - 1, adjust)])
     .filter(([, each]) => each !== undefined);
   const present = found.length ? Object.fromEntries(found) : undefined;

@@ -2,21 +2,30 @@
 
 import { publicParts, readContent, sizeOf } from "./containers.js";
 import { Snapshot, type Visit } from "./snapshots.js";
+import { Unrestored } from "./unrestored.js";
 
 /** Every step pays for this check, which only leads to a warning. */
 const VALUES_MAX = 2_000;
 /** Makes `publicParts` treat names that start with "_" as private, even in plain data. */
 const AS_ROOT = true;
 
-/** Returns a function that tells whether `given` has changed since, other than in what a replay brings back. */
-export function watchArguments(given: readonly unknown[]): (result: unknown, roots?: readonly object[]) => boolean {
+/** Stored as the changes of a step outside a loop, so that a replay names its private or secret change. */
+export const OMITTED = '{"occurrence":"","token":0}';
+
+type Change = "public" | "omitted" | undefined;
+
+/** Returns a function that tells how `given` has changed since, other than in what a replay brings back. */
+export function watchArguments(given: readonly unknown[]): (result: unknown, roots?: readonly object[]) => Change {
   const before = new Snapshot([given], VALUES_MAX);
+  const unrestored = new Unrestored(before);
   return (result, roots = []) => {
-    const changed = before.listChanged().filter(hasPublicChange);
-    if (!changed.length) return false;
+    const { lost, hasOmitted } = unrestored.compare();
+    const otherwise = hasOmitted ? "omitted" : undefined;
+    const changed = [...lost, ...before.listChanged().filter(hasPublicChange)];
+    if (!changed.length) return otherwise;
     // A replay brings back the step's result, and the loop's state in `roots`.
     const restored = new Snapshot([...roots, [result]]);
-    return changed.some((each) => !restored.visits.has(each.container));
+    return changed.some((each) => !restored.visits.has(each.container)) ? "public" : otherwise;
   };
 }
 

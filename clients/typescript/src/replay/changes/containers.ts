@@ -34,7 +34,7 @@ export function isContainer(value: unknown): value is object {
 }
 
 /** Returns whether a value belongs to its process, as a function, a connection or a lock does. */
-function isClient(value: unknown): boolean {
+export function isClient(value: unknown): boolean {
   if (typeof value !== "object" || value === null) return typeof value === "function";
   if (isCollection(value)) return false;
   if (isProxy(value) || isPromise(value) || value instanceof EventEmitter || value instanceof EventTarget) return true;
@@ -65,18 +65,27 @@ export function hasContent(container: object, { size, keys = [], values }: Conte
 
 /**
  * Returns a container's parts by key, without private fields, credentials and clients. In nested plain data, a name
- * such as `_links` is not private.
+ * such as `_links` is not private. Nor is an *exposed* collection, which has a getter of its name.
  */
 export function publicParts(container: object, { keys, values }: Content, isRoot = false): Map<unknown, unknown> {
   if (!keys) return new Map(values.entries());
   const hasPrivateNames = isRoot || !isCollection(container);
-  const isHidden = (key: unknown): boolean => {
+  const isHidden = (key: unknown, value: unknown): boolean => {
     if (typeof key !== "string") return false;
-    if (hasPrivateNames && key.startsWith("_") && key !== "_id") return true;
+    if (hasPrivateNames && key.startsWith("_") && key !== "_id" && !isExposed(container, key, value)) return true;
     return isCredentialName(key) && !CURSORS.test(key);
   };
   const parts = keys.map((key, at) => [key, values[at]] as const);
-  return new Map(parts.filter(([key, value]) => !isHidden(key) && !isClient(value)));
+  return new Map(parts.filter(([key, value]) => !isHidden(key, value) && !isClient(value)));
+}
+
+/** Returns whether a part is a collection such as `_items`, in an object with the getter `items`. */
+export function isExposed(container: object, key: unknown, value: unknown): boolean {
+  if (typeof key !== "string" || !key.startsWith("_") || !isCollection(value)) return false;
+  for (let each: object | null = container; each; each = Object.getPrototypeOf(each)) {
+    if (Object.getOwnPropertyDescriptor(each, key.slice(1))?.get) return true;
+  }
+  return false;
 }
 
 export function itemsOf(sequence: unknown[] | Set<unknown> | Date): readonly unknown[] {

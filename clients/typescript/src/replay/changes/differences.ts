@@ -7,12 +7,15 @@
 import { isDate, isMap, isSet } from "node:util/types";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
 import { asData, storeResult } from "../../base/codec/results.js";
-import { isCollection, isContainer, publicParts, readContent } from "./containers.js";
+import { hasSecret } from "../../base/codec/secrets.js";
+import { isCollection, isContainer, isExposed, publicParts, readContent, sizeOf } from "./containers.js";
 import { type Edit, type Key, markOf, type Value } from "./patches.js";
-import { routeTo, type Snapshot, type Visit } from "./snapshots.js";
+import { isInExposed, routeTo, type Snapshot, type Visit } from "./snapshots.js";
 
 /** A shorter text is stored whole when it grows. */
 const LONG_TEXT = 64;
+/** Of one edit. */
+const EXPOSED_LENGTH_MAX = 100_000;
 
 export function pathTo(visit: Visit): Key[] {
   return routeTo(visit).map((each) => checkKey(each.key));
@@ -20,13 +23,32 @@ export function pathTo(visit: Visit): Key[] {
 
 /** The edits of one patch. */
 export class Differences {
+  /** True if a private field, a credential or a client was left out. */
+  hasOmitted = false;
   /** The numbers of the new containers, by which a second reference names them. */
   readonly #ids = new Map<unknown, number>();
 
   constructor(private readonly snapshot: Snapshot) {}
 
-  /** Returns the edits since the visit. `present` is the visited container, or the one that has replaced it. */
-  list({ container, content, parent }: Visit, present = container): Edit[] {
+  /** Returns the edits since a visit. */
+  list(visit: Visit): Edit[] {
+    return isInExposed(visit) ? this.#omitIfUnstorable(() => this.#list(visit)) : this.#list(visit);
+  }
+
+  /** An exposed collection may be a cache, which must not cause a hold. */
+  #omitIfUnstorable(list: () => Edit[]): Edit[] {
+    const known = this.#ids.size;
+    try {
+      const edits = list();
+      if (JSON.stringify(edits).length <= EXPOSED_LENGTH_MAX) return edits;
+    } catch {}
+    for (const [value, id] of this.#ids) if (id >= known) this.#ids.delete(value);
+    this.hasOmitted = true;
+    return [];
+  }
+
+  /** `present` is the visited container, or the one that has replaced it. */
+  #list({ container, content, parent }: Visit, present = container): Edit[] {
     if (!content) throw new Error("a collection is too large to compare");
     const now = readContent(present);
     const isSequence = !content.keys;
@@ -42,8 +64,12 @@ export class Differences {
     }
     for (const [key, value] of after) {
       if (before.has(key) && Object.is(before.get(key), value)) continue;
-      edits.push(this.#replace(checkKey(key), before.get(key), value));
+      const replace = () => [this.#replace(checkKey(key), before.get(key), value)];
+      edits.push(...(isExposed(present, key, value) ? this.#omitIfUnstorable(replace) : replace()));
     }
+    // A copy gets the hidden parts of its original.
+    const isNewHidden = (key: unknown, at: number) => !after.has(key) && !Object.is(now.values[at], content.values[at]);
+    if (present !== container && now.keys?.some(isNewHidden)) this.hasOmitted = true;
     return edits;
   }
 
@@ -63,20 +89,20 @@ export class Differences {
   /** Returns the edit that turns `old` into `value`. Of a grown text or an edited copy, it has only the difference. */
   #replace(key: Key, old: unknown, value: unknown): Edit {
     if (typeof old === "string" && typeof value === "string" && old.length >= LONG_TEXT && value.startsWith(old)) {
-      return { op: "extend", key, old: markOf([old]), text: value.slice(old.length) };
+      return { op: "extend", key, old: markOf([old]), text: checkText(value.slice(old.length)) };
     }
     // Code such as `state.items = [...state.items, item]` replaces a collection with an edited copy.
     const visit = this.snapshot.visits.get(old);
     const isNew = !this.snapshot.visits.has(value) && !this.#ids.has(value);
     if (visit?.content && isNew && isCollection(value) && canBeEditedInto(visit, value)) {
-      return { op: "copy", key, id: this.#assignId(value), edits: this.list(visit, value) };
+      return { op: "copy", key, id: this.#assignId(value), edits: this.#list(visit, value) };
     }
     return { op: "set", key, old: markOf([old]), value: this.#encode(value) };
   }
 
   /** Returns the stored form of a value. A container that is already known becomes a reference, so aliases survive. */
   #encode(value: unknown): Value {
-    if (value === null || isKey(value)) return value;
+    if (value === null || isKey(value)) return checkText(value);
     const visit = this.snapshot.visits.get(value);
     if (visit && !isDate(value)) return ["path", ...pathTo(visit)];
     const id = this.#ids.get(value);
@@ -87,6 +113,7 @@ export class Differences {
     const data = isContainer(value) ? asData(value) : undefined;
     if (isMap(data) || isPlainObject(data)) {
       const parts = [...publicParts(value as object, readContent(data))].flat();
+      if (parts.length < 2 * sizeOf(data)) this.hasOmitted = true;
       return [isMap(data) ? "map" : "object", this.#assignId(value), parts.map((each) => this.#encode(each))];
     }
 
@@ -116,5 +143,10 @@ function isKey(value: unknown): value is Key {
 
 function checkKey(key: unknown): Key {
   if (!isKey(key)) throw new Error(`the key of a Map (${typeName(key)}) is neither text nor a number`);
-  return key;
+  return checkText(key);
+}
+
+function checkText<T>(value: T): T {
+  if (typeof value === "string" && hasSecret(value)) throw new Error("a text contains a password or a key");
+  return value;
 }

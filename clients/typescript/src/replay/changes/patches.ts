@@ -28,7 +28,8 @@ export type Edit = (
 /** The changes of one slice (slices.ts). Its paths refer to the state before it. */
 export interface Patch {
   slice: number;
-  targets: { path: Key[]; edits: Edit[] }[];
+  /** `exposed` marks a target in a private collection, of which an earlier change may have been omitted. */
+  targets: { path: Key[]; edits: Edit[]; exposed?: true }[];
 }
 
 export interface Changes {
@@ -38,7 +39,7 @@ export interface Changes {
   patches?: Patch[];
   /** Why they are not stored. */
   lost?: string;
-  /** True if the call has also changed an object that other runs share. */
+  /** True if the call has also made a change that is left out: a private one, or in an object that other runs share. */
   shared?: boolean;
 }
 

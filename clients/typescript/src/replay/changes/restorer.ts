@@ -165,12 +165,12 @@ export class Restorer {
     const plan = new Plan(call.loop.roots, isShifted);
     const touched: object[] = [];
     try {
-      for (const { path, edits } of patch.targets) {
+      for (const { path, edits, exposed } of patch.targets) {
         const route = plan.follow(path);
         const isApplied = route.some((each) => this.#historyOf(each).stamps.has(stamp));
         if (isApplied) continue;
         const isShared = this.claimAndCheckShared(route);
-        if (isShared) {
+        if (isShared || (exposed && route.length < path.length && this.#isDue(backlog))) {
           call.reportNotRestored();
           continue;
         }

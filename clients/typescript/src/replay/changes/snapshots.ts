@@ -1,6 +1,6 @@
 /** A shallow copy of each container that some roots reach. Its size is bounded, because it is compared often. */
 
-import { type Content, hasContent, isContainer, publicParts, readContent, sizeOf } from "./containers.js";
+import { type Content, hasContent, isContainer, isExposed, publicParts, readContent, sizeOf } from "./containers.js";
 
 const VALUES_MAX = 50_000;
 /** The parts of a larger container are visited last, so that a catalogue cannot crowd out a cart. */
@@ -66,6 +66,10 @@ export class Snapshot {
 function hasChanged({ container, content, size }: Visit): boolean {
   if (content) return !hasContent(container, content);
   return Boolean(size) && size !== sizeOf(container);
+}
+
+export function isInExposed(visit: Visit): boolean {
+  return routeTo(visit).some(({ parent, key, container }) => parent && isExposed(parent.container, key, container));
 }
 
 /** Returns the visits from a root down to this one. */

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import functools
 import re
 
-__all__ = ["MASK", "is_credential", "mask_text", "name_of_pair"]
+__all__ = ["MASK", "has_secret", "is_credential", "mask_text", "name_of_pair"]
 
 MASK = "***"
 
@@ -32,6 +33,8 @@ _FORMS = [
         ("sk- AIza", r"(\b(?:sk-|AIza))[\w-]{20,}"),
     )
 ]
+_SIGNED_QUERY = re.compile(r"""\?(?:[^\s"'?]*&)?(?:sig|(?:[\w-]*-)?signature)=[^\s"']*""", re.IGNORECASE)
+BEARER_LENGTH_MIN = 12
 
 
 @functools.lru_cache(maxsize=1024)
@@ -51,6 +54,35 @@ def mask_text(text: str) -> str:
     return _PARAMETER.sub(_mask_parameter, text) if "=" in text else text
 
 
+def has_secret(text: str) -> bool:
+    """Return whether a text has a password or a key in a known form.
+
+    Such a text is not stored, so this is stricter than `mask_text`. A signed URL or a link with a token grants only one
+    thing, and does not count.
+    """
+    if "=" in text:
+        text = _SIGNED_QUERY.sub("", text)
+        if any(name.lower() != "token" and is_credential(name) for name in _PARAMETER.findall(text)):
+            return True
+    forms = (form for clues, form in _FORMS if any(clue in text for clue in clues))
+    return any(_is_secret_match(found) for form in forms for found in form.finditer(text))
+
+
+def _is_secret_match(found: re.Match[str]) -> bool:
+    """Return False for prose such as "Basic e-mail", for a keyword argument in code, and for a placeholder."""
+    start = found[1]
+    secret = found[0][len(start) :]
+    if start == "Basic ":
+        try:
+            return b":" in base64.b64decode(secret, validate=True)
+        except ValueError:
+            return False
+    if start == "Bearer ":
+        return len(secret) >= BEARER_LENGTH_MIN
+    is_argument = start.endswith("=") and found.string.endswith(("(", ", "), 0, found.start())
+    return not is_argument and not secret.startswith((MASK, "${", "<"))
+
+
 def _mask_parameter(found: re.Match[str]) -> str:
     name = found[1]
     return f"{name}={MASK}" if is_credential(name) or _SIGNING_PARAMETER.fullmatch(name) else found[0]
@@ -60,5 +92,5 @@ def name_of_pair(value: object) -> str:
     """Return the name in a pair such as ``("Authorization", "...")``, or "" for any other value."""
     if not isinstance(value, list | tuple) or len(value) != 2:
         return ""
-    name = value[0].decode("latin-1") if isinstance(value[0], bytes) else value[0]
-    return name if isinstance(name, str) and re.fullmatch(r"[\w-]{1,64}", name) else ""
+    name = value[0].decode("latin-1") if issubclass(type(value[0]), bytes) else value[0]
+    return name if issubclass(type(name), str) and re.fullmatch(r"[\w-]{1,64}", name) else ""

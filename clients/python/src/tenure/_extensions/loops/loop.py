@@ -33,7 +33,7 @@ from tenure._base.raised import first_error
 from tenure._extensions.loops.identity import digest_texts
 from tenure._extensions.loops.numbering import Numbering, Place
 from tenure._extensions.loops.prompts import Prompt
-from tenure._extensions.loops.shared_data import identify_data
+from tenure._extensions.loops.shared_data import identify_data, remember_data
 from tenure._extensions.loops.sharing import predates
 from tenure._extensions.loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure._replay.calls import Call, LoopScope, call_id, current_call
@@ -85,6 +85,7 @@ class Loop:
         """
         if (run := find_run()) is None:
             return None
+        run.changes.release_unused()
         try:
             parts = [digest_texts(messages), identify_data(run, data)] if key is None else ["key", key]
             subject = digest(parts)
@@ -95,10 +96,8 @@ class Loop:
         # A handler with a loop is written for replays, so a stopping replica may hand it over.
         run.stopping.has_loop = True
         if key is not None:
-            # This loop does not need the result. The call remembers the data's initial values, which identify a later
-            # sub-agent that has no key.
             with suppress(Exception):
-                identify_data(run, data)
+                remember_data(run, data)
         loop = cls(run, framework, agent or "agent", subject, key)
         loop._roots = loop._with_roots(state)
         loop._roots = loop._with_roots(counters, is_counter=True)
@@ -158,6 +157,7 @@ class Loop:
     async def finish(self, driver: Driver) -> None:
         """Record that the loop is over. An adapter calls this before the handler gets the loop's result."""
         self.check()
+        self._run.changes.release_unused()
         if self._place is not None:
             with self._inside(self._call.parent):
                 await self._numbering.finish(self._run, driver, self._place)

@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from tenure._replay.calls import Call, current_call
+from tenure._replay.changes.handles import Handle
 from tenure._replay.changes.tracker import Root
 from tenure._replay.identity.plain_values import plain_values
 from tenure._replay.state import RunState
 
-__all__ = ["identify_data"]
+__all__ = ["identify_data", "remember_data"]
+
+
+class _Unloaded(NamedTuple):
+    """Stands for the plain values of a row or a lazy object, until a sub-agent needs them."""
+
+    handle: Handle
+    depth: int
+
+
+def remember_data(run: RunState, data: object) -> None:
+    """Keep the initial values of the data of a loop that has a key. They identify a later sub-agent that has none."""
+    if _find_root(data) is None:
+        values = plain_values(data, defer=lambda part, depth: _Unloaded(_find_handle(run, part), depth))
+        _find_handle(run, data).first_values = [values]
 
 
 def identify_data(run: RunState, data: object) -> object:
@@ -19,14 +36,36 @@ def identify_data(run: RunState, data: object) -> object:
     """
     values = plain_values(data)
     parent = current_call.get()
-    roots = () if parent is None else parent.loop.roots
-    root = next((each for each in roots if each.value is data), None)
-    if parent is None or root is None:  # No enclosing loop shares this data.
-        # Remember the values for sub-agents. Keeping ``data`` alive prevents the reuse of its id.
-        run.changes.first_values[id(data)] = (data, values)
+    root = _find_root(data)
+    handle = _find_handle(run, data)
+    if parent is None or root is None:
+        handle.first_values = [values]  # for sub-agents
         return values
-    _, first = run.changes.first_values.get(id(data), (data, values))
+    handle.first_values = list(map(_load, handle.first_values))
+    (first,) = handle.first_values or [values]
     return _merge_assigned(first, values, _list_assigned(run, parent, root))
+
+
+def _find_root(data: object) -> Root | None:
+    """Return the root of an enclosing loop that shares this data."""
+    parent = current_call.get()
+    return None if parent is None else next((each for each in parent.loop.roots if each.value is data), None)
+
+
+def _find_handle(run: RunState, value: object) -> Handle:
+    with run.changes.lock:
+        return run.changes.handles.find(value)
+
+
+def _load(values: object) -> object:
+    """Complete a result of `plain_values`, which has no empty parts."""
+    if type(values) is _Unloaded:
+        return plain_values(values.handle.get(), values.depth)
+    if type(values) is list:
+        return [each for each in map(_load, values) if each is not None] or None
+    if type(values) is dict:
+        return {name: loaded for name, each in values.items() if (loaded := _load(each)) is not None} or None
+    return values
 
 
 def _merge_assigned(first: object, present: object, assigned: set[str]) -> object:
@@ -49,7 +88,7 @@ def _list_assigned(run: RunState, call: Call, root: Root) -> set[str]:
     assigned = set()
     for change in changes:
         for edit in change.edits.get(root, ()):
-            if edit.operation not in ("append", "add"):
+            if edit.operation not in ("append", "add", "omit"):
                 # ``place`` is the edit's path from the root. "" stands for the root itself.
                 assigned.add(str(edit.place[0]) if edit.place else "")
     return assigned

@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextvars
 import sys
 from collections import deque
-from collections.abc import Iterable
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from tenure._base.runtime.host_process import inspection
-from tenure._replay.changes.objects import SCALARS
+from tenure._replay.changes.objects import SCALARS, is_library
 from tenure._replay.state import RunState
 
 __all__ = ["note_older_objects", "predates"]
@@ -18,7 +17,11 @@ __all__ = ["note_older_objects", "predates"]
 OBJECTS_MAX = 20_000
 PARTS_MAX = 2_000  # of one object
 # Their objects lead to the whole process.
-_HUBS = {"tenure", "asyncio", "_asyncio", "logging", "threading", "typing", "pydantic_core", "_pytest"}
+_HUBS = {"tenure", "asyncio", "_asyncio", "logging", "threading", "typing", "pydantic_core", "_pytest", "sqlalchemy"}
+# These modules' objects describe a schema, and lead to all other tables.
+_SCHEMAS = ("django.db.models.options", "django.db.models.fields", "django.db.backends")
+# The globals of these packages' functions hold none of the application's data, and lead to thousands of objects.
+_LIBRARIES = {"django", "pandas", "numpy", "psycopg", "asyncpg", "httpx", "requests", "pydantic", "pydantic_ai"}
 
 
 def predates(run: RunState, value: object) -> bool:
@@ -55,7 +58,7 @@ def _list_reachable(value: Any) -> list[Any]:
     if issubclass(cls, ModuleType | FrameType | CodeType):
         return []
     package = str(cls.__module__).partition(".")[0]
-    if package in _HUBS and not callable(value):
+    if (package in _HUBS and not callable(value)) or str(cls.__module__).startswith(_SCHEMAS):
         return []
     return inspection.list_referents(value)
 
@@ -63,16 +66,17 @@ def _list_reachable(value: Any) -> list[Any]:
 def _list_members(cls: type) -> list[Any]:
     """Return the attributes, methods and bases of an application's class, and nothing for a library's class."""
     members = [each for name, each in list(vars(cls).items()) if name[:2] != "__" or type(each) is FunctionType]
-    return [] if _is_library(cls.__module__) else [*members, *cls.__bases__]
+    is_hub = str(cls.__module__).partition(".")[0] in _HUBS
+    return [] if is_hub or is_library(cls.__module__) else [*members, *cls.__bases__]
 
 
 def _list_used(function: FunctionType) -> list[Any]:
     """Return a function's closure, its defaults, and the globals that it names, also in other modules."""
     used: list[Any] = [function.__closure__, function.__defaults__, function.__kwdefaults__]
     package = str(function.__globals__.get("__name__")).partition(".")[0]
-    if package in _HUBS:
+    if package in _HUBS or package in _LIBRARIES:
         return used
-    names = list(_list_names(function.__code__))
+    names = list(inspection.list_names(function.__code__))
     modules = [sys.modules[name] for name in names if name in sys.modules]  # for imports inside the function
     found = [*map(function.__globals__.get, names), *modules]
     searched: set[int] = set()
@@ -81,17 +85,3 @@ def _list_used(function: FunctionType) -> list[Any]:
             searched.add(id(each))
             found += [vars(each)[name] for name in names if name in vars(each)]
     return used + found
-
-
-def _list_names(code: CodeType) -> Iterable[str]:
-    """Yield the global and attribute names that code uses, including its nested functions."""
-    yield from code.co_names
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from _list_names(each)
-
-
-def _is_library(module: object) -> bool:
-    package = str(module).partition(".")[0]
-    file = getattr(sys.modules.get(package), "__file__", None) or ""
-    return package in sys.stdlib_module_names or package in _HUBS or "site-packages" in file

@@ -12,7 +12,16 @@ from collections.abc import Collection, Container, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
-from tenure._replay.changes.objects import Path, delete_part, is_client, is_same, is_secret, read_parts, write_part
+from tenure._replay.changes.objects import (
+    Path,
+    delete_part,
+    is_client,
+    is_connection,
+    is_same,
+    is_secret,
+    read_parts,
+    write_part,
+)
 
 __all__ = ["Edit", "Footprint", "Operation", "apply", "compare", "count", "is_present"]
 
@@ -28,7 +37,7 @@ Operation = Literal[
     "splice",  # The key is the start, the end and the old length.
     "add",
     "discard",
-    "omit",  # stands for a credential or a client that was left out of other data
+    "omit",  # stands for a credential, a client or a private change that was left out
     "lost",  # stands for a change that cannot be stored. The key says why.
 ]
 ON_ONE_PART = ("set", "put", "delete", "move", "grow")
@@ -89,10 +98,10 @@ class Footprint:
 # ---- finding edits ---------------------------------------------------------------------------------------------------
 
 
-def compare(target: object, before: Any, now: Any, changed: Container[int], *, is_root: bool) -> Iterator[Found]:
+def compare(target: object, before: Any, now: Any, changed: Container[int]) -> Iterator[Found]:
     """Compare two results of `read_parts`. ``changed`` has the ids of all objects that have changed meanwhile."""
-    is_checksum = type(now) is int
-    if type(before) is not type(now) or is_checksum:
+    is_length = type(now) is int
+    if type(before) is not type(now) or is_length:
         yield "lost", f"a change inside this {type(target).__name__} cannot be stored", None
     elif type(now) is set:
         if before - now:
@@ -102,8 +111,9 @@ def compare(target: object, before: Any, now: Any, changed: Container[int], *, i
     elif type(now) is list:
         yield from _compare_lists(before, now)
     else:
-        yield from _compare_fields(before, now, changed, has_named_fields=is_root or not isinstance(target, dict))
-        if isinstance(target, dict):
+        is_dict = issubclass(type(target), dict)
+        yield from _compare_fields(before, now, changed, is_dict=is_dict)
+        if is_dict:
             yield from _compare_orders(before, now)
 
 
@@ -141,27 +151,27 @@ def _compare_lists(before: list[Any], now: list[Any]) -> Iterator[Found]:
         yield "splice", (prefix_length, old_end, len(before)), now[prefix_length:new_end]
     elif not all(map(is_client, new_rest)):
         yield "append", prefix_length, new_rest
+    elif new_rest:
+        yield "omit", None, None
 
 
 def _compare_fields(
-    before: dict[Any, Any], now: dict[Any, Any], changed: Container[int], *, has_named_fields: bool
+    before: dict[Any, Any], now: dict[Any, Any], changed: Container[int], *, is_dict: bool
 ) -> Iterator[Found]:
     """Yield the edits of a dict's items or an object's attributes. Clients and credentials are never stored."""
     for key, old in before.items():
         if key not in now and not is_client(old):
-            yield "delete", key, None
+            # An exposed collection also leaves the parts if it is replaced with another kind of value.
+            yield ("delete", key, None) if is_dict or key[:1] != "_" else ("omit", None, None)
     for key, value in now.items():
         old = before.get(key)
         if key in before and is_same(old, value):
             continue
-        # Neither ``deps.db = connect()`` nor a later ``deps.db = None`` changes data.
-        assigned_or_cleared = old if value is None else value
-        if is_client(assigned_or_cleared):
+        if value is None and is_connection(old):
             continue
-        if is_secret(key, value):
-            is_surely_credential = has_named_fields and isinstance(value, str | bytes)
-            if not is_surely_credential:  # It may be data with an unlucky name, so a replay reports the gap.
-                yield "omit", None, None
+        # It may be data with an unlucky name or a method ``close``, so a replay reports the gap.
+        if is_client(value) or is_secret(key, value):
+            yield "omit", None, None
             continue
         # An old value that has itself changed is no reliable base for an addition.
         addition = None if id(old) in changed else _find_addition(old, value)
@@ -259,7 +269,8 @@ def apply(target: Any, edit: Edit, value: Any) -> None:
 def _assign(target: Any, key: Any, value: object) -> None:
     write_part(target, key, value)
     with suppress(AttributeError):  # pydantic's ``exclude_unset`` goes by this set.
-        object.__getattribute__(target, "__pydantic_fields_set__").add(key)
+        if not str(key).startswith("_"):
+            object.__getattribute__(target, "__pydantic_fields_set__").add(key)
 
 
 def _check_length(items: Any, length: int) -> None:

@@ -1,7 +1,8 @@
 """Reads and writes the parts of the user's objects, without calling their properties or validators.
 
-An object's *parts* are its items or its public attributes. Where they cannot be listed, an int stands for them: a
-checksum, or the length of a huge collection. None means that the object is not watched.
+An object's *parts* are its items or its public attributes. A private collection is *exposed*, and counts as public, if
+a property has its name. Where parts are not listed, an int stands for them: the length of a huge collection, or OPAQUE
+for a row, a frame or an array, which is never written (unrestored.py). None means that the object is not watched.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ import functools
 import heapq
 import itertools
 import operator
-import zlib
-from collections import deque
+import sys
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
@@ -19,22 +20,33 @@ from types import ModuleType, NoneType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from tenure._base.codec.credentials import is_credential
-from tenure._base.codec.loaded_classes import derives, find_loaded
+from tenure._base.codec.loaded_classes import derives
 from tenure._base.codec.object_state import Layout, declares_fields, has, holds_access
 from tenure._base.codec.standard_types import BY_CLASS, base_of
+from tenure._replay.changes.checksums import checksum_for, is_sampled
+from tenure._replay.changes.rows import find_session, list_states
 
 __all__ = [
+    "COLLECTIONS",
+    "OPAQUE",
     "SCALARS",
     "Path",
     "Walk",
     "delete_part",
     "follow",
+    "has_property",
     "has_same_parts",
     "is_client",
+    "is_connection",
+    "is_library",
+    "is_private_place",
+    "is_public",
     "is_same",
     "is_secret",
+    "is_too_large",
     "layout_of",
     "list_parts",
+    "read_attributes",
     "read_parts",
     "walk",
     "write_part",
@@ -44,11 +56,13 @@ __all__ = [
 Path = tuple[Any, ...]
 
 SCALARS = frozenset({str, int, float, bool, bytes, NoneType})
-# A larger collection counts by its length, and so does a larger array or table.
+COLLECTIONS = (list, tuple, dict, set, deque, OrderedDict, defaultdict)
+OPAQUE = -1
+# A larger collection counts by its length.
 ITEMS_MAX = 100_000
-BUFFER_BYTES_MAX = 4_000_000
 _MACHINERY = {"asyncio", "_asyncio", "concurrent", "threading", "_thread", "logging", "unittest", "random"}
 _EXTRA = "__pydantic_extra__"
+_PRIVATE = "__pydantic_private__"
 
 layout_of: Callable[[type], Layout] = functools.lru_cache(maxsize=1_024)(Layout)
 
@@ -56,13 +70,13 @@ layout_of: Callable[[type], Layout] = functools.lru_cache(maxsize=1_024)(Layout)
 def read_parts(value: Any) -> Any:
     """Return a shallow copy of an object's public data, as a dict, a list or a set.
 
-    For an object whose changes can only be detected, return a checksum. For any other, return None.
+    For an object whose changes can only be detected, return an int. For any other, return None.
     """
     cls: type = type(value)
     if (cls is dict or cls is list) and len(value) <= ITEMS_MAX:  # a shortcut for the usual case
         return value.copy()
     try:
-        return _reader_for(cls)(value)
+        return OPAQUE if list_states(value) else _reader_for(cls)(value)
     except Exception:  # noqa: BLE001  watching an object must never fail a run
         return None
 
@@ -71,6 +85,8 @@ def read_parts(value: Any) -> Any:
 def _reader_for(cls: type) -> Callable[[Any], Any]:
     """Return the function that does the work of `read_parts` for instances of a class."""
     base: Any = base_of(cls).cls
+    if checksum_for(cls):
+        return lambda _: OPAQUE
     if issubclass(cls, type | ModuleType | Enum) or str(cls.__module__).startswith("tenure."):
         return lambda _: None
     if issubclass(cls, dict):
@@ -78,38 +94,61 @@ def _reader_for(cls: type) -> Callable[[Any], Any]:
     if issubclass(cls, list | tuple | deque | set):
         copy = set if issubclass(cls, set) else list
         return lambda value: copy(value) if len(value) <= ITEMS_MAX else len(value)
-    if issubclass(cls, bytearray) or derives(cls, "numpy", "ndarray") or derives(cls, "array", "array"):
-        return _sum_buffer
-    if derives(cls, "pandas.core.generic", "NDFrame"):
-        return _sum_table
-    if derives(cls, "google.protobuf.message", "Message"):
-        return lambda value: hash(value.SerializePartialToString(deterministic=True))
+    if str(cls.__module__).startswith("sqlalchemy.") or derives(cls, "sqlalchemy.orm.session", "Session"):
+        return lambda value: None if find_session(value) is None else OPAQUE
     is_code = has(cls, "__call__") and not declares_fields(cls)
     is_standard_value = cls in BY_CLASS and cls is not SimpleNamespace
     if is_code or base is not object or is_standard_value:
         return lambda _: None
-    return functools.partial(_read_attributes, layout_of(cls))
+    return _read_public
 
 
-def _read_attributes(layout: Layout, value: object) -> dict[str, Any]:
-    attributes = layout.read(value)
+def read_attributes(value: object) -> dict[str, Any]:
+    """Return all stored attributes, with the extra and the private ones of a pydantic model."""
+    cls: type = type(value)
+    attributes = layout_of(cls).read(value)
     attributes.update(attributes.get(_EXTRA) or {})
-    return {name: each for name, each in attributes.items() if name[:1] != "_" and name not in layout.cached}
+    attributes.update(attributes.get(_PRIVATE) or {})
+    return attributes
 
 
-def _sum_buffer(value: Any) -> int:
-    """Return a checksum of an array's bytes, or only its size if it is large."""
-    with memoryview(value) as view:
-        return zlib.crc32(view.tobytes()) if view.nbytes <= BUFFER_BYTES_MAX else view.nbytes
+def _read_public(value: object) -> dict[str, Any]:
+    cls: type = type(value)
+    cached = layout_of(cls).cached
+    attributes = read_attributes(value).items()
+    return {name: each for name, each in attributes if is_public(cls, name, each) and name not in cached}
 
 
-def _sum_table(table: Any) -> int:
-    """Return a checksum of a pandas table. The cells count only if they are few enough and hashable."""
-    rows = b""
-    with suppress(TypeError):  # A cell may hold a list.
-        if table.size <= ITEMS_MAX:
-            rows = find_loaded("pandas.core.util.hashing", "hash_pandas_object")(table).to_numpy().tobytes()
-    return hash((table.shape, tuple(getattr(table, "columns", ())), rows))
+def is_public(cls: type, name: str, value: object) -> bool:
+    if name[:1] != "_":
+        return True
+    return issubclass(type(value), COLLECTIONS) and has_property(cls, name)
+
+
+@functools.lru_cache(maxsize=4_096)
+def has_property(cls: type, private_name: str) -> bool:
+    """Return whether a class has the property ``items`` for the attribute ``_items`` or ``__items``."""
+    name = private_name[1:].rpartition("__")[2]
+    return any(type(vars(base).get(name)) is property for base in cls.__mro__)
+
+
+def is_private_place(root: object, place: Path) -> bool:
+    """Return whether a path leads to an exposed collection, or into one."""
+    private = [at for at, key in enumerate(place) if type(key) is str and key[:1] == "_"]
+    holders = follow(root, place) if private else []
+    return any(at < len(holders) and not issubclass(type(holders[at]), dict) for at in private)
+
+
+def is_too_large(value: object, parts: Any) -> bool:
+    """Return whether an object is so large that a change to it can go unnoticed."""
+    return is_sampled(value) if parts is OPAQUE else type(parts) is int
+
+
+@functools.lru_cache(maxsize=1_024)
+def is_library(module: str) -> bool:
+    package = str(module).partition(".")[0]
+    file = getattr(sys.modules.get(package), "__file__", None) or ""
+    return package in sys.stdlib_module_names or "site-packages" in file
 
 
 def list_parts(parts: Any) -> Iterable[tuple[Any, Any]]:
@@ -146,11 +185,20 @@ def is_client(value: object) -> bool:
     return holds_access(value) if verdict is None else verdict
 
 
+def is_connection(value: object) -> bool:
+    """Like `is_client`, but False for a wrapped secret such as a ``SecretStr``."""
+    return is_client(value) and not has(type(value), "get_secret_value")
+
+
 @functools.lru_cache(maxsize=1_024)
 def _is_client_class(cls: type) -> bool | None:
     """Return whether all instances of a class are clients, or None if that depends on the instance."""
     if str(cls.__module__).partition(".")[0] in _MACHINERY or cls.__module__ == "tenure.run":
         return True
+    if derives(cls, "sqlalchemy.engine.base", "Engine") or derives(cls, "sqlalchemy.ext.asyncio.engine", "AsyncEngine"):
+        return True
+    if has(cls, "_sa_class_manager"):  # A row may well have a method ``close``, or a column ``api_key``.
+        return False
     if cls in BY_CLASS or declares_fields(cls):
         return False
     return None
@@ -158,7 +206,7 @@ def _is_client_class(cls: type) -> bool | None:
 
 def is_secret(name: object, value: object) -> bool:
     """Return whether a part is a credential. A number never is, even with a name such as ``cookies``."""
-    return isinstance(name, str) and is_credential(name) and not isinstance(value, int | float | None)
+    return isinstance(name, str) and is_credential(name) and not issubclass(type(value), int | float | NoneType)
 
 
 def write_part(target: Any, key: Any, value: object) -> None:
@@ -171,7 +219,9 @@ def write_part(target: Any, key: Any, value: object) -> None:
         return
     attributes = layout.read(target)
     is_extra_field = key not in attributes and attributes.get(_EXTRA) is not None
-    if is_extra_field:
+    if key[:1] == "_" and attributes.get(_PRIVATE) is not None:
+        attributes[_PRIVATE][key] = value
+    elif is_extra_field:
         attributes[_EXTRA][key] = value
     else:
         layout.write(target, {key: value})
@@ -231,8 +281,8 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
         for key, value in list_parts(siblings):
             if type(value) in SCALARS or id(value) in found:
                 continue
-            # The root itself is watched even if it looks like a client.
-            if not is_root and (is_secret(key, value) or is_client(value)):
+            # The root itself is watched even if it looks like a client, and so is a session, which lists changed rows.
+            if not is_root and (is_secret(key, value) or (is_client(value) and find_session(value) is None)):
                 continue
             parts = read(value)
             if parts is None:

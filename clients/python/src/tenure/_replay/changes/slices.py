@@ -12,6 +12,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
+from types import CoroutineType
 from typing import Any
 
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
@@ -39,19 +40,26 @@ pass_to_thread_pools(_current, _note_thread)
 def watch_function(tracker: Tracker, watch: Watch, function: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap a plain or async function, so that the changes made while it runs are assigned to ``watch``."""
 
-    async def await_in_slices(coroutine: Coroutine[Any, Any, Any]) -> Any:
-        return await _Slices(tracker, watch, coroutine)
+    async def await_in_slices(coroutine: Coroutine[Any, Any, Any], compare_unrestored: Callable[[], None]) -> Any:
+        try:
+            return await _Slices(tracker, watch, coroutine)
+        finally:
+            compare_unrestored()
 
     async def call_async() -> Any:
-        return await await_in_slices(function())
+        return await await_in_slices(function(), tracker.watch_unrestored(watch))
 
     def call() -> Any:
         _switch(tracker, watch, in_threads=True)
+        compare_unrestored = tracker.watch_unrestored(watch)
+        value: Any = None
         try:
             value = function()
         finally:
             _switch(tracker, watch)
-        return await_in_slices(value) if inspect.iscoroutine(value) else value
+            if type(value) is not CoroutineType:
+                compare_unrestored()
+        return await_in_slices(value, compare_unrestored) if type(value) is CoroutineType else value
 
     return call_async if inspect.iscoroutinefunction(function) else call
 

@@ -14,6 +14,7 @@ Rules
     still repeat all changes in their order.
   * So it does for the tools of its turn that have ended. They may run again, or come later in a replay.
   * The changes of a call pass to the enclosing call, whose replay skips it.
+  * A change that is never restored (unrestored.py) belongs to every call that was running when it was made.
 """
 
 from __future__ import annotations
@@ -22,19 +23,34 @@ import itertools
 import re
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from weakref import ref
 
 from tenure import errors
+from tenure._base.codec.credentials import mask_text
 from tenure._base.notices import warn_once
 from tenure._replay.changes.edits import Edit, Operation, compare, count
-from tenure._replay.changes.objects import SCALARS, Path, has_same_parts, list_parts, read_parts, walk
+from tenure._replay.changes.handles import Handle, Handles
+from tenure._replay.changes.objects import (
+    SCALARS,
+    Path,
+    has_same_parts,
+    is_private_place,
+    is_too_large,
+    list_parts,
+    read_parts,
+    walk,
+)
+from tenure._replay.changes.unrestored import Unrestored
 from tenure._replay.changes.values import ValueEncoder
 
 __all__ = ["Change", "Root", "Tracker", "Watch"]
 
 OBJECTS_MAX = 5_000  # under one root
+HIDDEN_OBJECTS_MAX = 1_000
+EXPOSED_BYTES_MAX = 100_000  # of one change
 # Comparing an object takes about as long as comparing this many of its parts.
 PARTS_PER_OBJECT = 30
 TOO_LARGE = (
@@ -56,6 +72,7 @@ class Root:
         self.is_counter = is_counter
         self.created_at = _tick()
         self.first, self.is_complete = walk(value, OBJECTS_MAX)
+        self.is_complete &= not any(is_too_large(each, parts) for each, _, parts in self.first.values())
         # Two roots have the same digest if they start with the same data.
         self.first_digest = hash(tuple((path, _sample(parts)) for _, path, parts in self.first.values()))
         # The remaining fields are set only while a call is open.
@@ -161,8 +178,8 @@ class Mark(NamedTuple):
 
     at: int
     first_digests: list[int]
-    roots: list[object]
-    targets: list[object]
+    roots: list[Handle]
+    targets: list[Handle]
 
 
 class Tracker:
@@ -172,8 +189,7 @@ class Tracker:
         self.token = token
         self.lock = threading.RLock()
         self.identity = object()
-        # Each loop's data with its plain values at the start, by its id (_extensions/loops/shared_data.py).
-        self.first_values: dict[int, tuple[object, object]] = {}
+        self.handles = Handles()
         self.older: dict[int, object] = {}  # see sharing.py
         self.loaded: dict[str, Any] = {}  # the stored changes of other calls, by their keys (overlaps.py)
         self._nodes: dict[int, _Node] = {}  # by the ids of their objects
@@ -181,9 +197,13 @@ class Tracker:
 
     def end(self) -> None:
         self.older = {}
-        self.first_values = {}
+        self.handles = Handles()
         self.loaded = {}
         self._marks = {}
+
+    def release_unused(self) -> None:
+        with self.lock:
+            self.handles.sweep()
 
     def is_watching(self, value: object) -> bool:
         return id(value) in self._nodes
@@ -210,7 +230,9 @@ class Tracker:
 
     def mark(self, label: str, roots: Sequence[Root], targets: list[object]) -> None:
         """Record that ``targets`` now have the change with this label, so that a replay does not repeat it there."""
-        mark = Mark(_tick(), [each.first_digest for each in roots], [each.value for each in roots], targets)
+        find = self.handles.find
+        digests = [each.first_digest for each in roots]
+        mark = Mark(_tick(), digests, [find(each.value) for each in roots], list(map(find, targets)))
         self._marks.setdefault(label, []).append(mark)
 
     def list_marks(self, label: str, root: Root) -> list[Mark]:
@@ -287,7 +309,7 @@ class Tracker:
             warn_once(TOO_LARGE, root.name.partition(":")[2])
         root.cost = len(found)
         for object_id, (value, _, parts) in found.items():
-            if type(parts) is not int:  # A checksum has no parts to compare.
+            if type(parts) is not int:
                 root.cost += len(parts) // PARTS_PER_OBJECT
             node = self._nodes.setdefault(object_id, _Node(value, parts, set()))
             node.roots.add(root)
@@ -306,6 +328,27 @@ class Tracker:
     def collect(self, watch: Watch) -> None:
         """Give the changes in a call's state to their owners."""
         self._collect(watch, itertools.chain.from_iterable(each.paths for each in watch.roots), restored_label="")
+
+    def watch_unrestored(self, watch: Watch) -> Callable[[], None]:
+        """Read what is never restored. Return the function that compares it, and gives any change to ``watch``."""
+        roots = [each for each in watch.roots if not each.is_counter and not watch.is_wrapper]
+        before = {each: Unrestored(self._list_objects(each), self.is_watching, HIDDEN_OBJECTS_MAX) for each in roots}
+
+        def compare_unrestored() -> None:
+            for root, unrestored in before.items():
+                edits = [_spare_exposed(root, each) for each in unrestored.list_edits()]
+                if edits:
+                    number = _tick()
+                    distinct = list(dict.fromkeys(edits))
+                    change = Change(f"{self.token}.{number}", number, [watch], {root: distinct}, {root: []}, "[]")
+                    with self.lock:
+                        watch.changes[change] = True
+
+        return compare_unrestored
+
+    def _list_objects(self, root: Root) -> list[tuple[Any, Path, Any]]:
+        with self.lock:
+            return [(self._nodes[key].value, path, self._nodes[key].parts) for key, path in root.paths.items()]
 
     def note_restored(self, watch: Watch, label: str, root: Root, targets: list[object]) -> None:
         """Give a replayed call the change that it has just repeated in these objects."""
@@ -365,12 +408,12 @@ class Tracker:
         found = [each for node in nodes for each in _list_edits(node, before, list(paths))]
         if not found:
             return None
-        # An object that was already under all of these roots is stored as a link to its path, and not as a copy.
-        encoder = ValueEncoder(self._read, lambda value: all(id(value) in each for each in paths.values()))
+        found = self._omit_unstorable_exposed(found, paths)
+        encoder = self._create_encoder(paths)
         try:
             values = encoder.encode([each.value for each in found])
         except Exception as error:  # noqa: BLE001  an undisturbed run must not fail for this
-            why = _explain_unstored(found, error)
+            why = mask_text(_explain_unstored(found, error))
             targets = dict.fromkeys(each.target for each in found)
             found = [_Found(target, "lost", why, None) for target in targets]
             values = "[]"
@@ -385,6 +428,32 @@ class Tracker:
             links[root] = [path_by_id[id(each)] for each in encoder.links]
         number = _tick()
         return Change(f"{self.token}.{number}", number, owners, edits, links, values)
+
+    def _create_encoder(self, paths: dict[Root, dict[int, Path]]) -> ValueEncoder:
+        # An object that was already under all of these roots is stored as a link to its path, and not as a copy.
+        return ValueEncoder(self._read, lambda value: all(id(value) in each for each in paths.values()))
+
+    def _omit_unstorable_exposed(self, found: list[_Found], paths: dict[Root, dict[int, Path]]) -> list[_Found]:
+        """Leave out the edits of exposed collections if they cannot be stored. A cache must not cause a hold."""
+        public: list[_Found] = []
+        exposed: list[_Found] = []
+        for each in found:
+            edits = ((root, Edit(by_id[each.target], each.operation, each.key)) for root, by_id in paths.items())
+            is_exposed = all(is_private_place(root.value, edit.place) for root, edit in edits)
+            (exposed if is_exposed else public).append(each)
+        if not exposed:
+            return found
+        with suppress(Exception):
+            size = len(self._create_encoder(paths).encode([each.value for each in exposed]))
+            if size <= EXPOSED_BYTES_MAX and all(each.operation != "lost" for each in exposed):
+                return found
+        return [*public, _Found(exposed[0].target, "omit", None, None)]
+
+
+def _spare_exposed(root: Root, edit: Edit) -> Edit:
+    """Return an edit as it is stored. Only a public change is lost, and an omitted one needs no place."""
+    is_lost = edit.operation == "lost" and not is_private_place(root.value, edit.path)
+    return edit if is_lost else Edit((), "omit", None)
 
 
 class _Found(NamedTuple):
@@ -410,8 +479,7 @@ def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Itera
     if all(each.is_counter for each in roots):
         found = count(before[object_id], node.parts)
     else:
-        is_root = any(each.value is node.value for each in roots)
-        found = compare(node.value, before[object_id], node.parts, before, is_root=is_root)
+        found = compare(node.value, before[object_id], node.parts, before)
     return (_Found(object_id, *each) for each in found)
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 from tenure._base.codec import codec
+from tenure._base.codec.credentials import has_secret
 from tenure._base.codec.object_state import obstacle
 from tenure._replay.changes.objects import (
     SCALARS,
@@ -21,11 +23,13 @@ from tenure._replay.changes.objects import (
     write_part,
 )
 
-__all__ = ["ValueEncoder", "decode_values"]
+__all__ = ["HAS_SECRET", "ValueEncoder", "decode_values"]
 
 # The only keys of the dicts that stand for an object that the state already had, and for an earlier part of the values.
 LINK = "$tenure-link"
 SAME = "$tenure-same"
+HAS_SECRET = "it contains a password or a key, and stored data is not encrypted"
+_ESCAPE = re.compile(r"\\(u00[01].|[bfnrt\\])")
 
 
 class ValueEncoder:
@@ -41,20 +45,26 @@ class ValueEncoder:
     def encode(self, values: list[Any]) -> str:
         converted = self._convert(values, ())
         # Saving a model whose password or file was left out would erase that column.
-        return codec.encode(converted, database_objects=not self.has_omitted).decode(errors="surrogatepass")
+        text = codec.encode(converted, database_objects=not self.has_omitted).decode(errors="surrogatepass")
+        # The encoded form also shows keys, the members of sets, and the private attributes of new objects.
+        if has_secret(_ESCAPE.sub(" ", text)):
+            raise ValueError(HAS_SECRET)
+        return text
 
     def _convert(self, value: Any, path: Path) -> Any:
         """Return a value without its credentials and clients, and with references in place of known objects."""
         if path and (is_secret(path[-1], value) or is_client(value)):
             self.has_omitted = True
             return None
+        if type(value) is bytes and value.isascii() and has_secret(value.decode()):
+            raise ValueError(HAS_SECRET)
         if type(value) in SCALARS:
             return value
         parts = self._read(value)
         if parts is None:
             return value
         # A tuple cannot change, so its identity need not be kept.
-        if not isinstance(value, tuple):
+        if not issubclass(type(value), tuple):
             if self._was_in_state(value):
                 self.links.append(value)
                 return {LINK: len(self.links) - 1}

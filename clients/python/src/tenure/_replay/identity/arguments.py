@@ -13,11 +13,12 @@ from collections.abc import Callable, Container, Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
-from types import NoneType
+from types import MemberDescriptorType, NoneType
 from typing import Any
 
 from tenure import errors
 from tenure._base.codec.credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._base.lazy_values import check_loadable, is_proxy, name_row, own_dict
 from tenure._base.text import shorten
 from tenure.fingerprint import canonical_data, dump_canonical, fingerprint, hash_text
 
@@ -31,7 +32,9 @@ __all__ = [
     "digest",
     "exactly",
     "fields_of",
+    "name_mapped_row",
     "serialize",
+    "stored_fields",
     "summarize",
 ]
 
@@ -72,7 +75,7 @@ def describe_arguments(arguments: object) -> str:
     if arguments is None:
         return text
     with suppress(Exception):  # The user's objects can raise anything, and other threads can change them.
-        if isinstance(arguments, functools.partial):
+        if type(arguments) is functools.partial:
             arguments = _arguments_of(arguments)
         # Try less and less detail until the text fits.
         for depth, length in _DETAIL_LEVELS:
@@ -99,7 +102,7 @@ class _Summary:
     more: str = ""  # marks a collection whose further items are left out
 
     def convert(self, value: object, depth: int) -> object:
-        if type(value) is str:
+        if type(value) is str or is_proxy(value):
             return self._convert_to_text(value)
         if value is None or isinstance(value, (bool, float)):
             return value
@@ -107,7 +110,7 @@ class _Summary:
             return value
         if depth == 0:
             return self._convert_to_text(value)
-        fields = value if isinstance(value, Mapping) else fields_of(value)
+        fields = value if isinstance(value, Mapping) else stored_fields(value)
         if fields is not None:
             return self._convert_fields(fields, depth)
         name = name_of_pair(value)  # as in ("Authorization", "...")
@@ -138,7 +141,7 @@ class _Summary:
 
 def _summarize_as_text(value: object, length: int) -> str:
     # Show only the type name of a non-standard object, because its `str()` may contain credentials.
-    is_standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
+    is_standard = issubclass(type(value), str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
     # The margin lets a credential that spans the cut be recognized and masked.
     text = mask_text(str(value)[: length + MASK_MARGIN]) if is_standard else f"<{type(value).__name__}>"
     return text if len(text) <= length else f"{text[:length]}..."
@@ -163,15 +166,17 @@ def exactly(value: object) -> object:
 
 
 def fields_of(value: object) -> dict[str, object] | None:
-    """Return the fields of a dataclass or pydantic model, and None for any other value."""
+    """Return the fields of a dataclass or pydantic model, and None for any other value. This may load a row."""
     cls: type = type(value)
     if cls in _JSON_TYPES or isinstance(value, type):
         return None
     if dataclasses.is_dataclass(value):
+        check_loadable(value, _list_field_names(cls))
         return {name: getattr(value, name) for name in _list_field_names(cls)}
     names = getattr(cls, "model_fields", None)
     if not isinstance(names, dict):
         return None
+    check_loadable(value, names)
     declared = {name: getattr(value, name, None) for name in names}
     extra = getattr(value, "__pydantic_extra__", None) or {}
     return declared | extra
@@ -182,9 +187,45 @@ def _list_field_names(dataclass: type) -> tuple[str, ...]:
     return tuple(field.name for field in dataclasses.fields(dataclass))
 
 
-def comparable_fields(instance: object) -> dict[str, object]:
+def stored_fields(value: object) -> dict[str, object] | None:
+    """Like `fields_of`, but run none of the object's code. Only the first fields are read, and only if loaded."""
+    cls: type = type(value)
+    members = _list_first_members(cls)
+    if members is None:
+        return None
+    attributes = own_dict(value)
+    fields = {}
+    for name, member in members.items():
+        if name in attributes:
+            fields[name] = attributes[name]
+        elif type(member) is MemberDescriptorType:
+            with suppress(AttributeError):
+                fields[name] = member.__get__(value)
+        elif not hasattr(type(member), "__get__"):  # a default
+            fields[name] = member
+    extra = fields.pop("__pydantic_extra__", None)
+    return fields | extra if extra else fields
+
+
+@functools.lru_cache(maxsize=1_024)
+def _list_first_members(cls: type) -> dict[str, Any] | None:
+    """Return the class attributes behind the first fields. A framework's dataclasses have hundreds of fields in all."""
+    names = _list_field_names(cls) if dataclasses.is_dataclass(cls) else getattr(cls, "model_fields", None)
+    if not isinstance(names, tuple | dict):
+        return None
+    first = [*islice(names, ITEMS_SHOWN_MAX + 1), "__pydantic_extra__"]
+    return {name: inspect.getattr_static(cls, name, None) for name in first}
+
+
+def name_mapped_row(value: object) -> dict[str, object] | None:
+    """Return the class and the primary key of a row that `fields_of` would read, and None for any other value."""
+    cls: type = type(value)
+    return None if _list_first_members(cls) is None else name_row(value)
+
+
+def comparable_fields(instance: object, *, may_load: bool = True) -> dict[str, object]:
     """Return the fields of a dataclass or pydantic model that can identify it. A client among them cannot."""
-    fields = fields_of(instance)
+    fields = fields_of(instance) if may_load else name_mapped_row(instance) or fields_of(instance)
     if not fields:
         return {}
     declared = dataclasses.fields(instance) if dataclasses.is_dataclass(instance) else ()
@@ -193,14 +234,19 @@ def comparable_fields(instance: object) -> dict[str, object]:
     for name, value in fields.items():
         with suppress(TypeError, ValueError, RecursionError):
             if name not in ignored:
-                digest(value)  # raises for a value that cannot be compared
+                digest(value, may_load=may_load)  # raises for a value that cannot be compared
                 found[name] = value
     return found
 
 
-def digest(value: object) -> str:
-    """Return a hash that is equal for equal values in every process. Raises TypeError for other values."""
-    return hash_text(serialize(value)).hex()
+def digest(value: object, *, may_load: bool = True) -> str:
+    """Return a hash that is equal for equal values in every process. Raises TypeError for other values.
+
+    Without ``may_load``, a row counts by its primary key, and a lazy object cannot be compared.
+    """
+    if may_load or _is_plain(value):
+        return hash_text(serialize(value)).hex()
+    return fingerprint(_comparable(value, may_load=False)).hex()
 
 
 def serialize(value: object) -> str:
@@ -233,11 +279,15 @@ def step_identity(name: str, arguments: object, key: object) -> str:
         raise errors.UnsupportedType(message, facts={"field": "key"}) from None
 
 
-def _comparable(value: object) -> object:
+def _comparable(value: object, *, may_load: bool = True) -> object:
     """Convert a value so that `fingerprint` accepts it.
 
     Model calls often take values that `fingerprint` rejects: bytes, sets, classes, and dicts with non-string keys.
     """
+    if not may_load and is_proxy(value):
+        raise TypeError("a lazy object is not loaded for a comparison")
+    if not may_load and (row := name_mapped_row(value)):
+        return row
     if isinstance(value, str):
         return value
     if isinstance(value, float) and not math.isfinite(value):
@@ -250,16 +300,16 @@ def _comparable(value: object) -> object:
     if type(value).__module__ == "tenure.run":  # a run differs in every attempt, and does not distinguish calls
         return {"$name": "Run"}
     if isinstance(value, Set):
-        return {"$set": sorted(fingerprint(_comparable(each)).hex() for each in value)}
+        return {"$set": sorted(fingerprint(_comparable(each, may_load=may_load)).hex() for each in value)}
     if isinstance(value, Sequence):
-        return [_comparable(each) for each in value]
+        return [_comparable(each, may_load=may_load) for each in value]
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is None:
         return value
     converted = {}
     for key, each in fields.items():
         text_key = key if isinstance(key, str) else f"${fingerprint(_comparable(key)).hex()}"
-        converted[text_key] = _comparable(each)
+        converted[text_key] = _comparable(each, may_load=may_load)
     return converted
 
 

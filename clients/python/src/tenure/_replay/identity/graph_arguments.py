@@ -8,16 +8,17 @@ Rules
 
 from __future__ import annotations
 
-import inspect
 import re
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from types import FunctionType
 from typing import Any
 
 from tenure._base.codec import codec
 from tenure._base.codec.loaded_classes import derives, find_loaded
 from tenure._base.codec.object_state import holds_access
+from tenure._base.lazy_values import may_load
 from tenure._replay.identity.arguments import digest, fields_of
 from tenure._replay.identity.instances import plain_data, public_attributes
 from tenure._replay.identity.parts import DESCEND, replace_parts
@@ -64,13 +65,13 @@ def is_runtime(value: object) -> bool:
 
 def is_injected(value: object) -> bool:
     """Return whether a value is a node's config, store or stream writer."""
-    if inspect.isfunction(value):
+    if type(value) is FunctionType:
         return str(value.__module__).startswith("langgraph.") and "writer" in value.__qualname__
     return _is_config(value) or derives(type(value), "langgraph.store.base", "BaseStore")
 
 
-def _is_config(value: object) -> bool:
-    configurable = value.get("configurable") if isinstance(value, dict) else None
+def _is_config(value: Any) -> bool:
+    configurable = value.get("configurable") if issubclass(type(value), dict) else None
     return isinstance(configurable, dict) and SEND in configurable
 
 
@@ -100,7 +101,7 @@ def stabilize(value: Any) -> Any:
 
 def _stabilize_part(value: Any) -> Any:
     """Return a stable replacement for a message or an object of LangGraph, or DESCEND to check a value's parts."""
-    if isinstance(value, str | int | float | None):
+    if may_load(value) or isinstance(value, str | int | float | None):
         return value
     if is_message(value):
         return _without_generated_ids(value)

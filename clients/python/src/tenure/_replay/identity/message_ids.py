@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from tenure._base.lazy_values import may_load
 from tenure._replay.identity.graph_arguments import (
     is_generated,
     is_injected,
@@ -39,7 +40,7 @@ class MessageIds:
         elif is_runtime(value):
             # Of the objects that LangGraph passes in, only a runtime's state is searched for messages.
             replace_parts(getattr(value, "state", None), self._collect)
-        elif not is_injected(value):
+        elif not is_injected(value) and not may_load(value):
             return DESCEND
         return value
 

@@ -9,12 +9,10 @@ A *trail* is a task's present place, linked to its earlier ones.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import functools
-import operator
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -23,10 +21,11 @@ from types import NoneType
 from uuid import UUID
 from weakref import ref
 
+from tenure._base.lazy_values import is_proxy
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.inspection import task_arguments
 from tenure._replay.calls import call_id
-from tenure._replay.identity.arguments import fields_of
+from tenure._replay.identity.arguments import name_mapped_row, stored_fields
 
 __all__ = ["Trail", "current_trail", "find_trail", "start_trail"]
 
@@ -120,9 +119,9 @@ def _digest(arguments: Sequence[object]) -> str:
 
 def _sample(value: object, depth: int) -> object:
     """Return the parts of a value that tell items apart. A list is left out, because tasks collect results in one."""
-    if isinstance(value, SAMPLED_AS_TEXT):
+    if issubclass(type(value), SAMPLED_AS_TEXT):
         return str(value)[:TEXT_MAX]
-    if depth == 0:
+    if depth == 0 or is_proxy(value):
         return []
     items = islice(_list_items(value), ITEMS_MAX)
     return [[] if type(each) in NEVER_SAMPLED else _sample(each, depth - 1) for each in items]
@@ -135,20 +134,8 @@ def _list_items(value: object) -> Iterable[object]:
         return value
     if isinstance(value, dict):
         return value.values() if value else ()
-    cls: type = type(value)
-    return _field_reader_for(cls)(value)
-
-
-@functools.lru_cache(maxsize=1_024)
-def _field_reader_for(cls: type) -> Callable[[object], Iterable[object]]:
-    """Return a function that lists the values of `fields_of` for the instances of a class.
-
-    Frameworks start a task for each call, and pass it dataclasses with hundreds of fields in all.
-    """
-    names = [each.name for each in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else []
-    if len(names) > 1:  # With one name, `attrgetter` returns no tuple.
-        return operator.attrgetter(*names)
-    return lambda value: (fields_of(value) or {}).values()
+    # A row may be expired in one attempt and loaded in the next, but it always knows its primary key.
+    return (name_mapped_row(value) or stored_fields(value) or {}).values()
 
 
 pass_to_thread_pools(current_trail, _branch_for_pool)

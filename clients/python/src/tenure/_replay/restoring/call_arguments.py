@@ -4,15 +4,27 @@ from __future__ import annotations
 
 import functools
 import inspect
-import itertools
 from collections.abc import Iterator
 from typing import Any
 
+from tenure._base.codec.loaded_classes import derives
 from tenure._base.codec.object_state import declares_fields, has
 from tenure._replay.calls import Call
-from tenure._replay.changes.edits import compare
-from tenure._replay.changes.objects import SCALARS, Path, has_same_parts, is_client, layout_of, read_parts, walk
+from tenure._replay.changes.edits import Edit, compare
+from tenure._replay.changes.objects import (
+    SCALARS,
+    Path,
+    has_property,
+    has_same_parts,
+    is_client,
+    layout_of,
+    read_parts,
+    walk,
+)
+from tenure._replay.changes.rows import find_session
+from tenure._replay.changes.unrestored import Unrestored
 from tenure._replay.identity.graph_arguments import is_injected
+from tenure._replay.identity.tool_contexts import data_of, is_context
 from tenure._replay.state import RunState
 from tenure.v1 import job_pb2
 
@@ -29,22 +41,54 @@ class CallArguments:
         self._call = call
         given = _list_watched_arguments(function, is_effect=call.has_begun)
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
-        if not given:
-            return
         # `walk` skips clients unless they are its root, so the method's own object may need a walk of its own.
-        instance = given[0]
-        if id(instance) not in self._before and _has_method(instance, function):
-            self._before |= walk(instance, OBJECTS_MAX, self._read).found  # An API key makes it look like a client.
+        if given and id(given[0]) not in self._before and _has_method(given[0], function):
+            self._before |= walk(given[0], OBJECTS_MAX, self._read).found  # An API key makes it look like a client.
+        before = self._before
+        is_watching = run.changes.is_watching
+        self._unrestored = Unrestored(
+            before.values(), lambda each: id(each) in before or is_watching(each), OBJECTS_MAX
+        )
 
     def _read(self, value: object) -> Any:
         """Like `read_parts`, but skip a loop's state and context, whose changes a replay does restore."""
         is_restored = issubclass(type(value), self._call.loop.contexts) or self._run.changes.is_watching(value)
-        return None if is_restored else read_parts(value)
+        parts = None if is_restored else read_parts(value)
+        # A session is a client here. Only the rows among the arguments count.
+        return None if type(parts) is int and find_session(value) is not None else parts
+
+    @functools.cached_property
+    def _edits(self) -> list[Edit]:
+        """The changes so far. Read this only after the function has ended."""
+        edits = list(self._unrestored.list_edits())
+        for value, path, before in self._before.values():
+            now = read_parts(value)
+            if not has_same_parts(before, now):
+                edits += (Edit(path, operation, key) for operation, key, _ in compare(value, before, now, ()))
+        return edits
+
+    def has_omitted_change(self, *, has_failed: bool) -> bool:
+        """Return whether there is a change that only a replay reports. After a failure, that is any change."""
+        return any(has_failed or self._is_omitted(each) for each in self._edits)
+
+    def _is_omitted(self, edit: Edit) -> bool:
+        """Return whether an edit may only be the loading of a private collection, or of Django's deferred field."""
+        if edit.operation != "put":
+            return edit.operation == "omit"
+        cls = self._class_at(edit.path)
+        is_private = str(edit.key).startswith("_") and not issubclass(cls, dict)
+        return is_private or derives(cls, "django.db.models.base", "Model")
+
+    def _class_at(self, path: Path) -> type:
+        return next(type(value) for value, at, _ in self._before.values() if at == path)
+
+    def _describe(self, edit: Edit) -> str:
+        name = ".".join(each for each in edit.place if type(each) is str) or f"a {self._class_at(edit.path).__name__}"
+        return f"{name} ({edit.key})" if edit.operation == "lost" else name
 
     def warn_if_changed(self) -> None:
         call = self._call
-        changes = itertools.starmap(_find_change, self._before.values())
-        place = next(filter(None, changes), "")
+        place = next((self._describe(each) for each in self._edits if not self._is_omitted(each)), "")
         if place:
             what = f"has changed {place} in its arguments or self"
             text = f"{what}, which a replay does not restore. Return that data, and assign it outside the call"
@@ -60,6 +104,8 @@ def _list_watched_arguments(function: functools.partial[Any], *, is_effect: bool
         given = [each for each in given if not _has_method(each, function)]
     else:
         given.insert(0, bound_self)
+    # A framework changes the rest of its context itself, as when it counts a parallel tool.
+    given = [data_of(each) if is_context(each) else each for each in given]
     given = [each for each in given if type(each) not in SCALARS and not is_injected(each)]
     for argument in given.copy():
         given += _list_exposed(argument)
@@ -71,23 +117,6 @@ def _has_method(value: object, function: functools.partial[Any]) -> bool:
     return has(type(value), getattr(function.func, "__name__", "")) and not inspect.ismethod(function.func)
 
 
-def _find_change(value: object, path: Path, before: Any) -> str:
-    """Return the name of a changed part, or ""."""
-    now = read_parts(value)
-    if has_same_parts(before, now):
-        return ""
-    # The first edit is enough. There is none if parts were only replaced by equal values.
-    for _, key, _ in compare(value, before, now, (), is_root=False):
-        place = (*path, key) if type(now) is dict else path
-        name = ".".join(each for each in place if type(each) is str)
-        return name or f"a {type(value).__name__}"
-    return ""
-
-
-def _has_property(cls: type, name: str) -> bool:
-    return any(type(vars(base).get(name)) is property for base in cls.__mro__)
-
-
 def _list_exposed(value: object) -> Iterator[object]:
     """Yield the private data that a property of the same name makes public, such as the ``state`` of a flow."""
     cls: type = type(value)
@@ -96,10 +125,10 @@ def _list_exposed(value: object) -> Iterator[object]:
     attributes = layout_of(cls).read(value)
     attributes.update(attributes.get("__pydantic_private__") or {})
     for name, each in attributes.items():
-        if name[:1] != "_" or not _has_property(cls, name[1:]):
+        if name[:1] != "_" or not has_property(cls, name):
             continue
         kind: type = type(each)
-        if issubclass(kind, list | dict | set) or declares_fields(kind):
+        if declares_fields(kind) or (issubclass(kind, list | dict | set) and is_client(value)):
             yield each
         elif has(kind, "__setitem__") and not is_client(value):  # a mapping around private dicts
             yield from (inner for inner in layout_of(kind).read(each).values() if type(inner) is dict)

@@ -8,6 +8,7 @@ Rules
   * An object that other runs may use is never overwritten. If it lacks a change, the call gets a notice.
   * Changes that cannot be restored are *lost*. The first attempt continues. A replay runs a step again, and holds the
     occurrence for an effect. It also holds if a change does not fit the state. An accepted path continues without them.
+  * An *omitted* change, which is private or secret, prevents a hand-over. A replay continues with a notice.
 """
 
 from __future__ import annotations
@@ -18,15 +19,20 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure import errors
+from tenure._base.codec.credentials import has_secret
+from tenure._base.lazy_values import own_dict
+from tenure._replay.call_log import current_entry
 from tenure._replay.calls import Call
 from tenure._replay.changes.edits import Edit, Footprint, apply, is_present
-from tenure._replay.changes.objects import SCALARS, Path, follow
+from tenure._replay.changes.objects import SCALARS, Path, follow, is_private_place
+from tenure._replay.changes.rows import list_states
 from tenure._replay.changes.slices import watch_function
 from tenure._replay.changes.stored import Stored, StoredChange, attach, list_changes
 from tenure._replay.changes.tracker import Root, Watch
-from tenure._replay.changes.values import decode_values
+from tenure._replay.changes.values import HAS_SECRET, decode_values
 from tenure._replay.drivers import Driver
 from tenure._replay.records import hold_path
+from tenure._replay.restoring.call_arguments import CallArguments
 from tenure._replay.restoring.overlaps import Overlaps, describe_place
 from tenure._replay.state import RunState
 from tenure._session.records.attempts import RESULT_BYTES_MAX
@@ -38,20 +44,29 @@ log = logging.getLogger("tenure")
 
 ERROR_CHANGES_BYTES_MAX = 100_000
 LOST_PLACES_MAX = 100
+# Stands for a root's name in an omitted change to a call's arguments.
+ARGUMENTS = ":arguments"
+OMITTED = (
+    "has changed data that a replay does not restore, such as a private attribute, a secret or a client. That is "
+    "harmless for a cache. Return any other data, or keep it in a public field that is not named like a secret"
+)
 
 
 class CallChanges:
-    """Outside a loop with state, every method does nothing."""
+    """Outside a loop with state, this only stores that a change to the arguments was omitted."""
 
     def __init__(self, run: RunState, call: Call) -> None:
         self._run = run
         self._call = call
         self._tracker = run.changes
+        self._entry = run.calls.current()
+        self.arguments: CallArguments | None = None  # set before the function runs
         self._roots: dict[str, Root] = {each.name: each for each in call.loop.roots}
         self._watch: Watch | None = None
         self._restorable: list[StoredChange] = []
         self._token = 0  # of the run that has stored them
         self._is_unknown = False  # True after `note_unknown`
+        self._has_failed = False
         self.is_lost = False  # True if this call's new changes cannot be stored
 
     def open(self) -> None:
@@ -74,6 +89,7 @@ class CallChanges:
             self._tracker.open(self._watch)
 
     def close(self) -> None:
+        self.arguments = None
         if self._watch is not None:
             with self._tracker.lock:
                 if self._call.is_tool:
@@ -82,6 +98,7 @@ class CallChanges:
             self._call.watch = None
 
     def note_failure(self) -> None:
+        self._has_failed = True
         if self._watch is not None:
             self._watch.has_failed = True
 
@@ -105,7 +122,10 @@ class CallChanges:
     def _show_not_restored(self, text: str = "") -> None:
         """Show that a replay does not restore a change of this call. ``text`` replaces the usual wording."""
         call = self._call
+        # Changes are restored in their recorded order, possibly by another call's task or thread.
+        token = current_entry.set(self._entry)
         self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, call.detail, call.key, text)
+        current_entry.reset(token)
 
     def note_unknown(self) -> None:
         """Report that the changes are unknown: the result is from a person, a lookup or another occurrence."""
@@ -126,7 +146,7 @@ class CallChanges:
 
     def attach_to(self, result: bytes) -> bytes:
         """Return a result with the call's changes, and mark the present state as already having them."""
-        if not (self.has_changes or self._is_unknown):
+        if not (self.has_changes or self._is_unknown or self._omits_arguments()):
             return result
         with self._tracker.lock:
             self._tracker.mark(self._call.key, list(self._roots.values()), targets=[])
@@ -134,13 +154,20 @@ class CallChanges:
         return attach(result, self._encode(bytes_left))
 
     def encode_for_error(self) -> str:
-        return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes else ""
+        return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes or self._omits_arguments() else ""
+
+    def _omits_arguments(self) -> bool:
+        return self.arguments is not None and self.arguments.has_omitted_change(has_failed=self._has_failed)
 
     def _encode(self, limit: int) -> str:
         """Return the changes in their stored form. If they exceed ``limit`` bytes, only their places are kept."""
-        assert self._watch is not None
         with self._tracker.lock:
-            changes = list_changes(self._watch)
+            changes = [] if self._watch is None else list_changes(self._watch)
+        edits = [edit for change in changes if not self._roots[change.root].is_counter for edit in change.edits]
+        if self._omits_arguments() or any(each.operation == "omit" for each in edits):
+            self._run.replay.has_omitted_change = True
+        if self._omits_arguments():
+            changes.append(StoredChange(self._call.key, 0, ARGUMENTS, [Edit((), "omit", None)], is_needed=False))
         if self._is_unknown:
             # This placeholder makes every replay show a notice too.
             root = next(name for name, each in self._roots.items() if not each.is_counter)
@@ -153,6 +180,9 @@ class CallChanges:
             why_lost = f"it has {size:,} bytes, and {max(limit, 0):,} are left" if size > limit else ""
         except (TypeError, ValueError):
             why_lost = "one of its keys is no plain data"
+        places = [*(each.place for each in edits), *(link for change in changes for link in change.links)]
+        if has_secret(" ".join({key for place in places for key in place if type(key) is str})):
+            why_lost = HAS_SECRET
         if why_lost:
             stored.changes = _as_lost(changes, why_lost)
             text = stored.encode()
@@ -189,7 +219,11 @@ class CallChanges:
                 "may have changed data that a replay does not restore, because the state is too large"
             )
         is_in_loop = self._call.loop.stand_in is not None
-        if stored is None or not is_in_loop:
+        if stored is None:
+            return ""
+        if stored.token != self._run.token and any(each.root == ARGUMENTS for each in stored.changes):
+            self._show_not_restored(OMITTED)
+        if not is_in_loop:
             return ""
         is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
         if is_from_other_occurrence:
@@ -234,7 +268,7 @@ class CallChanges:
 
     def _has_been_made(self, label: str, root: Root) -> bool:
         """Return whether a root already has the change with this label, or all changes of the call with this key."""
-        return any(each is root.value for mark in self._tracker.list_marks(label, root) for each in mark.roots)
+        return any(each.get() is root.value for mark in self._tracker.list_marks(label, root) for each in mark.roots)
 
     def restore(self) -> str:
         """Repeat the loaded changes. If one does not fit, return where and why."""
@@ -260,7 +294,7 @@ class CallChanges:
         """Repeat one change in the objects that lack it. Return where and why it does not fit, or ""."""
         # All paths refer to the state before the change.
         trails = [follow(root.value, each.path) for each in change.edits]
-        done = {id(each) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
+        done = {id(each.get()) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
         beside = _find_footprint_beside(watch, root)
         edit = change.edits[0]  # An error before the loop is reported at the first edit.
         try:
@@ -287,10 +321,30 @@ class CallChanges:
         if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):
             is_harmless = root.is_counter or (exists and is_present(target, edit, value))
             if not is_harmless:
-                self._show_not_restored()
+                self._show_not_restored(OMITTED if edit.operation == "omit" else "")
             return
+        if list_states(target):
+            self._skip_row_edit(target, edit, value)
+            return
+        try:
+            self._apply(root, edit, target if exists else None, value, beside)
+        except (LookupError, ValueError):
+            # An earlier change to an exposed collection may have been omitted.
+            if not is_private_place(root.value, edit.place):
+                raise
+            self._show_not_restored(OMITTED)
 
-        if not exists:
+    def _skip_row_edit(self, row: object, edit: Edit, value: Any) -> None:
+        """Leave a row alone. An older release has stored its expiry as deletions, and its loading as additions."""
+        loaded = own_dict(row)
+        if edit.operation == "delete" or (edit.key in loaded and loaded[edit.key] == value):
+            return
+        if edit.operation != "put":
+            raise ValueError("a replay never writes into a database row")
+        self._show_not_restored()
+
+    def _apply(self, root: Root, edit: Edit, target: object, value: Any, beside: Footprint) -> None:
+        if target is None:
             raise LookupError("it is missing")
         if beside.meets(edit) and not root.is_counter:
             raise ValueError("a parallel call has changed it first")
@@ -329,6 +383,10 @@ def _was_there_at_first(root: Root, target: object, edit: Edit, value: Any) -> b
     return len(first_items) > length_before_append and is_present(target, edit, value)
 
 
+def _is_storable_key(key: object) -> bool:
+    return type(key) in SCALARS and not has_secret(str(key))
+
+
 def _as_lost(changes: list[StoredChange], why: str) -> list[StoredChange]:
     """Keep only the places of some changes. A replay needs them to tell whether they are in shared objects."""
     places: dict[tuple[str, Path], str] = {}  # the label for each root and path
@@ -336,8 +394,8 @@ def _as_lost(changes: list[StoredChange], why: str) -> list[StoredChange]:
         if not change.is_needed:
             continue
         for edit in change.edits:
-            # Cut the path at the first key that is no plain data, which may be the reason for the loss.
-            storable_path = tuple(itertools.takewhile(lambda key: type(key) in SCALARS, edit.path))
+            # Cut the path at the first key that is secret or no plain data, which may be the reason for the loss.
+            storable_path = tuple(itertools.takewhile(_is_storable_key, edit.path))
             places[change.root, storable_path] = change.label
     # Too many places would not fit either, so each whole root counts as lost.
     if len(places) > LOST_PLACES_MAX:

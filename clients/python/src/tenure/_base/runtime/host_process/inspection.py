@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextvars import Context
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from tenure._base.runtime.host_process.techniques import enabled
@@ -22,6 +22,7 @@ __all__ = [
     "find_in_callers",
     "find_main_task",
     "list_instances",
+    "list_names",
     "list_referents",
     "task_arguments",
     "task_contexts",
@@ -62,6 +63,14 @@ def list_referents(value: object) -> list[Any]:
     return gc.get_referents(value) if enabled("inspection") else []
 
 
+def list_names(code: CodeType) -> Iterator[str]:
+    """Yield the global and attribute names that code uses, including its nested functions."""
+    yield from code.co_names
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from list_names(each)
+
+
 def task_contexts(loop: asyncio.AbstractEventLoop) -> dict[asyncio.Task[Any], Context]:
     """Return the unfinished tasks of an event loop whose contexts can be read, with those contexts."""
     if sys.version_info >= (3, 12):
@@ -88,7 +97,7 @@ def task_arguments(task: asyncio.Task[Any]) -> list[object]:
     found = inspect.getargvalues(frame)
     arguments = [found.locals.get(name) for name in (*found.args, found.varargs, found.keywords) if name]
     captured = [found.locals.get(name) for name in frame.f_code.co_freevars]
-    return arguments or [each for each in captured if isinstance(each, str)]
+    return arguments or [each for each in captured if issubclass(type(each), str)]
 
 
 def find_in_callers(candidates: list[type]) -> type | None:
