@@ -136,6 +136,7 @@ async def test_framework_does_not_hide_the_error(name, case):
     async with metering.async_client() as http:
         ended = await run_patiently(lambda url: call(model_clients.Call(url, GPT, http, api == "stream")), response)
     assert (ended.state == "not_now") == (case in TEMPORARY), ended.error
+    assert "Sorry" in ended.error
 
 
 @pytest.mark.parametrize("bug", [lambda: {}["ann"], lambda: {}.get("ann")[0], lambda: json.loads("{")])

@@ -24,7 +24,9 @@ _MISSING_VALUE = re.compile(r"(Type|Attribute)Error: .*NoneType|IndexError")
 _MISSING_ANSWER = re.compile(
     r"KeyError: '(choices|candidates|content|output|usage)'|.*(`response\.completed`|No embedding data|no choices)"
 )
-_UNREADABLE_ANSWER = re.compile(r"UnexpectedModelBehavior|ModelBehaviorError|APIResponseValidationError")
+_UNREADABLE_ANSWER = re.compile(
+    r"UnexpectedModelBehavior|Model(Behavior|InvalidResponse)Error|APIResponseValidationError"
+)
 _UNREADABLE_TEXT = re.compile(
     r"JSONDecodeError|TypeError: the JSON.*NoneType|ValidationError: .*json_(invalid|type)|OutputParserException",
     re.DOTALL,

@@ -276,7 +276,7 @@ class RequestStep:
         """Return the ID and the times of the last background response that this request has started, if any."""
         last = None
         while (ticket := await self._ticket().load(driver)) is not MISSING:
-            stored = await self._ticket_times().load(driver) if self._has_times else MISSING
+            stored: Any = await self._ticket_times().load(driver) if self._has_times else MISSING
             times = Times(dates="") if stored is MISSING else stored
             if may_replay(times, self.times):
                 last = (ticket, times)
