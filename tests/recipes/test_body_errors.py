@@ -127,7 +127,9 @@ async def test_only_temporary_errors_defer(send, case):
     assert (ended.state == "not_now") == (case in TEMPORARY), ended.error
 
 
-@pytest.mark.filterwarnings("ignore:Model .* is deprecated by its provider")
+@pytest.mark.filterwarnings(
+    "ignore:Model .* is deprecated by its provider", "ignore:Items? .* the `ReadOnly` qualifier"
+)
 @pytest.mark.parametrize("name", ["pydantic_ai", "langgraph", "litellm"])
 @pytest.mark.parametrize("case", ["502 in a stream", "502 in the body", "429 in the body", "in flight", "no credits"])
 async def test_framework_does_not_hide_the_error(name, case):
