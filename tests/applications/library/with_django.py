@@ -9,6 +9,7 @@ from django.core.files.base import ContentFile
 from django.db import connection, models
 from django.db.models import Count, Prefetch
 from tenure._base.codec import codec
+from tenure._base.codec.exceptions import encode_error
 
 from tests.applications.library.serving import post, serve
 
@@ -93,6 +94,11 @@ def check_rejections():
         FOUND["rejected"] = value
         with no_queries():
             assert load("rejected") is value
+    error = ValueError("no books")
+    error.__cause__ = LookupError("none")
+    error.__cause__.books = Book.objects.all()
+    with no_queries():
+        assert encode_error(error)
 
 
 def handler(run):

@@ -29,7 +29,8 @@ def encode(value: object, *, database_objects: bool = True) -> bytes:
     tree = encoder.encode_root(value)
     if isinstance(encoder, DatabaseEncoder) and encoder.has_only_simple_models():
         # Older clients can read this form.
-        reported, encoder = encoder.reported, Encoder()
+        reported = encoder.reported
+        encoder = Encoder()
         encoder.reported = reported
         tree = encoder.encode_root(value)
     if encoder.plain:

@@ -71,7 +71,8 @@ class DatabaseEncoder(Encoder):
         self._models[id(model)] = (number, model)
         self._unfinished.add(id(model))
         # A cycle through a model ends at its second mention, so the objects around the model may occur inside it too.
-        outer, self._open = self._open, set()
+        outer = self._open
+        self._open = set()
         try:
             return ["model", self._register_class(reference_to(cls)), number, *self._encode_model(model, cls)]
         except CustomPrefetch as relation:

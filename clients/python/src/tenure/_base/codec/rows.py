@@ -41,10 +41,13 @@ class RowSplitter:
         if cls is find_loaded(*_ASYNCPG_UUID):  # This compiled type is in most of asyncpg's rows.
             return ("asyncpg.UUID", "[]"), (str(value),)
         if cls.__module__ in (sqlalchemy_rows.MODULE, sqlalchemy_rows.__name__):
-            if value._parent not in self._columns:
-                self._columns[value._parent] = json.dumps(sqlalchemy_rows.describe_columns(value))
-            return (f"sqlalchemy.{cls.__name__}", self._columns[value._parent]), value._data
+            return self._split_sqlalchemy(value)
         return None
+
+    def _split_sqlalchemy(self, row: Any) -> tuple[Reference, tuple[Any, ...]]:
+        if row._parent not in self._columns:
+            self._columns[row._parent] = json.dumps(sqlalchemy_rows.describe_columns(row))
+        return (f"sqlalchemy.{type(row).__name__}", self._columns[row._parent]), row._data
 
 
 @functools.lru_cache(maxsize=256)
