@@ -216,6 +216,7 @@ async def test_parallel_tools_take_a_context_without_an_adapter(decorate, key, c
         await eventually(lambda: ctx.usage.tool_calls)
 
     async def work():
+        find_run().replay.order._quiet_s = 0.2  # This replay waits out a quiet period.
         outputs = {}
         for name in ("ann", "bob"):
             both.started = asyncio.Event()
