@@ -16,7 +16,6 @@ import asyncio
 import contextvars
 import logging
 import os.path
-import threading
 from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, datetime
@@ -59,9 +58,7 @@ class EveryReplica:
     def add(self, job: str, function: Function) -> None:
         """Register a function. An async function runs in the caller's event loop, and a plain one in its own thread."""
         dispatcher: Dispatcher = (
-            self._connection.io_thread.mailbox()
-            if is_async(function)
-            else CallbackThread(f"tenure-{job}", starts_daemons=threading.current_thread().daemon)
+            self._connection.io_thread.mailbox() if is_async(function) else CallbackThread(f"tenure-{job}")
         )
         context = contextvars.copy_context()
 

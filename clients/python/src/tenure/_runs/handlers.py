@@ -25,7 +25,6 @@ from tenure._base.runtime.host_process.inspection import awaiting_line, current_
 from tenure._base.runtime.mailbox import Mailbox
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.runtime.stalls import STALL_THRESHOLD_S
-from tenure._base.runtime.user_thread import UserThread
 from tenure._base.serialization import yields
 from tenure._runs import deadlines
 from tenure._runs.active_run import ActiveRun
@@ -73,8 +72,6 @@ class CallerContext:
     def __init__(self, mailbox: Mailbox | None) -> None:
         self.mailbox = mailbox
         self.context = contextvars.copy_context()
-        # The threads that a plain handler starts inherit this, as those of an async handler do.
-        self.is_daemon = threading.current_thread().daemon
 
     def is_blocked_for(self, seconds: float) -> bool:
         return self.mailbox is not None and self.mailbox.stall_detector.blocked_s >= seconds
@@ -240,7 +237,7 @@ class Handlers:
             with suppress(errors.ClientClosed):  # the process is exiting, so the result is not needed
                 state_of(run).connection.io_thread.post(call.settle, value, failure)
 
-        thread = UserThread(work, f"tenure-run-{state_of(run).run_id}", starts_daemons=call.caller.is_daemon)
+        thread = threading.Thread(target=work, name=f"tenure-run-{state_of(run).run_id}", daemon=True)
         call.thread = thread
         self._queue_thread(thread, state_of(run), call)
 

@@ -14,7 +14,6 @@ from typing import Any
 from tenure import errors
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime import forks
-from tenure._base.runtime.user_thread import UserThread
 from tenure._replay.tracebacks import describe_error
 from tenure._runs.handlers import SUCCESS, CallerContext, Handler, HandlerCall, is_async
 from tenure._runs.stall_reports import build_stall
@@ -230,10 +229,9 @@ class Term:
         if is_async(function):
             self._post_task(begin)
             return
+        # The thread is a daemon, so that a stuck function does not block the exit of the process.
         name = f"tenure-leader-{self._lease.name}"
-        self.call.thread = UserThread(
-            lambda: self._run_in_thread(begin), name, starts_daemons=self.call.caller.is_daemon
-        )
+        self.call.thread = threading.Thread(target=self._run_in_thread, args=(begin,), name=name, daemon=True)
         try:
             self.call.thread.start()
         except RuntimeError as error:  # the process has reached its thread limit

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, TypeVar
 
 from tenure._base.runtime.stalls import StallDetector
-from tenure._base.runtime.user_thread import UserThread
 
 __all__ = ["CallbackThread", "Dispatcher", "Mailbox", "for_callback"]
 
@@ -83,16 +82,15 @@ class Mailbox:
 class CallbackThread:
     """Calls posted functions one at a time in a daemon thread. The first call starts the thread."""
 
-    def __init__(self, name: str, *, starts_daemons: bool = True) -> None:
+    def __init__(self, name: str) -> None:
         self._name = name
-        self._starts_daemons = starts_daemons
         self._calls: queue.SimpleQueue[tuple[Callable[..., object], tuple[Any, ...]]] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
     def post(self, function: Callable[..., object], *arguments: Any) -> bool:
         self._calls.put((function, arguments))
         if self._thread is None:
-            self._thread = UserThread(self._run, self._name, starts_daemons=self._starts_daemons)
+            self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
             self._thread.start()
         return True
 
