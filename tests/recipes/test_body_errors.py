@@ -4,13 +4,16 @@ import asyncio
 import contextlib
 import json
 import socket
+import urllib.error
 from http.client import parse_headers
 
 import anthropic
 import openai
 import pytest
-from tenure import metering, testing
-from tenure.providers import patient
+import tenure
+from tenure import errors, metering, testing
+from tenure._base.marks import Mark
+from tenure.providers import not_now, patient
 
 from tests.client.failing_servers import Handler, serving
 from tests.recipes import model_clients
@@ -141,14 +144,103 @@ async def test_framework_does_not_hide_the_error(name, case):
     assert "Sorry" in ended.error
 
 
-@pytest.mark.parametrize("bug", [lambda: {}["ann"], lambda: {}.get("ann")[0], lambda: json.loads("{")])
-async def test_own_error_after_a_caught_one_fails(send, bug):
+def raise_after(send, exception, *paths):
+    """Return work that sends a request to each path, ignores missing answers, and then raises."""
+
+    async def work(url):
+        for path in paths:
+            with contextlib.suppress(TypeError):
+                await send(f"{url}/{path}")
+        raise exception
+
+    return work
+
+
+def wrap(cause):
+    wrapper = ValueError("no answer")
+    wrapper.__cause__ = cause
+    return wrapper
+
+
+@pytest.mark.parametrize(
+    ("paths", "codes", "text", "state"),
+    [
+        ("a", [502], "no answer", "not_now"),
+        ("ab", [None, 429], "no answer", "not_now"),
+        ("aa", [502, None], "no answer", "retrying"),
+        ("ab", [502, None], "no answer", "retrying"),
+        ("ab", [502, None], f"no answer: {error(502)}", "not_now"),
+        ("ab", [400, 502], "no answer", "retrying"),
+        ("ab", [502, "odd"], "no answer", "retrying"),
+        ("abc", [400, None, 502], "no answer", "not_now"),
+    ],
+)
+async def test_any_exception_defers_while_only_temporary_errors_stand(send, paths, codes, text, state):
+    replies = [reply(error(code)) if code else GOOD for code in codes]
+    assert (await run_patiently(raise_after(send, ValueError(text), *paths), *replies)).state == state
+
+
+@pytest.mark.parametrize(
+    "form", [lambda own: own, wrap, lambda own: ExceptionGroup("tasks", [ValueError("no answer"), own])]
+)
+async def test_exception_with_its_own_meaning_is_kept(send, form):
     async def work(url):
         with contextlib.suppress(TypeError):
             await send(url)
-        bug()
+        assert not_now(form(KeyError("ann")))
+        with urllib.error.HTTPError(url, 404, "Not Found", {}, None) as rejection:
+            for own in (tenure.Permanent("no"), tenure.Retry("no"), errors.NotFound("no"), rejection):
+                assert not_now(form(own)) is None
+        assert not_now(asyncio.CancelledError()) is None
 
-    assert (await run_patiently(work, reply(error(502)))).state == "retrying"
+    assert (await run_patiently(work, reply(error(429)))).state == "succeeded"
+
+
+async def test_bug_fails_once_the_provider_answers(send):
+    ended = await run_patiently(raise_after(send, KeyError("ann"), "a"), reply(error(502)), GOOD, attempts=2)
+    assert "KeyError" in ended.error
+
+
+@pytest.mark.parametrize("code", [429, 500, 502, 503])
+async def test_wait_is_bounded_as_in_an_outage(send, code):
+    async def work(url):
+        with contextlib.suppress(TypeError):
+            await send(url)
+        assert Mark.PROVIDER_FAILED.is_on(not_now(KeyError("ann")))
+
+    assert (await run_patiently(work, reply(error(code)))).state == "succeeded"
+
+
+@pytest.mark.parametrize("other", ["local", "other"])
+async def test_answer_to_a_concurrent_request_leaves_the_error_standing(other):
+    async def work(url):
+        async with metering.async_client() as http:
+            chat = openai.AsyncOpenAI(base_url=url, api_key="none", http_client=http).chat.completions
+            slow = await chat.create(**ASK | {"model": other}, stream=True)
+            missing = await chat.create(**ASK, stream=True)
+            with contextlib.suppress(openai.APIError):
+                await anext(missing)
+            async for _ in slow:
+                pass
+        raise ValueError
+
+    usage = {"choices": [], "usage": {"prompt_tokens": 1, "completion_tokens": 1}}
+    assert (await run_patiently(work, reply([choice("stop"), usage]), reply([error(502)]))).state == "not_now"
+
+
+async def test_patient_request_defers_a_pool_that_continues(send):
+    async def work(url):
+        turn = asyncio.Semaphore()
+
+        @patient
+        async def ask_one(path):
+            async with turn:
+                await send(f"{url}/{path}")
+
+        first, _ = await asyncio.gather(ask_one("a"), ask_one("b"), return_exceptions=True)
+        raise first
+
+    assert (await run_patiently(work, reply(error(502)), GOOD)).state == "not_now"
 
 
 async def test_bad_answer_of_a_fallback_fails(send):

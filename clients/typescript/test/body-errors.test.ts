@@ -6,7 +6,8 @@ import { createOpenAI } from "@ai-sdk/openai";
 import Anthropic from "@anthropic-ai/sdk";
 import { generateText, streamText } from "ai";
 import OpenAI from "openai";
-import { meteredFetch, patient } from "../src/index.js";
+import { providerErrors } from "../src/extensions/providers/deferrals.js";
+import { meteredFetch, NotDone, type NotNow, Permanent, patient, Retry } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 
 type Reply = () => Response;
@@ -35,7 +36,7 @@ function failed(code: string): Reply {
   return stream({ type: "response.created", response }, last);
 }
 
-function callsOf(record: boolean, replies: Reply[]) {
+function callsOf(record: boolean, replies: (() => Response | Promise<Response>)[]) {
   const answer = async () => ((replies.length > 1 ? replies.shift() : replies[0]) as Reply)();
   const fetch = meteredFetch({ record, fetch: answer });
   const options = { fetch, apiKey: "none", baseURL: "http://model.invalid/v1", maxRetries: 0 };
@@ -52,6 +53,8 @@ function callsOf(record: boolean, replies: Reply[]) {
   };
 }
 
+const GOOD = choice("stop", "{}");
+const ignore = () => {};
 const CUT = choice("insufficient_system_resource");
 const TEMPORARY: Record<string, [keyof Calls, Reply]> = {
   "502 in a stream": ["stream", stream({ ...error(502), ...choice("error") })],
@@ -88,9 +91,47 @@ for (const record of [false, true]) {
   for (const [name, [api, reply]] of Object.entries({ ...TEMPORARY, ...PERMANENT })) {
     check(name, name in TEMPORARY ? "deferred" : "retrying", [reply], (calls) => calls[api]());
   }
-  check("a bug after a caught error", "retrying", [whole(error(502))], ({ chat }) =>
-    chat().catch((caught) => caught.customer.name),
-  );
+  for (const code of [429, 500, 502]) {
+    const reply = whole(error(code));
+    for (const own of [new Error("no answer"), "no answer"]) {
+      check(`any ${typeof own} after a ${code}`, "deferred", [reply], ({ chat }) =>
+        chat().catch(() => Promise.reject(own)),
+      );
+    }
+    check(`the wait after a ${code} is bounded`, "succeeded", [reply], ({ chat }) =>
+      assert.rejects(patient(chat), (deferral: NotNow) => providerErrors.isOutage(deferral)),
+    );
+    check(`errors keep their own meaning after a ${code}`, "succeeded", [reply], async ({ chat }) => {
+      await chat().catch(ignore);
+      for (const cause of [new Permanent("no"), new Retry(), new NotDone(), { status: 404 }]) {
+        for (const own of [cause, new Error("no answer", { cause }), new AggregateError([new Error(), cause])]) {
+          await assert.rejects(
+            patient(() => Promise.reject(own)),
+            (thrown) => thrown === own,
+          );
+        }
+      }
+    });
+  }
+  for (const [name, state, second, text] of [
+    ["a bug after a later answer", "retrying", GOOD, "no answer"],
+    ["a quote after a later answer", "deferred", GOOD, JSON.stringify(error(502))],
+    ["a rejection stands too", "retrying", error(400), "no answer"],
+  ] as const) {
+    check(name, state, [whole(error(502)), stream(second)], async (calls) => {
+      await calls.chat().catch(calls.stream).catch(ignore);
+      throw new Error(text);
+    });
+  }
+  test(`an answer to a concurrent request leaves the error standing (record: ${record})`, async () => {
+    const slow = async () => {
+      await calls.chat().catch(ignore);
+      return stream(GOOD)();
+    };
+    const calls = callsOf(record, [slow, whole(error(502))]);
+    const ended = await runHandler(patient(() => calls.stream().then(() => Promise.reject(new Error("no answer")))));
+    assert.equal(ended.state, "deferred", ended.error);
+  });
   check("a fallback's bad answer", "retrying", [whole(CUT), stream(choice("stop"))], (calls) =>
     calls.chat().catch(calls.stream),
   );

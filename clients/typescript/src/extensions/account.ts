@@ -60,8 +60,6 @@ export interface BodyError {
   readonly error: Record<string, unknown>;
   readonly url: string;
   readonly kind: "temporary" | "rejection" | "unknown";
-  /** True if it comes with an answer, which may be cut off. */
-  readonly hasOutput: boolean;
   /** True once a later request of the run has been answered, as after a fallback. */
   isOvertaken?: boolean;
 }

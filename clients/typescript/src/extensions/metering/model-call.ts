@@ -135,8 +135,8 @@ export class ModelCall {
   endAfterBody(thisTry: Try, response: Response, { hidesUsage }: { hidesUsage: boolean }): Response {
     const reader = new ResponseReader(this.request.choices, hidesUsage);
     reader.reportedMicros = reportedCost({ cost: response.headers.get("x-litellm-response-cost") });
-    reader.onError = (error, hasOutput) =>
-      thisTry.noteBodyError({ error, hasOutput, url: this.target.endpoint, kind: judgeBodyError(error) });
+    reader.onError = (error) =>
+      thisTry.noteBodyError({ error, url: this.target.endpoint, kind: judgeBodyError(error) });
     // A background response keeps its reservation until some request fetches the finished response.
     const settleBackground = (finished?: ResponseReader) => this.#settleUsage(finished ?? reader, "background");
     reader.onBackground = (id) => awaitUsage(this.run, `${this.target.host} ${id}`, settleBackground);

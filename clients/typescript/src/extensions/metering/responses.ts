@@ -45,7 +45,7 @@ export class ResponseReader {
   /** Called once, as soon as that ID is known. */
   onBackground?: (id: string) => void;
   /** Called for the first error of the body or of a choice, before the caller sees it. */
-  onError?: (error: Fields, hasOutput: boolean) => void;
+  onError?: (error: Fields) => void;
   /** The number of choices that have not stated why they finished. */
   #unfinishedChoices: number;
   readonly #hidesUsage: boolean;
@@ -93,7 +93,7 @@ export class ResponseReader {
     }
     const document = fields(parse(this.#buffered.slice(this.#buffered.indexOf("{"))));
     this.hasError = Boolean(document.error);
-    if (this.hasError) this.#noteError(document.error, "output" in document || "choices" in document);
+    if (this.hasError) this.#noteError(document.error);
     this.hasOutputEnded = this.#format === "unread" || Object.keys(document).length > 0;
     if (this.#noteAnswer(document)) this.hasFullUsage = !UNFINISHED.includes(document.status);
     return new Uint8Array();
@@ -106,8 +106,7 @@ export class ResponseReader {
     const data = dataLines.map((line) => line.slice("data:".length)).join("\n");
     const event = fields(parse(data));
     this.hasError ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
-    if (this.hasError)
-      this.#noteError(event.error || (event.response ? fields(event.response).error : event), !event.error);
+    if (this.hasError) this.#noteError(event.error || (event.response ? fields(event.response).error : event));
     this.hasLastEvent ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
     this.hasOutputEnded ||= this.hasLastEvent;
 
@@ -156,15 +155,15 @@ export class ResponseReader {
     return !isHidden;
   }
 
-  #noteError(error: unknown, hasOutput: boolean): void {
-    this.onError?.(typeof error === "object" ? fields(error) : { message: error }, hasOutput);
+  #noteError(error: unknown): void {
+    this.onError?.(typeof error === "object" ? fields(error) : { message: error });
     this.onError = undefined;
   }
 
   /** Notes the status, the background ID and the usage of an answer. Returns whether it has a usage. */
   #noteAnswer(answer: Fields): boolean {
     const failedChoice = entries(answer.choices).find((choice) => FAILED_FINISHES.includes(choice.finish_reason));
-    if (failedChoice) this.#noteError(failedChoice.error || { code: failedChoice.finish_reason }, true);
+    if (failedChoice) this.#noteError(failedChoice.error || { code: failedChoice.finish_reason });
     this.status = failedChoice ? "failed" : (answer.status ?? this.status);
     // An unfinished status shows background work only in a JSON document, because every stream starts as unfinished.
     const isUnfinishedDocument = this.#format === "json" && UNFINISHED.includes(answer.status);

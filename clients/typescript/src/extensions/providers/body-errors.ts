@@ -2,29 +2,27 @@
  * The errors that a metered `fetch` has read in responses with status 200, and the exceptions that they cause.
  *
  * An SDK often returns such a response as an answer, and the handler then fails on its missing parts. Nothing links that
- * exception to the response, so it counts only if it quotes the error or is typical of a missing answer.
+ * exception to the response, so any exception counts while the error *stands*: until a request that started after it has
+ * been answered. For an exception that carries or quotes the error, it stands after that too.
  */
 
 import { type BodyError, currentMeteredRun } from "../account.js";
 import { fields } from "./json.js";
+import { causesOf } from "./rejections.js";
 
 const QUOTE_LENGTH_MIN = 10;
-// These are matched against "NAME: MESSAGE".
-const MISSING_ANSWER =
-  /TypeError: .*(reading '(0|at|map|find|filter|length|\w+_tokens)'|(choices|content|output|undefined) is not iterable)|^AI_(No\w+Generated|TypeValidation|InvalidResponseData)Error/;
-const UNREADABLE_TEXT = /^SyntaxError: .*JSON|^TypeError: .*(of null|reading '(content|message|text)')/;
 
-/** Returns the latest error that explains a chain of causes, unless one that explains it is not temporary. */
-export function findTemporaryCause(chain: object[]): BodyError | undefined {
+/** Returns the latest error that stands for an exception, unless one that stands for it is not temporary. */
+export function findTemporaryCause(thrown: unknown): BodyError | undefined {
   const read = [...(currentMeteredRun()?.account.requests.bodyErrors.values() ?? [])];
-  const causes = read.filter((each) => chain.some((thrown) => isShownBy(each, thrown)));
-  return causes.every((each) => each.kind === "temporary") ? causes.at(-1) : undefined;
+  const chain = typeof thrown === "string" ? [thrown] : [...causesOf(thrown)];
+  const standing = read.filter((each) => !each.isOvertaken || chain.some((cause) => isShownBy(each, cause)));
+  return standing.every((each) => each.kind === "temporary") ? standing.at(-1) : undefined;
 }
 
-function isShownBy({ error, hasOutput, isOvertaken }: BodyError, thrown: object): boolean {
+function isShownBy({ error }: BodyError, thrown: unknown): boolean {
   const own = fields(thrown);
-  const text = `${own.name}: ${own.message} ${JSON.stringify(thrown instanceof Error ? own.error : thrown)}`;
-  const quotes = [error.message, error.code, error.type, JSON.stringify(error)].map(String);
-  if (quotes.some((each) => each.length >= QUOTE_LENGTH_MIN && text.includes(each))) return true;
-  return !isOvertaken && (MISSING_ANSWER.test(text) || (hasOutput && UNREADABLE_TEXT.test(text)));
+  const text = `${own.message} ${own.responseBody} ${JSON.stringify(thrown instanceof Error ? own.error : thrown)}`;
+  const quotes = [error.message, error.code, JSON.stringify(error)].map(String);
+  return quotes.some((each) => each.length >= QUOTE_LENGTH_MIN && text.includes(each));
 }

@@ -7,7 +7,7 @@
  */
 
 import { checkOptions, wrongValue } from "../../base/arguments.js";
-import { TenureError } from "../../base/errors.js";
+import { NotDone, TenureError } from "../../base/errors.js";
 import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
 import type { Costs, Deferral, ProviderErrors } from "../../runs/extensions.js";
 import { type BodyError, currentMeteredRun } from "../account.js";
@@ -87,7 +87,9 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
   const known = deferralOf(cause);
   if (!known) {
     const read = findBodyError(cause);
-    return read && deferralOf(read) ? defer(read, limit) : deferForOutage(cause, undefined);
+    const inferred = read && deferralOf(read) ? defer(read, limit) : deferForOutage(cause, undefined);
+    // The error may be the handler's own bug, so the wait is bounded even for throttling.
+    return inferred && asOutage(inferred);
   }
   const limitToHold = known.hasHeldLimit ? null : limit; // A metered `fetch` may have held its own limit already.
   const deferral = new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: limitToHold });
@@ -95,11 +97,24 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
   return isThrottling ? deferral : deferForOutage(cause, deferral);
 }
 
-/** Returns the temporary error inside a 200 that has caused a handler's error, if there is one. */
+/** Returns the temporary error inside a 200 that counts as the cause of a handler's error, if there is one. */
 function findBodyError(error: unknown): BodyError | undefined {
-  const chain = readChain(error);
-  const isRejected = chain.some(({ status, isPermanent }) => isPermanent || (status && status < 500));
-  return chain.length && !isRejected ? findTemporaryCause([...causesOf(error)]) : undefined;
+  try {
+    const read = findTemporaryCause(error);
+    return read && !hasOwnMeaning(error) ? read : undefined;
+  } catch {
+    return undefined; // a malformed error must not replace the original one
+  }
+}
+
+/** Returns whether an error comes from one of Tenure's own, or from a rejection. */
+function hasOwnMeaning(error: unknown): boolean {
+  return [...causesOf(error)].some((each) => {
+    if (isOfTenure(each) || each instanceof NotDone) return true;
+    if (each instanceof AggregateError) return each.errors.some(hasOwnMeaning);
+    const { status, isPermanent } = readError(each);
+    return isPermanent || (status !== undefined && status < 500);
+  });
 }
 
 export function judgeBodyError(error: object): BodyError["kind"] {

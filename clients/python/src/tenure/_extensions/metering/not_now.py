@@ -27,7 +27,7 @@ def not_now(error: BaseException) -> NotNow | None:
     # The exception may be only the consequence of an error that a metered client has read inside a 200.
     cause = None
     is_decided = verdict is not None and (verdict.defer or verdict.permanent)
-    if run is not None and not is_decided and not rejection_in(error):
+    if run is not None and not is_decided:
         cause = find_temporary_cause(error, list(account_of(run).requests.body_errors.values()))
     if cause is not None:
         error = cause
@@ -37,7 +37,10 @@ def not_now(error: BaseException) -> NotNow | None:
     if verdict is not None and verdict.defer:
         is_outage = verdict.failed or verdict.withheld
         if not is_outage:
-            return NotNow(verdict.reason, after=error)
+            deferral = NotNow(verdict.reason, after=error)
+            if cause is not None:  # The exception may be the handler's own bug, so the wait must be bounded.
+                Mark.PROVIDER_FAILED.put_on(deferral)
+            return deferral
 
     # Rule out what waiting cannot cure. ``failed`` maps each failed metered request to whether it is at fault.
     failed = {} if run is None else account_of(run).requests.failed.copy()
@@ -53,7 +56,7 @@ def not_now(error: BaseException) -> NotNow | None:
     # What remains is an outage. Only the provider's own error can name a delay.
     if verdict is not None and verdict.defer:
         deferral = NotNow(verdict.reason, after=error if verdict.failed else None)
-    elif failed and (cause is not None or is_unanswered(error)):
+    elif cause is not None or (failed and is_unanswered(error)):
         deferral = NotNow(verdict.reason if verdict else f"the model has not answered: {type(error).__name__}")
     else:
         return None

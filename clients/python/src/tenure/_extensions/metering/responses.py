@@ -148,7 +148,6 @@ class ResponseReader:
         self.failed = False
         self.ended = False
         self.error: dict[str, Any] | None = None  # the first error of the body or of a choice
-        self.has_output = False  # True if that error comes with an answer, which may be cut off
         self.closed = False  # True after the event that closes a stream
         self.status: object = None  # the last one that the response has stated
         # The ID under which the provider stores the response, and whether it has said that it works in the background.
@@ -244,7 +243,7 @@ class ResponseReader:
         self._note_id_and_status(response, waiting=UNFINISHED)
         self.failed = bool(response.get("error"))
         if self.failed:
-            self._note_error(response["error"], has_output="output" in response or "choices" in response)
+            self._note_error(response["error"])
         self._note_failed_choice(response.get("choices"))
         self.ended = True
         has_usage = self._keep_if_usage(response)
@@ -295,7 +294,7 @@ class ResponseReader:
         if event.get("error") or kind in ("error", "response.failed"):
             self.failed = True
             error = event.get("error") or (as_object(inner).get("error") if inner else event)
-            self._note_error(error, has_output=not event.get("error"))
+            self._note_error(error)
         if kind in ("message_stop", "response.completed", "response.incomplete"):
             self.ended = True
             self.closed = True
@@ -351,12 +350,11 @@ class ResponseReader:
         for choice in map(as_object, choices if isinstance(choices, list) else ()):
             if choice.get("finish_reason") in FAILED_FINISHES:
                 self.status = "failed"
-                self._note_error(choice.get("error") or {"code": choice["finish_reason"]}, has_output=True)
+                self._note_error(choice.get("error") or {"code": choice["finish_reason"]})
 
-    def _note_error(self, error: object, *, has_output: bool) -> None:
+    def _note_error(self, error: object) -> None:
         if self.error is None:
             self.error = error if isinstance(error, dict) else {"message": error}
-            self.has_output = has_output
 
     def _note_id_and_status(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
         """Note a response's ID and status. A status in ``waiting`` shows that it runs in the background."""

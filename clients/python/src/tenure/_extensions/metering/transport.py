@@ -201,7 +201,7 @@ class Exchange:
         reader = self._reader
         if self._call is not None and reader is not None and reader.error is not None and not self._has_noted_error:
             self._has_noted_error = True
-            self._try.note_body_error(BodyError(reader.error, self._url, has_output=reader.has_output))
+            self._try.note_body_error(BodyError(reader.error, self._url))
 
     def _notice_background(self) -> None:
         """Once a response turns out to run in the background, leave its reservation to background.py."""

@@ -1,36 +1,23 @@
 """The errors that a metered client has read in responses with status 200, and the exceptions that they cause.
 
 An SDK often returns such a response as an answer, and the handler then fails on its missing parts. Nothing links that
-exception to the response, so it counts only if it quotes the error or is typical of a missing answer.
+exception to the response, so any exception counts while the error *stands*: until a request that started after it has
+been answered. For an exception that carries or quotes the error, it stands after that too.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
-from traceback import extract_tb
 from typing import Any
 
 from tenure import errors
-from tenure._base.library_errors.provider_errors import causes_of, judge_body_error
+from tenure._base.library_errors.provider_errors import causes_of, classify, judge_body_error
 from tenure._base.library_errors.retry_after import attribute, status_of
+from tenure._extensions.providers.rejections import rejection_in
 
 __all__ = ["BodyError", "find_temporary_cause"]
 
 QUOTE_LENGTH_MIN = 10
-_ANSWER_FIELD = re.compile(r"choices|candidates|content|output|usage|\.(data|text|parsed|tool_calls)\b")
-# These are matched against "CLASS: MESSAGE".
-_MISSING_VALUE = re.compile(r"(Type|Attribute)Error: .*NoneType|IndexError")
-_MISSING_ANSWER = re.compile(
-    r"KeyError: '(choices|candidates|content|output|usage)'|.*(`response\.completed`|No embedding data|no choices)"
-)
-_UNREADABLE_ANSWER = re.compile(
-    r"UnexpectedModelBehavior|Model(Behavior|InvalidResponse)Error|APIResponseValidationError"
-)
-_UNREADABLE_TEXT = re.compile(
-    r"JSONDecodeError|TypeError: the JSON.*NoneType|ValidationError: .*json_(invalid|type)|OutputParserException",
-    re.DOTALL,
-)
 
 
 class BodyError(Exception):
@@ -38,45 +25,44 @@ class BodyError(Exception):
 
     status_code = 200
 
-    def __init__(self, body: dict[str, Any], url: str, *, has_output: bool) -> None:
+    def __init__(self, body: dict[str, Any], url: str) -> None:
         super().__init__()
         self.body = body
         self.url = url
         self.kind = judge_body_error(body)
         self.is_overtaken = False  # True once a later request of the run has been answered, as after a fallback
-        self._has_output = has_output
 
-    def explains(self, error: BaseException) -> bool:
-        chain = list(causes_of(error))
-        is_from_other_response = any(400 <= (status_of(each) or 0) < 500 for each in chain)
-        return not is_from_other_response and any(map(self._is_shown_by, chain))
+    def stands_for(self, error: BaseException) -> bool:
+        return not self.is_overtaken or any(map(self._is_shown_by, causes_of(error)))
 
     def _is_shown_by(self, error: BaseException) -> bool:
-        text = f"{type(error).__name__}: {error}"
-        quotes = [str(self.body.get(name)) for name in ("message", "code", "type")] + [str(self.body)]
-        if any(len(each) >= QUOTE_LENGTH_MIN and each in text for each in quotes):
-            return True
-        if attribute(error, "body") == self.body or _MISSING_ANSWER.match(text):
-            return True
-        if _UNREADABLE_TEXT.match(text):
-            return self._has_output and not self.is_overtaken
-        if _MISSING_VALUE.match(text):
-            line = "".join(frame.line or "" for frame in extract_tb(error.__traceback__, -1))
-            if self.is_overtaken:  # A good answer can lack any other field too.
-                return isinstance(error, TypeError) and "choices" in line and "subscriptable" in text
-            return not line or bool(_ANSWER_FIELD.search(line))
-        return bool(_UNREADABLE_ANSWER.match(text)) and not self.is_overtaken
+        quotes = map(str, (self.body.get("message"), self.body.get("code"), self.body))
+        is_quoted = any(len(each) >= QUOTE_LENGTH_MIN and each in str(error) for each in quotes)
+        return is_quoted or attribute(error, "body") == self.body
 
 
 def find_temporary_cause(error: BaseException, read: Sequence[BodyError]) -> BodyError | None:
-    """Return the latest error that explains an exception, or None unless only temporary errors explain all of it."""
-    causes: list[BodyError] = []
+    """Return the latest error that stands for an exception, or None unless only temporary ones stand for all of it."""
+    standing: list[BodyError] = []
     for member in errors.flatten_group(error):
         try:
-            causes = [each for each in read if each.explains(member)]
+            standing = [each for each in read if each.stands_for(member)]
+            if not standing or any(each.kind != "temporary" for each in standing) or _has_own_meaning(member):
+                return None
         except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
             return None
-        causes = [each for each in causes if not each.is_overtaken] or causes
-        if not causes or any(each.kind != "temporary" for each in causes):
-            return None
-    return causes[-1]
+    return standing[-1]
+
+
+def _has_own_meaning(error: BaseException) -> bool:
+    """Return whether an exception is a cancellation, or comes from one of Tenure's own or from a rejection."""
+    chain = list(causes_of(error))  # It ends at a group, or before one of Tenure's own exceptions.
+    if not chain or not isinstance(error, Exception) or rejection_in(error):
+        return True
+    verdict = classify(error)
+    if (verdict is not None and verdict.permanent) or any(400 <= (status_of(each) or 0) < 500 for each in chain):
+        return True
+    last = chain[-1]
+    if isinstance(last, BaseExceptionGroup):
+        return any(map(_has_own_meaning, last.exceptions))
+    return last.__cause__ is not None
