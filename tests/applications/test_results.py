@@ -58,4 +58,5 @@ def test_plain_rows_are_replayed(replay, receiver, database):
 
 def test_node_postgres_results_are_replayed(replay, receiver, database):
     replay("node", Path(__file__).with_name("library") / "with_pg.cjs", DATABASE_URL=database)
+    assert receiver.count("/notify") == 1, "a replayed result identifies the same effect"
     assert "command: 'INSERT'" in receiver.bodies("/seen")[1]

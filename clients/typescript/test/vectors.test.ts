@@ -1,8 +1,10 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
 import { resolve } from "node:path";
 import { test } from "node:test";
-import { effectSuffix, fingerprint, runKey, stepSuffix } from "../src/base/codec/keys.js";
+import { digestArguments, publicData } from "../src/base/codec/instances.js";
+import { effectSuffix, fingerprint, looseFingerprint, runKey, stepSuffix } from "../src/base/codec/keys.js";
 import { readResult, storeResult } from "../src/base/codec/results.js";
 import { decodeValue, encodeValue } from "../src/base/codec/values.js";
 import { describeCall } from "../src/base/descriptions.js";
@@ -105,6 +107,33 @@ test("undefined is treated as in JSON, and the first caller sees that too", () =
   assert.deepEqual(storeResult(undefined, "step"), { value: undefined, bytes: Buffer.of() });
 });
 
+test("a result of node-postgres stays the original, and identifies the same calls in a replay", () => {
+  const load = createRequire(resolve("package.json"));
+  const { Result, types } = load("pg");
+  const { Field } = load("pg-protocol/dist/messages.js");
+  for (const mode of ["array", undefined]) {
+    const result = new Result(mode, types);
+    result.addFields([new Field("at", 0, 0, types.builtins.TIMESTAMPTZ, 8, -1, "text")]);
+    result.addRow(result.parseRow(["2026-01-02 03:04:05+00"]));
+    result.addCommandComplete({ text: "SELECT 1" });
+    const identities = (each: typeof result) => [
+      looseFingerprint([each, each.fields]),
+      digestArguments([each, each.fields], undefined),
+      publicData({ each }),
+      fingerprint(each.rows),
+    ];
+    for (const isDecorated of [false, true]) {
+      const { value, bytes } = storeResult([result], "effect", isDecorated);
+      assert.equal(value[0], result);
+      assert.ok(bytes);
+      const replayed = readResult(bytes) as unknown[];
+      assert.deepEqual(identities(replayed[0]), identities(result));
+      assert.deepEqual(storeResult(replayed, "effect", isDecorated).bytes, bytes);
+      assert.equal(storeResult([result, new (class Page {})()], "step", isDecorated).bytes, undefined);
+    }
+  }
+});
+
 test("a value without a stored form is named, and cannot identify a call", () => {
   const cycle: unknown[] = [];
   cycle.push({ cycle });
@@ -113,8 +142,8 @@ test("a value without a stored form is named, and cannot identify a call", () =>
   let huge: unknown[] = [];
   for (let level = 0; level < 40; level++) huge = [huge, huge];
   const cases: [unknown, RegExp][] = [
-    [{ client: new URL("http://localhost") }, /result\.client is not plain data \(URL\)/],
-    [{ call: () => 1 }, /result\.call is not plain data \(function\)/],
+    [{ client: new URL("http://localhost") }, /result\.client is not plain data \(URL\).*ORM, return primary keys$/],
+    [{ call: () => 1 }, /result\.call is not plain data \(function\).* and objects$/],
     [{ at: new Date(Number.NaN) }, /\(Date\)/],
     [{ reply: Promise.resolve() }, /\(Promise\)/],
     [cycle, /Remove the cycle/],

@@ -15,6 +15,8 @@ interface Dialect {
   canonical?: boolean;
   /** Replaces a value before it is written. The parts of the replacement are replaced in turn. */
   replace?(value: unknown): unknown;
+  /** A further sentence for the error about an instance of a class. */
+  instanceAdvice?: string;
 }
 
 export function isPlainObject(value: unknown): value is Record<string, unknown> {
@@ -49,7 +51,11 @@ export function writeJson(root: unknown, what: string, dialect: Dialect): string
     if (typeof value === "boolean" || typeof value === "bigint") return String(value);
     if (typeof value === "number" && Number.isFinite(value)) return writeNumber(value, dialect.canonical);
     if (!Array.isArray(value) && !isPlainObject(value)) {
-      return reject(path, `is not plain data (${typeName(value)}). Convert it to text, numbers, arrays and objects`);
+      const advice = typeof value === "object" && dialect.instanceAdvice ? `. ${dialect.instanceAdvice}` : "";
+      return reject(
+        path,
+        `is not plain data (${typeName(value)}). Convert it to text, numbers, arrays and objects${advice}`,
+      );
     }
     if (open.has(original)) reject(path, "refers back to an object that contains it. Remove the cycle");
     if (open.size >= DEPTH_MAX) reject(what, `is nested more than ${DEPTH_MAX} levels deep`);

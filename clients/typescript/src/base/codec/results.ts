@@ -7,6 +7,7 @@ import { isUtf8 } from "node:buffer";
 import { isBoxedPrimitive, isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { escapeAscii, isPlainObject, readJson, writeJson } from "./json.js";
 import { nonFiniteName } from "./keys.js";
+import { flattenQueryResult, hasQueryResult, restoreQueryResult } from "./query-results.js";
 import { VALUE_BYTES_MAX } from "./values.js";
 
 const FAMILY = "tenure-value:";
@@ -18,6 +19,7 @@ const PREFIX = `${FAMILY}1:`;
 const CHANGES = "tenure/changes";
 const CHANGES_WITHOUT_RESULT = `${CHANGES}-only`;
 const RESPONSE_CLASS = ["tenure._stored_response", "StoredResponse"];
+const RETURN_KEYS = "For the objects of an ORM, return primary keys";
 const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
 /** The value for the caller, and either the bytes to store or the reason why there are none. */
@@ -25,6 +27,7 @@ type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined
 
 /**
  * Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike.
+ * If it contains a result of node-postgres, the caller keeps the original.
  * With `instances`, an instance of a class without methods is stored as a plain object.
  */
 export function storeResult<T>(value: T, kind: "step" | "effect", instances = false): Stored<T> {
@@ -41,7 +44,10 @@ export function storeResult<T>(value: T, kind: "step" | "effect", instances = fa
     }
     const text = value === undefined ? "" : writeResult(value, { ascii: kind === "effect", instances });
     const bytes = Buffer.from(text);
-    if (bytes.length <= VALUE_BYTES_MAX) return { value: readResult(bytes) as T, bytes };
+    const keepsOriginal = hasQueryResult(bytes);
+    // This call is a check. It throws for another instance, which only a replay would turn into a plain object.
+    if (keepsOriginal && instances) writeResult(value, {});
+    if (bytes.length <= VALUE_BYTES_MAX) return { value: keepsOriginal ? value : (readResult(bytes) as T), bytes };
     return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}` };
   } catch (error) {
     return { value, whyNot: error instanceof Error ? error.message : "reading it failed" };
@@ -56,27 +62,19 @@ function isAxiosResponse(value: unknown): value is Record<string, unknown> {
   return isPlainObject(value) && ["status", "data", "config", "request"].every((name) => name in value);
 }
 
-/** Returns the public fields of a result of node-postgres, which also holds its parsers. Otherwise undefined. */
-function queryResultData(value: unknown): object | undefined {
-  if (typeof value !== "object" || value === null || isPlainObject(value)) return undefined;
-  if (!("addCommandComplete" in value)) return undefined;
-  const { command, rowCount, oid, rows, fields } = value as Record<string, unknown>;
-  return Array.isArray(fields) ? { command, rowCount, oid, rows, fields: fields.map(asData) } : undefined;
-}
-
 /** Writes plain JSON if no part needs a tag, and otherwise the tagged format. */
 function writeResult(value: unknown, { ascii = false, instances = false, mayBePlain = true }): string {
-  const flatten = (item: unknown): unknown => queryResultData(item) ?? (instances ? asData(item) : item);
+  const flatten = instances ? asData : (item: unknown) => item;
   let plain = mayBePlain;
   const replace = (item: unknown): unknown => {
     if (Array.isArray(item)) return ["list", ...item];
-    const node = toTaggedNode(item);
+    const node = toTaggedNode(item) ?? flattenQueryResult(item);
     if (node === undefined) return flatten(item);
     plain = false;
     return node;
   };
   // Writing the tagged tree also finds out whether any part needs a tag.
-  const tree = writeJson(value, "result", { replace });
+  const tree = writeJson(value, "result", { replace, instanceAdvice: RETURN_KEYS });
   return plain ? writeJson(value, "result", { ascii, replace: flatten }) : `${PREFIX}[[],${tree}]`;
 }
 
@@ -177,7 +175,8 @@ function escapeSurrogates(bytes: Uint8Array): Buffer {
 /** Rebuilds a node of the tagged format. A Python object refers to its class by an index into `classes`. */
 function decode(node: unknown, classes: string[][]): unknown {
   if (isPlainObject(node)) {
-    return Object.fromEntries(Object.entries(node).map(([key, item]) => [key, decode(item, classes)]));
+    const entries = Object.entries(node).map(([key, item]) => [key, decode(item, classes)]);
+    return restoreQueryResult(Object.fromEntries(entries));
   }
   if (!Array.isArray(node)) return node;
   const [tag, ...parts] = node as [string, ...unknown[]];

@@ -7,6 +7,7 @@
 
 import { isPlainObject } from "../../base/codec/json.js";
 import { callId, runKey } from "../../base/codec/keys.js";
+import { hasQueryResult } from "../../base/codec/query-results.js";
 import { storeResult } from "../../base/codec/results.js";
 import { describeCall, errorText, quoted } from "../../base/descriptions.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown, ResultNotKept, TenureError } from "../../base/errors.js";
@@ -142,7 +143,9 @@ function isFinalRejection(error: unknown): boolean {
 function storable(value: unknown): unknown {
   try {
     const isDecorated = true;
-    return storeResult(value, "effect", isDecorated).bytes ? value : JSON.parse(JSON.stringify(value));
+    const { bytes } = storeResult(value, "effect", isDecorated);
+    // The model must get the same JSON in a replay, where a query's result has no private fields.
+    return bytes && !hasQueryResult(bytes) ? value : JSON.parse(JSON.stringify(value));
   } catch {
     return value;
   }
