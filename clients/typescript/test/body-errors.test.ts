@@ -123,15 +123,30 @@ for (const record of [false, true]) {
       throw new Error(text);
     });
   }
-  test(`an answer to a concurrent request leaves the error standing (record: ${record})`, async () => {
-    const slow = async () => {
-      await calls.chat().catch(ignore);
-      return stream(GOOD)();
-    };
-    const calls = callsOf(record, [slow, whole(error(502))]);
-    const ended = await runHandler(patient(() => calls.stream().then(() => Promise.reject(new Error("no answer")))));
-    assert.equal(ended.state, "deferred", ended.error);
-  });
+  for (const [api, reply] of [
+    ["stream", stream(GOOD)],
+    ["chat", whole(GOOD)],
+  ] as const) {
+    test(`an answer to a concurrent ${api} leaves the error standing (record: ${record})`, async () => {
+      let answer = ignore;
+      let onSent = ignore;
+      const sent = new Promise<void>((resolve) => {
+        onSent = resolve;
+      });
+      const slow = () =>
+        new Promise<Response>((resolve) => {
+          answer = () => resolve(reply());
+          onSent();
+        });
+      const calls = callsOf(record, [slow, whole(error(502))]);
+      const handler = patient(async () => {
+        await Promise.all([calls[api](), sent.then(calls.chat).catch(() => answer())]);
+        throw new Error("no answer");
+      });
+      const ended = await runHandler(handler);
+      assert.equal(ended.state, "deferred", ended.error);
+    });
+  }
   check("a fallback's bad answer", "retrying", [whole(CUT), stream(choice("stop"))], (calls) =>
     calls.chat().catch(calls.stream),
   );

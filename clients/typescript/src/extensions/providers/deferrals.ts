@@ -131,7 +131,7 @@ function deferForOutage(cause: unknown, deferral: NotNow | undefined): NotNow | 
   const failed = [...(account?.requests.failed.values() ?? [])];
   const isRequestAtFault = failed.includes(true);
   if (isRequestAtFault) return undefined;
-  const isMetered = failed.length > 0;
+  const isMetered = failed.length > 0 || findBodyError(cause) !== undefined;
   // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
   if (!isMetered && account?.hasPaidForFailure) return undefined;
   if (deferral) return asOutage(deferral);

@@ -50,7 +50,7 @@ def not_now(error: BaseException) -> NotNow | None:
         return None
     # The run has paid for a failure that no metered client has seen. Without a metered client's backoff, every
     # deferred try could be billed again.
-    if not failed and run is not None and account_of(run).has_paid_for_failure:
+    if not failed and cause is None and run is not None and account_of(run).has_paid_for_failure:
         return None
 
     # What remains is an outage. Only the provider's own error can name a delay.
