@@ -5,7 +5,9 @@ from __future__ import annotations
 import concurrent.futures
 import os
 import traceback
+import weakref
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tenure import errors
@@ -39,11 +41,23 @@ def format_traceback(error: BaseException) -> str:
     return ""
 
 
+@dataclass(frozen=True, slots=True)
+class _Identity:
+    address: int
+    witness: object = field(compare=False)  # While the key holds this object, no other can get its address.
+
+
 def identify_error(error: BaseException) -> object:
-    """Return a key for an exception. A later one may get the same address, so the key includes where it was raised."""
-    places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    raised_at = places[-1:]  # empty if it was never raised
-    return id(error), type(error), *raised_at
+    """Return a key that no other exception gets, and that keeps neither the exception nor its frames alive.
+
+    The exception's own address would not do, because a later one often gets the same.
+    """
+    witness: object
+    try:
+        witness = weakref.ref(error)  # This returns the existing reference, if there is one.
+    except TypeError:  # Built-in exceptions have no weak references, and their dict is normally empty.
+        witness = object.__getattribute__(error, "__dict__")
+    return _Identity(id(witness), witness)
 
 
 def list_causes(error: BaseException) -> list[BaseException]:
