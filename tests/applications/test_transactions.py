@@ -3,9 +3,11 @@
 import asyncio
 
 import asyncpg
+import flask
 import psycopg
 import sqlalchemy
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
 from tenure._base.transactions import has_open_transaction
 
@@ -55,6 +57,30 @@ def test_only_an_explicit_async_transaction_counts(database):
                 assert not has_open_transaction([{"db": each}])
         await raw.close()
         await engine.dispose()
+
+    asyncio.run(check())
+
+
+def test_scoped_session_counts_only_in_its_scope():
+    app = flask.Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+    db = SQLAlchemy(app)
+    effect = [lambda: db.session]
+    assert not has_open_transaction(effect)
+    with app.app_context(), db.session.begin():
+        assert has_open_transaction(effect)
+        with app.app_context():
+            assert not has_open_transaction(effect)
+            assert not db.session.registry.has()
+
+
+def test_async_scoped_session_is_seen_but_not_created():
+    async def check():
+        session = async_scoped_session(async_sessionmaker(), asyncio.current_task)
+        assert not has_open_transaction([session])
+        assert not session.registry.has()
+        async with session.begin():
+            assert has_open_transaction([session])
 
     asyncio.run(check())
 

@@ -6,7 +6,6 @@ Most libraries begin a transaction with any query, so only an explicit one count
 from __future__ import annotations
 
 import functools
-import gc
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -15,6 +14,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from tenure._base.codec.loaded_classes import derives
+from tenure._base.runtime.host_process.inspection import list_referents
 
 __all__ = ["has_open_transaction"]
 
@@ -28,6 +28,11 @@ _TESTS: dict[tuple[str, str], Callable[[Any], object]] = {
     ("sqlalchemy.engine.base", "Connection"): lambda each: each._trans_context_manager.is_active,
     ("sqlalchemy.ext.asyncio.session", "AsyncSession"): lambda each: _is_open(each.sync_session),
     ("sqlalchemy.ext.asyncio.engine", "AsyncConnection"): lambda each: _is_open(each.sync_connection),
+    # Calling the registry would create a session if the present scope has none.
+    ("sqlalchemy.orm.scoping", "scoped_session"): lambda each: each.registry.has() and _is_open(each.registry()),
+    ("sqlalchemy.ext.asyncio.scoping", "async_scoped_session"): lambda each: (
+        each.registry.has() and _is_open(each.registry())
+    ),
     ("psycopg", "BaseConnection"): lambda each: each._num_transactions,
     ("asyncpg.connection", "Connection"): lambda each: each.is_in_transaction(),
 }
@@ -63,7 +68,8 @@ def _list_inputs(value: Any) -> list[object]:
     if type(value) is MethodType:
         return [value.__self__, *_list_inputs(value.__func__)]
     if type(value) is FunctionType:
-        return [*gc.get_referents(*value.__closure__ or ()), *map(value.__globals__.get, value.__code__.co_names)]
+        captured = (each for cell in value.__closure__ or () for each in list_referents(cell))
+        return [*captured, *map(value.__globals__.get, value.__code__.co_names)]
     return [value]
 
 
@@ -72,7 +78,7 @@ def _list_parts(value: Any) -> Iterator[object]:
     if issubclass(type(value), dict):
         yield from dict.values(value)
     elif not issubclass(type(value), (list, tuple, set, frozenset, type, ModuleType, FunctionType)):
-        for each in gc.get_referents(value):
+        for each in list_referents(value):
             yield from each.values() if type(each) is dict else (each,)
 
 

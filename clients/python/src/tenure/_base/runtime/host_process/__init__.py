@@ -12,6 +12,7 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
   To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.
   With an adapter, a replay follows the references from its handler, to find the objects that other runs share.
+  An effect looks for an open transaction in its closure and in the attributes of its inputs.
   `work` may look on its own stack for the main task of ``asyncio.run``.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
