@@ -13,6 +13,7 @@ import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
+import anyio
 import tenure
 from asgiref.sync import async_to_sync, sync_to_async
 from psycopg.conninfo import conninfo_to_dict
@@ -123,6 +124,52 @@ async def step_and_lookup(run):
 
 
 agent.job(f"{PREFIX}-step_and_lookup", owner="a", runbook_url="https://example.org", retry_initial=0.1)(step_and_lookup)
+
+
+query_step = tenure.step(query)
+
+
+@job
+async def anyio_calls(run):
+    calls = [query_step, tenure.effect(query, name="write")] * 3
+    await asyncio.gather(*(anyio.to_thread.run_sync(call, number) for number, call in enumerate(calls)))
+
+
+@job
+async def anyio_transaction(run):
+    def work():
+        assert query_step(1) == query_step(2)
+        with load_django().transaction.atomic():
+            assert query() == query_step(3) == query()
+        load_django().connections.close_all()
+
+    await anyio.to_thread.run_sync(work)
+
+
+def build_agent():
+    """Return an agent that calls more plain tools at once than the pool has connections."""
+    import pydantic_ai
+    from tenure.frameworks.pydantic_ai import TenureDurability
+
+    together = threading.Barrier(4, timeout=60)
+
+    def tool(number: int):
+        together.wait()
+        assert query() == query_step(number) == query()
+
+    load_django()
+    functions = {"a": tool, "b": tool, "c": tenure.effect(tool, name="c")}
+    return pydantic_ai.Agent(
+        "test",
+        tools=[pydantic_ai.Tool(function, name=name) for name, function in functions.items()],
+        toolsets=[pydantic_ai.FunctionToolset([tool]).prefixed("other")],
+        capabilities=[TenureDurability()],
+    )
+
+
+@job
+async def tools(run):
+    await (await asyncio.to_thread(build_agent)).run("Query.")
 
 
 @job

@@ -105,3 +105,13 @@ def test_first_attempt_after_database_restart_succeeds(app, receiver, postgres, 
     app.run("threads")
     postgres.restart()
     assert app.run("sensitive", "threads", "plain") == [None] * 3
+
+
+def test_anyio_threads_return_connections_and_recover(app, postgres):
+    for job in ("tools", "anyio_calls"):
+        app.run(job)
+        app.assert_all_returned(job)
+    postgres.restart()
+    for job in ("tools", "anyio_calls", "anyio_transaction"):
+        app.run(job)
+        app.assert_all_returned(f"a restart and {job}")

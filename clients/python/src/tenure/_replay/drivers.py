@@ -16,6 +16,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from tenure import errors
+from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._base.runtime.loop import IOThread
 from tenure._base.runtime.scopes import wait_uninterrupted
 
@@ -103,7 +104,8 @@ def run_blocking(protocol: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that waits only through `IN_THREAD`, and return its value."""
     try:
         # The coroutine never suspends, so this one step runs it to its end.
-        protocol.send(None)
+        with manage_anyio_thread():
+            protocol.send(None)
     except StopIteration as stop:
         value: T = stop.value
         return value

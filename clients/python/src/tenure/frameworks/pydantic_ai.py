@@ -19,10 +19,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, fields, replace
-from types import SimpleNamespace
+from types import MethodType, SimpleNamespace
 from typing import Any
 
 from tenure import errors
+from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._extensions.loops.loop import Framework, Loop
 from tenure._extensions.loops.prompts import Prompt
 from tenure._extensions.loops.tools import Kind, Told, find_stop, kind_of, reraise
@@ -421,9 +422,10 @@ class _Tools(ai.WrapperToolset):
         noting = _NotingContext(**{each.name: getattr(ctx, each.name) for each in fields(ctx) if each.init}, notes=[])
 
         async def invoke() -> Any:
+            managed = _manage_connections(tool) if "django" in sys.modules else tool
             try:
                 with durable_unit_scope():
-                    return _attach_notes(noting, await self.wrapped.call_tool(name, tool_args, noting, tool))
+                    return _attach_notes(noting, await self.wrapped.call_tool(name, tool_args, noting, managed))
             except ai.ModelRetry as retry:
                 cause = _find_hidden_failure(retry)
                 if cause is not None:  # The tool may have acted, so this must not pass for its answer.
@@ -506,6 +508,23 @@ def _kind(tool: ai.ToolsetTool) -> Kind:
     # ``call_func`` is a bound method of the tool's schema, which has the user's function.
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
     return kind_of(getattr(schema, "function", None), read_only=_is_read_only(definition))
+
+
+def _manage_connections(tool: Any) -> Any:
+    """Return a copy of a plain tool that returns Django's connections in its thread. Other tools stay as they are."""
+    if hasattr(tool, "source_tool"):
+        return replace(tool, source_tool=_manage_connections(tool.source_tool))
+    schema: Any = getattr(getattr(tool, "call_func", None), "__self__", None)
+    if getattr(schema, "is_async", True) or not hasattr(schema, "function"):
+        return tool
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with manage_anyio_thread():
+            return schema.function(*args, **kwargs)
+
+    managed = copy.copy(schema)
+    managed.function = call
+    return replace(tool, call_func=MethodType(tool.call_func.__func__, managed))
 
 
 def _is_read_only(definition: ai.ToolDefinition) -> bool:

@@ -10,6 +10,8 @@ Rules:
   use it. It is closed when those have ended. Closing it after each call would be slow, and would break open cursors.
 * In an executor with several threads, no call can count on the connection of an earlier one. A pooled connection is
   returned after each call there, because idle threads would exhaust the pool.
+* anyio's threads count as such an executor, but only during a step, an effect or an adapter's tool. The code around a
+  step may have begun a transaction, so the thread's own connections go before parked ones there.
 * A connection that other code has opened in an executor's thread is closed only if it is broken.
 * A connection is never closed inside an atomic block, or while it is shared between threads.
 * Django is never imported or configured here.
@@ -23,7 +25,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, ParamSpec
@@ -32,7 +34,7 @@ from tenure._base.runtime import forks
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools, surround_pool_calls
 from tenure._base.runtime.spawned import track_executors
 
-__all__ = ["ConnectionScope", "share_transactions"]
+__all__ = ["ConnectionScope", "manage_anyio_thread", "share_transactions"]
 
 log = logging.getLogger("tenure")
 
@@ -56,6 +58,7 @@ class _Parked:
 _parked: dict[threading.Thread, _Parked] = {}
 _lock = threading.Lock()
 _inherited: list[_Parked] = []
+_managed_anyio_threads: set[threading.Thread] = set()
 
 
 class _Block(AbstractContextManager[None]):
@@ -119,10 +122,22 @@ class ConnectionScope:
             _close_unused_soon()
 
     @_around_user_code
+    def in_anyio_thread(self, thread: threading.Thread) -> Iterator[None]:
+        _managed_anyio_threads.add(thread)
+        try:
+            with self._in_executor(has_one_thread=False) if self._owner.is_current else nullcontext():
+                yield
+        finally:
+            _managed_anyio_threads.discard(thread)
+
+    @_around_user_code
     def _in_executor(self, has_one_thread: bool) -> Iterator[None]:
         _close_parked(_take_unused())  # A long term may start and end many executors.
         with _lock:
             parked = _parked.pop(threading.current_thread(), None) or _Parked()
+        if threading.current_thread() in _managed_anyio_threads:
+            superseded = parked.connections.keys() & _find_connections().keys()
+            _close_all({alias: parked.connections.pop(alias) for alias in superseded})
         with _registered(parked.connections | self._of_test):
             before = _find_connections()
             if self not in parked.users:  # The database may have restarted since the last use.
@@ -156,6 +171,14 @@ def _finish_call(parked: _Parked, before: Connections, were_closed: set[str], ha
         with _lock:
             _parked[threading.current_thread()] = parked
         _close_parked(_take_unused())  # A cancelled call outlasts its scope.
+
+
+def manage_anyio_thread() -> AbstractContextManager[None]:
+    """Treat a block in a worker thread of anyio like an executor's call. Elsewhere, or if nested, do nothing."""
+    thread = threading.current_thread()
+    is_unmanaged = type(thread).__module__.startswith("anyio.") and thread not in _managed_anyio_threads
+    scope = _current.get() if is_unmanaged and asyncio._get_running_loop() is None else None
+    return nullcontext() if scope is None else scope.in_anyio_thread(thread)
 
 
 @_around_user_code
