@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { EffectDurations } from "../src/base/effect-durations.js";
 import { HandOverTimer, waitBeforeHandOver } from "../src/runs/hand-over-timer.js";
 
 const CASES: [finish: number | undefined, drains: Record<number, number>, expected: number][] = [
@@ -34,3 +35,32 @@ for (const [finish, drains, expected] of CASES) {
     assert.equal(dueAt, expected);
   });
 }
+
+test("a running effect counts against the drain, once the replica is stopping", (t) => {
+  let second = 71;
+  t.mock.method(performance, "now", () => second * 1_000);
+  const timer = new HandOverTimer(() => {});
+  const durations = new EffectDurations(() => timer.timeLeftMs());
+  void durations.measure("export", () => new Promise(() => {}));
+  second = 100;
+  timer.noteDrain(30_000);
+  assert.equal(durations.mayOutlastReplica("export"), false);
+  timer.start(45_000, 60_000);
+  assert.deepEqual([durations.mayOutlastReplica("export"), durations.mayOutlastReplica("mail")], [true, false]);
+});
+
+test("only long effects evict the longest call", async (t) => {
+  let second = 0;
+  t.mock.method(performance, "now", () => second * 1_000);
+  const durations = new EffectDurations(() => 30_000);
+  const perform = (name: string, seconds: number) =>
+    durations.measure(name, async () => {
+      second += seconds;
+    });
+  await perform("export", 40);
+  await perform("export", 11);
+  for (const seconds of [1, 20]) {
+    for (let name = 0; name < 1_000; name++) await perform(String(name), seconds);
+    assert.equal(durations.mayOutlastReplica("export"), seconds === 1);
+  }
+});

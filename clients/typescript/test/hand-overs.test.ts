@@ -71,6 +71,20 @@ describe("a stopping replica", { concurrency: 4 }, () => {
     });
   }
 
+  for (const [finishTimeout, sent] of [
+    [null, "ab"],
+    ["41s", "ab"],
+    ["10m", "abc"],
+  ]) {
+    test(`starts a long effect only if it fits finishTimeout ${finishTimeout}`, async (t) => {
+      const job = await deploy(t, sidecar, "slow", ["a"]);
+      await stopDuring(job, "a", { finishTimeout });
+      assert.equal(job.receiver.got.join(""), sent);
+      job.start();
+      assert.deepEqual([await job.outcome(), job.receiver.got.join("")], ["succeeded", "abc"]);
+    });
+  }
+
   for (const handler of ["effects", "catching"]) {
     test(`hands over at each deploy without using an attempt: ${handler}`, async (t) => {
       const job = await deploy(t, sidecar, handler, ["a", "b", "c"]);

@@ -2,13 +2,16 @@
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import signal
 import sys
 import threading
 import urllib.request
+from types import SimpleNamespace
 
 import tenure
+from tenure._base import effect_durations
 from tenure._runs import worker
 from tenure._runs.begun_effects import DefaultTimeout
 
@@ -52,6 +55,9 @@ def main(form, address, job, url):
     elif form == "overdue":
         worker.CANCEL_TIMEOUT_S = 0
         agent.run(finish_timeout=DefaultTimeout(0))
+    elif form.startswith("slow"):  # Each email seems to take 40 seconds.
+        effect_durations.time = SimpleNamespace(monotonic=itertools.count(step=40).__next__)
+        agent.run(**{"slow": {}, "slow, 41 s": {"finish_timeout": 41}, "slow, 600 s": {"finish_timeout": 600}}[form])
     elif form == "explicit":
         agent.run(finish_timeout=0)
     elif form.startswith("daemon"):

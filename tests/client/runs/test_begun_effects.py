@@ -45,7 +45,8 @@ async def logs(process, text):
 
 @pytest.mark.parametrize(
     ("form", "number"),
-    [(form, signal.SIGTERM) for form in ("async", "sync", "lifespan", "overdue")] + [("sync", signal.SIGINT)],
+    [(form, signal.SIGTERM) for form in ("async", "sync", "lifespan", "overdue", "slow", "slow, 41 s")]
+    + [("sync", signal.SIGINT)],
 )
 async def test_signal_hands_over_after_the_begun_effect(address, mail, form, number):
     async with triggered(address, None, attempts_max=1) as job, replica(form, address, job, mail) as old:
@@ -90,7 +91,7 @@ async def test_overdue_at_most_once_run_starts_no_effect(address, mail):
     assert mail.received == ["ann"]
 
 
-@pytest.mark.parametrize("form", ["default", "unlimited"])
+@pytest.mark.parametrize("form", ["default", "unlimited", "slow, 600 s"])
 async def test_short_run_finishes_on_the_stopping_replica(address, mail, form):
     async with triggered(address, None) as job, replica(form, address, job, mail) as old:
         old.terminate()

@@ -33,3 +33,21 @@ def test_earliest_deadline_starts_the_hand_overs(finish_timeout, drains, expecte
         loop.call_at(1_000, loop.stop)
         loop.run_forever()
     assert due == [expected]
+
+
+@pytest.mark.parametrize(
+    ("drains", "expected"), [({}, 50), ({90: 45}, 25), ({105: 25}, 20), ({105: 600}, 50), ({50: 25}, 50)]
+)
+def test_time_left_ends_with_the_timeout_or_drain(drains, expected):
+    left = []
+    with closing(SimulationLoop()) as loop:
+        timer = HandOverTimer(lambda: None)
+        for second, stops_in_s in drains.items():
+            loop.call_at(second, timer.note_drain, stops_in_s)
+        loop.call_at(100, timer.start, 45, 60)
+        loop.call_at(111, timer.cancel)
+        for second in (99, 110, 112):
+            loop.call_at(second, lambda: left.append(round(timer.time_left(), 0)))
+        loop.call_at(1_000, loop.stop)
+        loop.run_forever()
+    assert left == [float("inf"), expected, float("inf")]

@@ -1,5 +1,6 @@
 /** The part of a run that its steps, effects and costs use. */
 
+import type { EffectDurations } from "../base/effect-durations.js";
 import { AgentClosed, RunEnded, SessionLost } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../base/log.js";
@@ -15,6 +16,7 @@ export interface RunContext {
   readonly log: Logger;
   readonly callLog: CallLog;
   readonly effects: OpenEffects;
+  readonly durations: EffectDurations;
   /** True if this replica is stopping, and the cluster would let another one continue the run. */
   readonly shouldHandOver: boolean;
   /** When the attempt began, on the clock of `now`. */
@@ -31,6 +33,8 @@ export interface RunContext {
   remainingMs(): number;
   /** Throws `RunEnded` unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
   throwIfEnded(): void;
+  /** Asks the run to stop before its next new call. */
+  handOver(): void;
   /** Makes the handler stop. */
   abort(cause: string): void;
   /** Delays the run's report until `work` has settled, so that the next attempt cannot overlap it. */

@@ -134,7 +134,7 @@ class Effect<T> {
     if (elsewhere) return this.#replay(elsewhere);
 
     this.#throwIfStopped();
-    if (this.#isNewWork) await handOver.admit(this.call, this.turn);
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.turn);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
     if (mayWait && (await path.isNotDone(key))) {
@@ -151,7 +151,7 @@ class Effect<T> {
     if (!admission.hold && this.turn.changes) await this.turn.changes.catchUp();
     // A shutdown may have begun during the waits above. The hand-over then goes before a hold, because the effect that
     // was not reached may belong to a task that only waits for the hand-over.
-    if (this.#isNewWork) await handOver.admit(this.call, this.turn);
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.turn);
     return context.effects.during(
       { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
       begin,
@@ -180,7 +180,7 @@ class Effect<T> {
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
     if (hold) return this.#hold(attempt, hold);
     attempt.attach = (result) => this.turn.changes?.attachTo(result) ?? result;
-    const value = await this.#start(attempt, isAfterRequest);
+    const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
     if (attempt.whyNotKept)
       replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
     return value;

@@ -55,6 +55,13 @@ export class HandOver {
 
   constructor(private readonly state: StoppingRun) {}
 
+  /** Like `admit`, but asks for the hand-over early if the effect may not end in time. */
+  admitEffect(call: Call<unknown>, turn: OpenCall): Promise<void> {
+    const { context, scope } = this.state;
+    if (context.durations.mayOutlastReplica(call.name) && !context.effects.encloses(scope.inside)) context.handOver();
+    return this.admit(call, turn);
+  }
+
   /** Returns when a call's new work may start, or throws `RunEnded`. */
   async admit({ description, shown, isWrapper }: Call<unknown>, turn: OpenCall): Promise<void> {
     const { context, scope } = this.state;

@@ -7,6 +7,7 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep, setImmediate as turn } from "node:timers/promises";
 import { now } from "../base/clock.js";
+import type { EffectDurations } from "../base/effect-durations.js";
 import { RunEnded } from "../base/errors.js";
 import { JobService, type Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../base/log.js";
@@ -66,6 +67,7 @@ export class Attempt implements RunContext {
     readonly message: RunMessage,
     readonly log: Logger,
     readonly providers: ProviderErrors,
+    readonly durations: EffectDurations,
   ) {
     this.label = `run ${message.runId} of ${JSON.stringify(message.job)}`;
     this.callLog = new CallLog(this, currentRun);
@@ -168,7 +170,6 @@ export class Attempt implements RunContext {
     if (this.signal.aborted && !waitsForEffects) this.#stopHandler.abort(this.signal.reason);
   }
 
-  /** Asks the run to stop before its next new call. */
   handOver(): void {
     this.shouldHandOver = supports(this.message, "handOvers") && !this.message.atMostOnce;
   }

@@ -5,10 +5,13 @@
  * Hand-overs start `HAND_OVER_MS` before the end of an explicit `finishTimeout`, or else after `DEFAULT_WAIT_MS`. They
  * start no later than `HAND_OVER_MS` before the sidecar stops, but its drain alone hands nothing over. A drain counts
  * until its announced end, even after a reconnect, because the next sidecar may be stopping too.
+ *
+ * A run is handed over earlier if its next effect has lasted longer on this replica than `timeLeftMs`.
  */
 
 const HAND_OVER_MS = 15_000;
 const DEFAULT_WAIT_MS = 15_000;
+export const USUAL_KILL_MS = 30_000;
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
 export function waitBeforeHandOver(finishMs: number | undefined): number {
@@ -17,6 +20,7 @@ export function waitBeforeHandOver(finishMs: number | undefined): number {
 
 export class HandOverTimer {
   #dueAt = Number.POSITIVE_INFINITY;
+  #endsAt = Number.POSITIVE_INFINITY;
   #drainEndsAt = Number.NEGATIVE_INFINITY;
   #timer: NodeJS.Timeout | undefined;
 
@@ -26,9 +30,16 @@ export class HandOverTimer {
     return Number.isFinite(this.#dueAt);
   }
 
-  /** Starts hand-overs in `latestMs` at the latest. */
-  start(latestMs: number): void {
+  /** Returns the time until this replica or its sidecar ends, or infinity if the replica is not stopping. */
+  timeLeftMs(): number {
     const now = performance.now();
+    return (this.isStarted && this.#drainEndsAt > now ? Math.min(this.#endsAt, this.#drainEndsAt) : this.#endsAt) - now;
+  }
+
+  /** Starts hand-overs in `latestMs` at the latest, on a replica that has `endsInMs` left. */
+  start(latestMs: number, endsInMs = Number.POSITIVE_INFINITY): void {
+    const now = performance.now();
+    this.#endsAt = Math.min(this.#endsAt, now + endsInMs);
     const waitMs = this.#drainEndsAt > now ? Math.min(latestMs, this.#drainEndsAt - now - HAND_OVER_MS) : latestMs;
     if (now + waitMs >= this.#dueAt) return;
     clearTimeout(this.#timer);

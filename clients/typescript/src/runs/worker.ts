@@ -8,6 +8,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
+import { EffectDurations } from "../base/effect-durations.js";
 import { AgentClosed, Indefinite, NotFound, SessionLost, Unavailable } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js";
@@ -20,7 +21,7 @@ import { Attempt } from "./attempt.js";
 import type { Wiring } from "./execution.js";
 import { decline, execute, type Served } from "./execution.js";
 import { withStack } from "./failures.js";
-import { HandOverTimer, waitBeforeHandOver } from "./hand-over-timer.js";
+import { HandOverTimer, USUAL_KILL_MS, waitBeforeHandOver } from "./hand-over-timer.js";
 import { deployJobs } from "./jobs/definitions.js";
 import type { JobOptions } from "./jobs/options.js";
 import type { Leader } from "./leaders.js";
@@ -58,6 +59,7 @@ export class Worker {
   readonly #inCallersContext = AsyncLocalStorage.snapshot();
   #isAborted = false;
   readonly #handOverTimer = new HandOverTimer(() => this.#startHandOvers());
+  readonly #durations = new EffectDurations(() => this.#handOverTimer.timeLeftMs());
   #finishMs: number | undefined;
   #isOverdue = false;
   /** True once the cluster knows recorded paths. An older one rejects the field. */
@@ -113,7 +115,7 @@ export class Worker {
 
   /** Lets other replicas continue the runs that do not finish in time. Call `stop` too. */
   handOver(): void {
-    this.#handOverTimer.start(waitBeforeHandOver(this.#finishMs));
+    this.#handOverTimer.start(waitBeforeHandOver(this.#finishMs), this.#finishMs ?? USUAL_KILL_MS);
   }
 
   #startHandOvers(): void {
@@ -266,7 +268,7 @@ export class Worker {
     const isNew = job && !this.#startedIds.has(runId) && !this.#byId.has(runId);
     if (isNew && !session.signal.aborted) {
       this.#rememberStarted(runId);
-      this.#start(new Attempt(this.connection, session, message, this.log, this.wiring.providers));
+      this.#start(new Attempt(this.connection, session, message, this.log, this.wiring.providers, this.#durations));
     }
     if (message.interrupted) {
       const { interruptCause, interruptReason, remainingMs, deadlineMs } = message;

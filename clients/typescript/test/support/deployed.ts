@@ -13,6 +13,12 @@ async function post(name: string, run: Run): Promise<string> {
 }
 
 const send = effect("send", post, { key: (name) => name });
+/** Seems to take 40 s. */
+const sendSlowly = effect("sendSlowly", (name: string, run: Run) => {
+  const now = performance.now.bind(performance);
+  performance.now = () => now() + 40_000;
+  return post(name, run);
+});
 const repeat = effect("repeat", post, { inDoubt: "repeat" });
 const read = step("read", post);
 const pair = effect("pair", async (run: Run) => [await send("a", run), await read("b", run), await send("c", run)]);
@@ -38,6 +44,7 @@ async function settings(run: Run) {
 
 const handlers: Record<string, Handler> = {
   effects: (run) => sendAll(run),
+  slow: async (run) => [await sendSlowly("a", run), await send("b", run), await sendSlowly("c", run)],
   repeats: (run) => repeat("a", run),
   nested: (run) => pair(run).then(() => send("d", run)),
   parallel: (run) => Promise.all([sendAll(run, "ab"), read("c", run).then(() => send("d", run))]),

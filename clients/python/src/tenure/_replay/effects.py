@@ -329,6 +329,7 @@ class Effect:
 
     async def _check_may_start(self, driver: Driver) -> None:
         if not self._state.facts.has_outcome(self._call.key):
+            self._state.stopping.note_next_effect(self._call)
             await check_may_start(self._state, driver, self._call, self._turn)
 
     def _check_not_stopped(self) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
+from tenure._base.effect_durations import EffectDurations
 from tenure._base.runtime.host_process.waits import waits_for_tasks
 from tenure._replay.calls import Call
 
@@ -16,7 +17,8 @@ __all__ = ["Stopping"]
 
 class Stopping:
     def __init__(self) -> None:
-        # The worker sets these three.
+        # The worker sets these four.
+        self.durations = EffectDurations()
         self.wants_hand_over = False
         self.is_overdue = False  # True once only begun effects keep the run from being cancelled
         self.spares_effects = False  # True until the handler is really cancelled
@@ -39,11 +41,18 @@ class Stopping:
             if is_repeatable:
                 self.repeatable[call] = owner
         self.effects.add(call)
+        self.durations.start(call, call.name)
         try:
             yield
         finally:
             self.effects.discard(call)
             self.repeatable.pop(call, None)
+            self.durations.end(call)
+
+    def note_next_effect(self, call: Call) -> None:
+        """Ask for the hand-over early if this new effect may not end in time."""
+        if self.durations.may_outlast_replica(call.name) and not self.is_inside_effect(call):
+            self.wants_hand_over = True
 
     def is_inside_effect(self, call: Call) -> bool:
         return any(each in self.effects for each in call.with_parents())

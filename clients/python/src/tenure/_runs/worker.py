@@ -40,6 +40,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from tenure import errors
+from tenure._base.effect_durations import EffectDurations
 from tenure._base.raised import first_error
 from tenure._base.runtime.host_process import exit_hook, forced_exit, techniques
 from tenure._base.runtime.loop import wait
@@ -47,7 +48,7 @@ from tenure._base.runtime.scopes import wait_uninterrupted
 from tenure._base.runtime.signals import Interrupted, handle_signals
 from tenure._runs import begun_effects, deadlines
 from tenure._runs.active_run import ActiveRun
-from tenure._runs.hand_over_timer import HandOverTimer, wait_before_hand_over
+from tenure._runs.hand_over_timer import USUAL_KILL_S, HandOverTimer, wait_before_hand_over
 from tenure._runs.handler_errors import Permanent, Retry
 from tenure._runs.handlers import CallerContext, Handler, HandlerCall, Handlers
 from tenure._runs.leaders import Leaders
@@ -163,6 +164,7 @@ class Worker(Feed):
         self._has_default_timeout = False
         self._hands_over = False
         self._hand_over_timer = HandOverTimer(self._start_hand_overs)
+        self._effect_durations = EffectDurations(self._hand_over_timer.time_left)
         self._work_ended = threading.Event()
         self._exit_timer: asyncio.TimerHandle | None = None
         self._cancel_now = asyncio.Event()
@@ -333,7 +335,8 @@ class Worker(Feed):
     def hand_over(self, *, at_once: bool = False) -> None:
         """Hand over the runs that do not finish in time, because the process is ending. Any thread may call this."""
         wait_s = wait_before_hand_over(self._finish_timeout, is_default=self._has_default_timeout)
-        self._connection.io_thread.post(self._hand_over_timer.start, 0 if at_once else wait_s)
+        ends_in_s = USUAL_KILL_S if self._has_default_timeout else self._finish_timeout
+        self._connection.io_thread.post(self._hand_over_timer.start, 0 if at_once else wait_s, ends_in_s)
 
     def _start_hand_overs(self) -> None:
         self._hands_over = True
@@ -811,6 +814,7 @@ class Worker(Feed):
         log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, message.attempt, run.due.isoformat())
         run.stopping.spares_effects = True
         run.stopping.wants_hand_over = self._hands_over
+        run.stopping.durations = self._effect_durations
         call = self.handlers.start(handler, view, self._caller)
         running = _Running(run, call, Leftovers(run, call))
         self._runs[session, run.run_id] = running
