@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from chaos.handlers.command import Play, check, minimize
 from chaos.handlers.generator import generate
 from chaos.handlers.in_memory import has_tasks, play_async, play_sync
-from chaos.handlers.trees import Case
+from chaos.handlers.trees import Agent, Case, Effect, Fallback, Turn
 
 
 def assert_no_finding(play: Play, case: Case) -> None:
@@ -77,3 +77,12 @@ def test_sub_agent_finds_its_turns_beside_parallel_tools() -> None:
 def test_seed_repeats_its_history() -> None:
     for seed in range(10):
         assert play_async(generate(Random(seed))) == play_async(generate(Random(seed)))
+
+
+@pytest.mark.parametrize("play", [play_async, play_sync])
+def test_no_fallback_follows_a_held_turn(play: Play) -> None:
+    """The replay reaches every earlier effect after the hold, so the recorded path alone would stop nothing."""
+    loop = Fallback((Agent(1, (Turn(2, faults=("unstorable",)),)),), catches_all=True)
+    events = play(Case((loop, Effect(3), Effect(4, faults=("reject",), takes_value=True))))
+    assert any(each.kind == "held" for each in events)
+    assert [each.site for each in events if each.kind == "received"] == ["3"]

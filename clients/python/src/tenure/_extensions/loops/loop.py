@@ -327,6 +327,7 @@ class Loop:
             return
         admission = await run.path.find_lost_turn(driver, call, self._call, lost_ms)
         if admission:
+            run.stop_effects(admission.hold)  # The handler may catch the error below, and start a fallback.
             await driver.io(
                 run.connection.io_thread,
                 lambda: begin_record(run.connection, call.key, name=call.name, detail=call.detail, admission=admission),
