@@ -177,6 +177,25 @@ def test_deferral_after_an_email_is_held(notify):
         assert (state_of(welcome), mail.delivered) == ("held", 1)
 
 
+def test_rejection_before_a_pools_email_is_held(notify):
+    has_failed = threading.Event()
+
+    @tenure.effect
+    def welcome():
+        has_failed.clear()
+        pool.submit(lambda: has_failed.wait(PATIENCE) and sendmail(mail.port))
+        notify()
+
+    def handler(run):
+        try:
+            welcome()
+        finally:
+            has_failed.set()
+
+    with mail_server() as mail, ThreadPoolExecutor() as pool:
+        assert (testing.run(handler, attempts=3).state, mail.delivered) == ("held", 1)
+
+
 def test_email_of_an_older_thread_is_unrelated(notify):
     has_begun = threading.Event()
 

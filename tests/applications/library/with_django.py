@@ -2,12 +2,18 @@ import os
 from contextlib import contextmanager
 
 import django
+import pytest
 import tenure
 from django.apps import apps
 from django.conf import settings
+from django.core.exceptions import ValidationError
 from django.core.files.base import ContentFile
 from django.db import connection, models
 from django.db.models import Count, Prefetch
+from django.urls import reverse_lazy
+from django.utils.functional import SimpleLazyObject
+from django.utils.text import format_lazy
+from django.utils.translation import gettext_lazy
 from tenure._base.codec import codec
 from tenure._base.codec.exceptions import encode_error
 
@@ -101,6 +107,19 @@ def check_rejections():
         assert encode_error(error)
 
 
+def check_lazy_values():
+    text = gettext_lazy("Hello")
+    loaded = SimpleLazyObject(lambda: "Hello")
+    assert loaded == text
+    for lazy in (text, reverse_lazy("home"), format_lazy("{}", 1), loaded, SimpleLazyObject(Tag.objects.first)):
+        for value in (lazy, {"a": lazy}, Tag(name=lazy)):
+            with no_queries(), pytest.raises(TypeError, match="cannot be stored"):
+                codec.encode(value)
+    assert codec.encode(text, database_objects=False), "it still identifies a call"
+    stored = str(encode_error(ValidationError(text)))
+    assert "Hello" in stored and "__proxy__" not in stored
+
+
 def handler(run):
     profile = create()
     if run.attempt == 1:
@@ -125,6 +144,7 @@ def handler(run):
     assert b"hunter2" not in codec.encode(Profile.objects.get())
     check_older_form()
     check_rejections()
+    check_lazy_values()
 
 
 def check_older_form():

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import tenure
 from tenure._base import effect_durations
+from tenure._base.runtime.host_process import exit_hook
 from tenure._runs import worker
 from tenure._runs.begun_effects import DefaultTimeout
 
@@ -80,10 +81,21 @@ def serve_in_daemon(agent, form):
         print("the main thread has ended", flush=True)
         sys.stdin.read()
 
+    def end_during_the_wait(_seconds):
+        is_waiting.set()
+        short.join()
+
+    is_waiting = threading.Event()
+    short = threading.Thread(target=is_waiting.wait)
     threading.Thread(target=agent.run, daemon=True).start()
     sys.stdin.readline()
     if form == "daemon beside a thread":
+        exit_hook.THREADS_WAIT_S = 0
         threading.Thread(target=outlast_main_thread).start()
+    elif "short thread" in form:
+        clock = itertools.chain([0, 0], itertools.repeat(AT_ONCE if "late" in form else 0))
+        exit_hook.time = SimpleNamespace(monotonic=clock.__next__, sleep=end_during_the_wait)
+        short.start()
 
 
 if __name__ == "__main__":

@@ -102,9 +102,18 @@ async def test_short_run_finishes_on_the_stopping_replica(address, mail, form):
         assert (await job.reaches("SUCCEEDED")).attempt == 1
 
 
-@pytest.mark.parametrize("form", ["daemon", "daemon with a plain handler", "daemon beside a thread"])
+@pytest.mark.parametrize(
+    "form",
+    [
+        "daemon",
+        "daemon with a plain handler",
+        "daemon beside a thread",
+        "daemon, short thread",
+        "daemon, late short thread",
+    ],
+)
 async def test_exit_shuts_a_daemon_thread_down(address, mail, form):
-    is_hurried = REJECTS_THREADS or form == "daemon beside a thread"
+    is_hurried = REJECTS_THREADS or form in ("daemon beside a thread", "daemon, late short thread")
     async with triggered(address, None) as job, replica(form, address, job, mail) as old:
         await logs(old, "the leader has started")
         if form == "daemon beside a thread":
@@ -116,6 +125,21 @@ async def test_exit_shuts_a_daemon_thread_down(address, mail, form):
         await logs(old, "is handed over before send" if is_hurried else "has succeeded")
         assert await asyncio.wait_for(old.wait(), 60) == 0
         assert mail.received == (["ann"] if is_hurried else ["ann", "bob", "cy"])
+
+
+async def test_rejected_options_in_a_thread_are_logged(address):
+    program = f"""
+import tenure, threading
+agent = tenure.Agent("shop", {address!r})
+agent.job("overlaps", owner="a", runbook_url="https://example.org", overlap_policy="allow")(lambda run: None)
+thread = threading.Thread(target=agent.run, daemon=True)
+thread.start()
+thread.join(60)
+"""
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", program, stderr=asyncio.subprocess.PIPE)
+    _, output = await process.communicate()
+    assert b"stopped serving jobs: job 'overlaps': overlap_policy='allow' needs concurrent_max" in output
+    assert b"Traceback" in output
 
 
 async def test_ctrl_c_during_the_exit_cancels_runs(address, mail):

@@ -328,6 +328,24 @@ def local_classes() -> tuple[Any, Any]:
     return Draft, Line
 
 
+def test_differing_classes_of_one_name_warn_without_a_hint(caplog: pytest.LogCaptureFixture) -> None:
+    def make(rate: int) -> Any:
+        @dataclasses.dataclass
+        class Price:
+            def total(self) -> int:
+                return rate
+
+        return Price
+
+    classes = [make(1), make(1), *local_classes(), *local_classes()]
+    assert again([classes[0](), classes[2](lines=[])])[0].total() == 1
+    classes.append(make(2))
+    assert again(classes[0](), classes[0]).total() == 1
+    assert not caplog.text
+    again(classes[0]())
+    assert "different classes have the name" in caplog.text
+
+
 def test_local_class_decodes_to_type_hint_or_latest_definition() -> None:
     draft, line = local_classes()
     latest, latest_line = local_classes()

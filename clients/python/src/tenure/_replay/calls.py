@@ -111,6 +111,7 @@ class Call:
         self.is_open = True
         self.blocked = 0  # the number of effects at or below it that wait in path.py
         self.is_observed = False  # True once its HTTP requests are recorded
+        self.has_pending_work = False  # True if its function has ended before one of its executor calls
         self.requests = ObservedRequests()
         self.possible_emails = ObservedRequests()  # those of plain threads that this call may have started
 
@@ -151,8 +152,8 @@ class Call:
 
     @property
     def may_have_acted(self) -> bool:
-        """True if a request that decides the outcome was not clearly rejected, or if the call has started a command."""
-        return self.requests.may_have_acted or self.has_written
+        """True if a deciding request was not clearly rejected, or if the call has a command or unfinished work."""
+        return self.requests.may_have_acted or self.has_written or self.has_pending_work
 
     @property
     def has_written(self) -> bool:

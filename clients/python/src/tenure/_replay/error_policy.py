@@ -78,6 +78,7 @@ class ProofPolicy:
     ) -> Failure:
         # This recognizes `NotNow`, which belongs to a higher layer and cannot be imported here.
         defers = self._is_tool and getattr(error, "not_now", None) is True
+        defers &= call is None or not call.has_pending_work
         declined = judge_declined(error, call, defers=defers)
         if declined is not None:
             return declined

@@ -128,6 +128,7 @@ async def perform(
     value, error, cancelled = await driver.call(function)
     leave()
     if call is not None:
+        call.has_pending_work = tracker.has_pending_work()
         call.stop_observing_threads()
 
     # A function can also fail without raising, such as by returning an HTTP 500 response. ``judged_error`` covers both

@@ -311,8 +311,8 @@ class Worker(Feed):
         io_thread = self._connection.io_thread
         io_thread.post(io_thread.writer.post, lambda: None)  # The log's thread may be unable to start at exit.
 
-        def start(is_hurried: bool) -> None:
-            self.hand_over(at_once=is_hurried)
+        def start(is_hurried: bool, spent_s: float) -> None:
+            self.hand_over(at_once=is_hurried, spent_s=spent_s)
             io_thread.post(self.stop)
 
         shutdown = exit_hook.Shutdown(start, lambda: io_thread.post(self._stop_now), self._work_ended)
@@ -332,11 +332,11 @@ class Worker(Feed):
             self.hand_over()
         self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
 
-    def hand_over(self, *, at_once: bool = False) -> None:
+    def hand_over(self, *, at_once: bool = False, spent_s: float = 0) -> None:
         """Hand over the runs that do not finish in time, because the process is ending. Any thread may call this."""
-        wait_s = wait_before_hand_over(self._finish_timeout, is_default=self._has_default_timeout)
+        wait_s = wait_before_hand_over(self._finish_timeout, is_default=self._has_default_timeout) - spent_s
         ends_in_s = USUAL_KILL_S if self._has_default_timeout else self._finish_timeout
-        self._connection.io_thread.post(self._hand_over_timer.start, 0 if at_once else wait_s, ends_in_s)
+        self._connection.io_thread.post(self._hand_over_timer.start, 0 if at_once else wait_s, ends_in_s - spent_s)
 
     def _start_hand_overs(self) -> None:
         self._hands_over = True

@@ -21,7 +21,7 @@ from tenure._base.codec.error_decoder import Omitted
 from tenure._base.codec.error_state import read_parts, read_state
 from tenure._base.codec.library_objects import find_form
 from tenure._base.codec.loaded_classes import Reference, reference_to
-from tenure._base.codec.orm_objects import is_query
+from tenure._base.codec.orm_objects import is_promise, is_query
 from tenure._base.codec.standard_types import base_of
 from tenure._base.library_errors.error_outcomes import list_outcomes
 from tenure._base.library_errors.provider_errors import framework_origin
@@ -115,6 +115,8 @@ class ErrorEncoder(Encoder):
 
     def _encode(self, value: Any, form: str, key: object) -> Any:
         """Encode one part with its credentials masked. Omit a client, and an optional part that cannot be stored."""
+        if is_promise(type(value)) and object_state.has(type(value), "casefold"):  # a lazily translated message
+            return self._encode(str(value), form, key)
         # A dict's key is passed as its own key, and must not be masked as if it were the credential that it names.
         name = key if isinstance(key, str) and key is not value else ""
         if _is_client(name, value):

@@ -9,10 +9,12 @@ from __future__ import annotations
 import operator
 import sys
 from contextlib import suppress
+from decimal import Decimal
 from functools import cached_property, reduce
-from types import GenericAlias, NoneType, UnionType
+from types import FunctionType, GenericAlias, NoneType, UnionType
 from typing import Any, TypeAlias, TypeGuard, TypeVar, Union, get_args, get_origin
 
+from tenure._base.notices import warn_once
 from tenure._base.stored_modules import CURRENT_MODULES, STORED_MODULES
 
 # Identifies a class by its module, its qualified name, and one Reference for each of its type arguments.
@@ -101,6 +103,28 @@ def _list_own_hints(cls: type) -> list[Any]:
     return hints
 
 
+def _list_traits(cls: type) -> list[object]:
+    """Return what tells a factory's classes apart: their bases, their members, and what their methods capture."""
+    parts: list[Any] = list(cls.__bases__)
+    for name, member in list(vars(cls).items()):
+        if name == "__slotnames__":  # Copying an instance adds this.
+            continue
+        parts += [name, member]
+        function = member.fget if type(member) is property else member
+        if type(function) is FunctionType:
+            with suppress(ValueError):  # a variable is not assigned yet
+                parts += [cell.cell_contents for cell in function.__closure__ or ()]
+    return [_describe_trait(each) for each in parts]
+
+
+def _describe_trait(value: Any) -> object:
+    if type(value) is FunctionType:
+        return value.__code__
+    if type(value) in (str, bytes, int, float, bool, Decimal):
+        return repr(value)
+    return _name_of(value if _is_class(value) else type(value))
+
+
 class ClassFinder:
     """Finds the classes of one stored result. It never imports a module."""
 
@@ -160,7 +184,20 @@ class ClassFinder:
         # No class was found under the stored module name, so search by class name alone. The class may have moved, or
         # its module may have run as a script in one process and been imported in the other.
         moved = [each for each in self._hinted_classes if each.__name__ == name.rpartition(".")[2]]
-        return moved[0] if len(moved) == 1 else self._classes_by_name.get((module, name))
+        return moved[0] if len(moved) == 1 else self._find_latest(module, name)
+
+    def _find_latest(self, module: str, name: str) -> type | None:
+        """Return the latest definition of a name, which is the right one for a class that each attempt defines."""
+        namesakes = self._classes_by_name.get((module, name))
+        if not namesakes:
+            return None
+        if any(_list_traits(each) != _list_traits(namesakes[-1]) for each in namesakes[:-1]):
+            warn_once(
+                "different classes have the name %s, and a replay uses the latest, which may be the wrong one. Name "
+                "the class in the function's return annotation, or return plain data",
+                f"{module}.{name}",
+            )
+        return namesakes[-1]
 
     @cached_property
     def _hinted_classes(self) -> list[type]:
@@ -179,8 +216,8 @@ class ClassFinder:
         return [hint for hint in seen.values() if _is_class(hint)]
 
     @cached_property
-    def _classes_by_name(self) -> dict[tuple[str, str], type]:
-        """Every class by name, including those defined in functions. The latest definition of a name wins."""
+    def _classes_by_name(self) -> dict[tuple[str, str], list[type]]:
+        """Every class by name, including those defined in functions."""
         classes: list[type] = [object]
         seen: set[int] = set()
         for cls in classes:  # The list grows while it is read.
@@ -188,4 +225,7 @@ class ClassFinder:
             new = [each for each in subclasses if id(each) not in seen]
             seen.update(map(id, new))
             classes += new
-        return {_name_of(cls): cls for cls in classes}
+        by_name: dict[tuple[str, str], list[type]] = {}
+        for cls in classes:
+            by_name.setdefault(_name_of(cls), []).append(cls)
+        return by_name

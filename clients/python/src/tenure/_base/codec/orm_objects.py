@@ -7,7 +7,7 @@ from typing import Any
 from tenure._base.codec.loaded_classes import derives
 from tenure._base.codec.object_state import has, is_model
 
-__all__ = ["RETURN_KEYS", "find_orm_obstacle", "is_query"]
+__all__ = ["RETURN_KEYS", "find_orm_obstacle", "is_promise", "is_query"]
 
 RETURN_KEYS = "Return primary keys, and load the objects where you use them"
 _QUERIES = (
@@ -23,8 +23,15 @@ def is_query(cls: type) -> bool:
     return any(derives(cls, *each) for each in _QUERIES)
 
 
+def is_promise(cls: type) -> bool:
+    """Recognize the values of Django's ``lazy``. Their function is hidden in a class whose name they all share."""
+    return derives(cls, "django.utils.functional", "Promise") and cls.__name__ == "__proxy__"
+
+
 def find_orm_obstacle(value: Any, cls: type) -> str | None:
-    """Return why a query or an object of SQLAlchemy's ORM cannot be stored, or None for any other value."""
+    """Return why a query, a lazy text or a SQLAlchemy model cannot be stored, or None for any other value."""
+    if is_promise(cls):
+        return "is lazy, so its value depends on when it is read. Convert it first, for example with str()"
     if is_query(cls):
         return "is a query or a cursor. Return primary keys or plain rows, in a list"
     is_mapped = has(cls, "_sa_class_manager")

@@ -83,6 +83,10 @@ class SpawnTracker:
         anyio_names = [name for name, context in anyio_calls() if self._owns(context)]
         return [*list(self._calls.values()), *anyio_names]
 
+    def has_pending_work(self) -> bool:
+        """Return whether an executor call may still act. A connection's abandoned lookup of an address cannot."""
+        return any(not call.done() and "getaddrinfo" not in name for call, name in self._calls.copy().items())
+
     def list_unfinished(self, since: float) -> list[str]:
         """Return the names of all unfinished calls and tasks.
 

@@ -3,7 +3,8 @@
 Rules
   * With the technique ``exit``, that happens in threading's private exit hook, while the standard executors still work.
     asyncio needs one to look up an address.
-  * That hook fires when the main thread ends. If another thread keeps the application running, ``atexit`` is used.
+  * That hook fires when the main thread ends. It first waits for other non-daemon threads, as Python would.
+  * If one is left after ``THREADS_WAIT_S``, it may be the application or wait for this hook, so ``atexit`` is used.
   * There, and on Python 3.12.0 to 3.12.2, executors or new threads no longer work, so the shutdown is *hurried*.
 """
 
@@ -15,6 +16,7 @@ import importlib
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
@@ -24,6 +26,8 @@ from tenure._base.runtime.host_process import techniques
 __all__ = ["Shutdown", "stop_at_exit"]
 
 POLL_S = 0.5  # The wait wakes up this often, so that signal handlers can run.
+THREADS_WAIT_S = 5.0
+THREADS_POLL_S = 0.01
 CLOSE_TIMEOUT_S = 2.0  # the time that a thread has to close its client after its work has ended
 REJECTS_THREADS = (3, 12) <= sys.version_info < (3, 12, 3)
 # The modules of the standard executors, and the variables that list their threads.
@@ -31,7 +35,7 @@ POOLS = {"concurrent.futures.thread": "_threads_queues", "concurrent.futures.pro
 
 
 class Shutdown(NamedTuple):
-    start: Callable[[bool], None]  # receives True if it is hurried
+    start: Callable[[bool, float], None]  # receives True if it is hurried, and the seconds that the exit has taken
     cancel: Callable[[], None]
     ended: threading.Event
 
@@ -47,7 +51,7 @@ def stop_at_exit(shutdown: Shutdown) -> Iterator[None]:
     try:
         _install(os.getpid())
         if _exiting.is_set():  # Nothing would wait for this work.
-            shutdown.start(True)
+            shutdown.start(True, 0)
         yield
     finally:
         _shutdowns.pop(shutdown, None)
@@ -65,18 +69,27 @@ def _install(_pid: int) -> None:
 
 
 def _after_main_thread() -> None:
+    began = time.monotonic()
+    while _has_other_threads():
+        if not _shutdowns or time.monotonic() - began >= THREADS_WAIT_S:
+            return
+        time.sleep(THREADS_POLL_S)
+    _stop_all(is_hurried=REJECTS_THREADS, spent_s=time.monotonic() - began)
+
+
+def _has_other_threads() -> bool:
+    """Return whether a thread keeps the process alive. Those of executors end after this hook."""
     others = [each for each in threading.enumerate() if each is not threading.main_thread() and not each.daemon]
     pools = [getattr(sys.modules.get(module), variable, ()) for module, variable in POOLS.items()]
-    if all(any(each in pool for pool in pools) for each in others):
-        _stop_all(is_hurried=REJECTS_THREADS)
+    return not all(any(each in pool for pool in pools) for each in others)
 
 
-def _stop_all(*, is_hurried: bool) -> None:
+def _stop_all(*, is_hurried: bool, spent_s: float = 0) -> None:
     _exiting.set()
     running = {each: thread for each, thread in _shutdowns.copy().items() if not each.ended.is_set()}
     try:
         for each in running:
-            each.start(is_hurried)
+            each.start(is_hurried, spent_s)
         for each, thread in running.items():
             while thread.is_alive() and not each.ended.is_set():
                 each.ended.wait(POLL_S)
