@@ -13,6 +13,7 @@ import pytest
 import tenure
 from tenure import errors, metering, testing
 from tenure._base.marks import Mark
+from tenure._base.notices import warn_once
 from tenure.providers import not_now, patient
 
 from tests.client.failing_servers import Handler, serving
@@ -280,3 +281,13 @@ async def test_connections_are_kept_alive(library):
             assert is_kept_alive(response)
         async with metering.async_client(library=library) as http, http.stream("GET", server.url) as response:
             assert is_kept_alive(response)
+
+
+@pytest.mark.parametrize("code", [400, "odd"])
+async def test_reason_of_a_permanent_error_is_logged_once(send, code, caplog):
+    warn_once.cache_clear()
+    response = reply({"error": {"code": code, "message": "Bad URL /a?api_key=hunter2"}})
+    for _ in range(2):
+        await run_patiently(send, response)
+    assert caplog.text.count(f"{code}: Bad URL") == 1
+    assert "hunter2" not in caplog.text

@@ -157,3 +157,14 @@ for (const record of [false, true]) {
     );
   }
 }
+
+for (const code of [400, "odd"]) {
+  test(`the reason of the permanent error ${code} is logged once`, async () => {
+    const lines: string[] = [];
+    const logger = { info: ignore, error: ignore, warn: (line: string) => lines.push(line) };
+    const { chat } = callsOf(false, [whole({ error: { code, message: "Bad URL /a?api_key=hunter2" } })]);
+    await runHandler(() => Promise.allSettled([chat(), chat()]), { logger });
+    assert.equal(lines.filter((line) => line.includes(`${code}: Bad URL`)).length, 1);
+    assert.doesNotMatch(lines.join(), /hunter2/);
+  });
+}

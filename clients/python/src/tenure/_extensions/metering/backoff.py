@@ -16,7 +16,9 @@ from contextlib import suppress
 from typing import Any
 
 from tenure import errors
+from tenure._base.codec.credentials import mask_text
 from tenure._base.library_errors.provider_errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
+from tenure._base.notices import warn_once
 from tenure._extensions.metering.account import account_of
 from tenure._extensions.providers.body_errors import BodyError
 from tenure._extensions.providers.outages import model_of
@@ -28,6 +30,7 @@ from tenure.limits import limit_of, try_hold
 __all__ = ["Try"]
 
 REASON = "requests to this model time out or get gateway errors"
+LOGGED_LENGTH_MAX = 500
 
 
 class Try:
@@ -96,7 +99,12 @@ class Try:
         self._requests.body_errors[self._request] = error
         if error.kind == "temporary":
             self.fail(is_free=False)
-        elif error.kind == "rejection":
+            return
+        # The handler may only fail on the missing answer. The error's other fields can quote the prompt.
+        reason = ": ".join(str(error.body[key]) for key in ("code", "type", "message") if error.body.get(key))
+        shown = mask_text(reason)[:LOGGED_LENGTH_MAX]
+        warn_once("a model's provider reports an error in a response with status 200: %r", shown)
+        if error.kind == "rejection":
             self.skip()
 
     def cancel(self) -> None:
