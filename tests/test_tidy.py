@@ -533,8 +533,8 @@ def is_own(node: ast.AST) -> bool:
 
 # Members of the standard library, of httpx and of Slack's SDK that have the same name as one of ours.
 FOREIGN = {"os._exit", "loop._selector", "made._transport", "error.response._client"}
-# Those of Django's models and SQLAlchemy's rows.
-FOREIGN |= {"model._state", "row._data", "row._parent", "row._parent._keys"}
+# Those of Django's models and SQLAlchemy's rows and transactions.
+FOREIGN |= {"model._state", "row._data", "row._parent", "row._parent._keys", "transaction._connections"}
 
 
 def test_no_file_uses_a_private_member_of_another() -> None:

@@ -99,7 +99,8 @@ _ONLY_READS = (
 )
 _KILLED_IN_DEPLOY = (
     "If a deploy killed the agent, give it longer to stop, or set its finish_timeout (finishTimeout in TypeScript) "
-    "below the platform's grace period."
+    "below the platform's grace period. A short one also hands over short runs, which rolls back any transaction "
+    "around their effects."
 )
 
 
@@ -131,6 +132,7 @@ _DOUBTS = {
         notes=(
             "The new call has not started, because its attempt did not reach the earlier call.",
             "Calls of an effect with a key are not held for their wording or their order.",
+            "If a tool has changed a row that identifies its agent loop, pass the row's ID as key= to the adapter.",
             "An answer covers only these arguments. If they change in every attempt, compute them in a step first.",
         ),
         answers=(_SAME_WORK, _NEW_WORK, _NEW_PATH),

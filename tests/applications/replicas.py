@@ -97,6 +97,7 @@ class Receiver(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.requests: list[tuple[str, str]] = []  # (path, body)
+        self.statuses: dict[str, int] = {}  # by path, where it is not 200
         self._blocked: set[str] = set()
         self._changed = threading.Condition()
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
@@ -137,7 +138,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         answer = str(self.server.receive(self.path, body)).encode()
         with suppress(ConnectionError):  # The replica was killed.
-            self.send_response(200)
+            self.send_response(self.server.statuses.get(self.path, 200))
             self.send_header("Content-Length", str(len(answer)))
             self.end_headers()
             self.wfile.write(answer)

@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import gc
+import io
 import re
 import types
 import weakref
@@ -98,6 +99,21 @@ def list_edits(root, code, scope):
         ("", "box.items[0].count = 2", "lost"),
         ("", "box.items.clear()", "lost"),
         ("", "db.add(Item())", "lost"),
+        ("", "db.add(Item()); db.flush()", "lost"),
+        ("db.commit()", "db.add(Item()); db.query(Item).count()", "lost"),
+        ("db.add(Item())", "db.add(Item()); db.flush()", "lost"),
+        ("db.add(Item())", "db.commit(); db.add(Item()); db.flush()", "lost"),
+        ("", "db.get(Item, 1).count = 2; db.flush()", "lost"),
+        ("", "db.bulk_insert_mappings(Item, [{'count': 2}])", "lost"),
+        ("", "db.execute(sa.insert(Item).returning(Item.id)).all()", "lost"),
+        ("", "db.execute(sa.text('/* all */ delete from item'))", "lost"),
+        ("", "db.connection().exec_driver_sql('with a as (select 1) update item set count = 2')", "lost"),
+        ("", "with db.begin_nested(): db.add(Item())", "lost"),
+        ("", "db.add(Item()); db.begin_nested().rollback()", "lost"),
+        ("", "inner = db.begin_nested(); db.add(Item()); db.flush(); inner.rollback()", ""),
+        ("", "db.execute(sa.delete(Item)); db.commit(); box.label", ""),
+        ("", "db.execute(sa.text('delete from item where id = 9'))", ""),
+        ("db.add(Item()); box.items.clear()", "db.query(Item).count()", ""),
         ("", "db.delete(box)", "lost"),
         ("box.items; db.close()", "box.items[0].count = 2", "lost"),
         ("", "box.data['a'] = 1", "omit"),
@@ -157,6 +173,24 @@ def test_changed_cell_is_found(dtype, code):
     root = list(scope.values())
     assert list_edits(root, "repr(frame); frame['a'] = frame.a.copy()", scope) == ""
     assert list_edits(root, code, scope) == "lost"
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("text.write('b')", "lost"),
+        ("data.write(b'b')", "lost"),
+        ("_log.write('b')", "omit"),
+        ("text.read(); data.read(); data.close()", ""),
+        ("frame.attrs['unit'] = 'kg'", "lost"),
+        ("frame.index.name = 'day'", "lost"),
+        ("series.name = 'price'", "lost"),
+    ],
+)
+def test_change_to_a_buffer_or_to_metadata_is_found(code, expected):
+    scope = {"text": io.StringIO("a"), "data": io.BytesIO(b"a"), "_log": io.StringIO()}
+    scope |= {"frame": pd.DataFrame({"a": [1]}), "series": pd.Series([1])}
+    assert list_edits(types.SimpleNamespace(**scope), code, scope) == expected
 
 
 async def test_frame_is_read_twice_however_often_a_tool_awaits(monkeypatch):

@@ -1,17 +1,22 @@
 """The check behind the warning for an effect inside a transaction, with the real libraries."""
 
 import asyncio
+import gc
 
 import asyncpg
 import flask
 import psycopg
+import pytest
 import sqlalchemy
+import tenure.testing
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
+from tenure._base.notices import warn_once
 from tenure._base.transactions import has_open_transaction
 
 QUERY = sqlalchemy.text("select 1")
+WRITE = sqlalchemy.text("insert into bookings values (1)")
 DJANGO = """
 import unittest
 import django.conf, django.db.transaction, django.test
@@ -31,7 +36,7 @@ unittest.main()
 """
 
 
-def test_only_an_explicit_transaction_counts(database):
+def test_transaction_that_reads_counts_only_if_explicit(database):
     engine = sqlalchemy.create_engine(
         database.replace("postgresql:", "postgresql+psycopg:"), poolclass=sqlalchemy.NullPool
     )
@@ -44,7 +49,7 @@ def test_only_an_explicit_transaction_counts(database):
             assert not has_open_transaction([each])
 
 
-def test_only_an_explicit_async_transaction_counts(database):
+def test_async_transaction_that_reads_counts_only_if_explicit(database):
     async def check():
         engine = create_async_engine(database.replace("postgresql:", "postgresql+psycopg:"))
         raw = await asyncpg.connect(database)
@@ -87,3 +92,52 @@ def test_async_scoped_session_is_seen_but_not_created():
 
 def test_atomic_block_counts_unless_a_test_opened_it(replicas):
     assert replicas.python("-c", DJANGO).wait() == 0
+
+
+@pytest.fixture
+def engine(database):
+    engine = sqlalchemy.create_engine(database.replace("postgresql:", "postgresql+psycopg:"))
+    with engine.begin() as connection:
+        connection.exec_driver_sql("create table bookings (invoice int)")
+    yield engine
+    engine.dispose()
+
+
+@pytest.mark.parametrize("connect", [Session, sqlalchemy.Engine.connect])
+@pytest.mark.parametrize("case", ["write", "read", "commit", "autocommit"])
+def test_effect_warns_of_a_write_without_begin(engine, connect, case, caplog):
+    @tenure.effect(key="invoice")
+    def book(db, invoice):
+        db.execute(sqlalchemy.text("select * from bookings for update") if case == "read" else WRITE)
+        if case == "commit":
+            db.commit()
+            db.execute(QUERY)
+
+    def handler(_):
+        with connect(engine.execution_options(isolation_level="AUTOCOMMIT") if case == "autocommit" else engine) as db:
+            book(db, 1)
+
+    warn_once.cache_clear()
+    assert tenure.testing.run(handler).state == "succeeded"
+    assert ("open database transaction" in caplog.text) == (case == "write")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+async def test_async_write_counts_until_its_commit(engine, driver):
+    url = engine.url.set(drivername=f"postgresql+{driver}")
+    async with AsyncSession(create_async_engine(url, poolclass=sqlalchemy.NullPool)) as session:
+        await session.execute(QUERY)
+        assert not has_open_transaction([session])
+        await session.execute(WRITE)
+        assert has_open_transaction([session])
+        await session.commit()
+        assert not has_open_transaction([session])
+
+
+def test_abandoned_session_still_returns_its_connection(engine):
+    session = Session(engine)
+    assert not has_open_transaction([session])
+    session.execute(WRITE)
+    del session
+    gc.collect()
+    assert engine.pool.checkedout() == 0

@@ -1,6 +1,7 @@
 """Finds an open database transaction among the objects that a function can reach. It sends no query.
 
-Most libraries begin a transaction with any query, so only an explicit one counts. SQLite begins one only for a write.
+Most libraries begin a transaction with any query, so only one that is explicit or has a known write counts. SQLite
+begins one only for a write. SQLAlchemy's writes are known from the first check on, so check before a function too.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 
 from tenure._base.codec.loaded_classes import derives
 from tenure._base.runtime.host_process.inspection import list_referents
+from tenure._base.uncommitted_writes import count_uncommitted
 
 __all__ = ["has_open_transaction"]
 
@@ -24,8 +26,12 @@ OBJECTS_MAX = 100
 _TESTS: dict[tuple[str, str], Callable[[Any], object]] = {
     # With ``autocommit=False``, a transaction is always open.
     ("sqlite3", "Connection"): lambda each: each.in_transaction and getattr(each, "autocommit", None) is not False,
-    ("sqlalchemy.orm.session", "Session"): lambda each: each.get_transaction().origin.name == "BEGIN",
-    ("sqlalchemy.engine.base", "Connection"): lambda each: each._trans_context_manager.is_active,
+    ("sqlalchemy.orm.session", "Session"): lambda each: (
+        count_uncommitted(each) or each.get_transaction().origin.name == "BEGIN"
+    ),
+    ("sqlalchemy.engine.base", "Connection"): lambda each: (
+        count_uncommitted(each) or each._trans_context_manager.is_active
+    ),
     ("sqlalchemy.ext.asyncio.session", "AsyncSession"): lambda each: _is_open(each.sync_session),
     ("sqlalchemy.ext.asyncio.engine", "AsyncConnection"): lambda each: _is_open(each.sync_connection),
     # Calling the registry would create a session if the present scope has none.
@@ -47,7 +53,7 @@ def has_open_transaction(given: Iterable[object]) -> bool:
     with suppress(RuntimeError):  # Another thread has changed a container.
         outer = [value for each in given for value in _list_inputs(each)]
         parts = (part for each in outer for part in itertools.islice(_list_parts(each), OBJECTS_MAX))
-        return any(map(_is_open, itertools.chain(outer, parts)))
+        return sum(map(_is_open, itertools.chain(outer, parts))) > 0  # `any` would leave later sessions uncounted.
     return False
 
 

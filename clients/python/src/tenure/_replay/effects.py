@@ -236,14 +236,18 @@ class Effect:
         # Take a snapshot of the arguments, because a replay would lack any change that the function makes to them.
         given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
         changes.arguments = given
+        self._is_in_transaction()  # This starts to count the writes of the sessions that the function can reach.
         value = await perform(driver, options, attempt, changes.watch(self._function), call)
         if given is not None:
             given.warn_if_changed()
         self._warn_if_in_transaction()
         return value
 
+    def _is_in_transaction(self) -> bool:
+        return has_open_transaction([self.arguments, *(each.value for each in self._call.loop.roots)])
+
     def _warn_if_in_transaction(self) -> None:
-        if has_open_transaction([self.arguments, *(each.value for each in self._call.loop.roots)]):
+        if self._is_in_transaction():
             warn_once(
                 "the effect %s has ended inside an open database transaction. A deploy, an approval or a crash can "
                 "roll that back, and no replay repeats what the effect has written. Begin and commit the transaction "

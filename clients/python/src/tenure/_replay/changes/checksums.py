@@ -1,8 +1,9 @@
-"""Checksums of arrays, data frames and protobuf messages. They are comparable only within one process."""
+"""Checksums of arrays, frames, in-memory files and protobuf messages. They are valid only within one process."""
 
 from __future__ import annotations
 
 import functools
+import io
 import zlib
 from collections.abc import Callable
 from datetime import date, datetime
@@ -13,12 +14,13 @@ from uuid import UUID
 
 from tenure._base.codec.loaded_classes import derives, find_loaded
 
-__all__ = ["checksum_for", "is_sampled", "sum_value"]
+__all__ = ["MEMORY_FILES", "checksum_for", "is_sampled", "sum_value"]
 
 # Of a larger frame or array, only evenly spaced rows count.
 CELLS_MAX = 1_000_000
 BUFFER_BYTES_MAX = 32_000_000
 DEPTH_MAX = 6
+MEMORY_FILES = (io.StringIO, io.BytesIO)
 _HASHED = frozenset({str, bytes, float, bool, NoneType, Decimal, UUID, date, datetime})
 
 
@@ -27,6 +29,8 @@ def checksum_for(cls: type) -> Callable[[Any], int] | None:
     """Return the function that sums up the instances of a class, if they have no parts that could be listed."""
     if issubclass(cls, bytearray) or derives(cls, "array", "array"):
         return _sum_buffer
+    if issubclass(cls, MEMORY_FILES):
+        return lambda value: 0 if value.closed else hash(value.getvalue())
     if derives(cls, "numpy", "ndarray"):
         return _sum_array
     if derives(cls, "pandas.core.generic", "NDFrame"):
@@ -84,7 +88,8 @@ def _sum_array(array: Any) -> int:
 def _sum_frame(frame: Any) -> int:
     rows = frame.iloc[:: _stride(frame)] if is_sampled(frame) else frame
     columns = [rows] if frame.ndim == 1 else [column for _, column in rows.items()]
-    return hash((frame.shape, *map(_sum_column, [*rows.axes, *columns])))
+    names = (frame.name if frame.ndim == 1 else None, *(tuple(each.names) for each in frame.axes))
+    return hash((frame.shape, names, sum_value(frame.attrs), *map(_sum_column, [*rows.axes, *columns])))
 
 
 def _sum_column(column: Any) -> int:

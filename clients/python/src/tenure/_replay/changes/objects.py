@@ -23,7 +23,7 @@ from tenure._base.codec.credentials import is_credential
 from tenure._base.codec.loaded_classes import derives
 from tenure._base.codec.object_state import Layout, declares_fields, has, holds_access
 from tenure._base.codec.standard_types import BY_CLASS, base_of
-from tenure._replay.changes.checksums import checksum_for, is_sampled
+from tenure._replay.changes.checksums import MEMORY_FILES, checksum_for, is_sampled
 from tenure._replay.changes.rows import find_session, list_states
 
 __all__ = [
@@ -38,6 +38,7 @@ __all__ = [
     "has_same_parts",
     "is_client",
     "is_connection",
+    "is_ignored_client",
     "is_library",
     "is_private_place",
     "is_public",
@@ -185,6 +186,11 @@ def is_client(value: object) -> bool:
     return holds_access(value) if verdict is None else verdict
 
 
+def is_ignored_client(value: object) -> bool:
+    """Like `is_client`, but False for a session and an in-memory file, whose changes can be detected."""
+    return is_client(value) and find_session(value) is None and not issubclass(type(value), MEMORY_FILES)
+
+
 def is_connection(value: object) -> bool:
     """Like `is_client`, but False for a wrapped secret such as a ``SecretStr``."""
     return is_client(value) and not has(type(value), "get_secret_value")
@@ -281,8 +287,8 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
         for key, value in list_parts(siblings):
             if type(value) in SCALARS or id(value) in found:
                 continue
-            # The root itself is watched even if it looks like a client, and so is a session, which lists changed rows.
-            if not is_root and (is_secret(key, value) or (is_client(value) and find_session(value) is None)):
+            # The root itself is watched even if it looks like a client.
+            if not is_root and (is_secret(key, value) or is_ignored_client(value)):
                 continue
             parts = read(value)
             if parts is None:

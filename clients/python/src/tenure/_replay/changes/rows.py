@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from tenure._base.codec.loaded_classes import derives
 from tenure._base.lazy_values import own_dict, row_state
+from tenure._base.uncommitted_writes import count_uncommitted
 from tenure._replay.changes.checksums import sum_value
 
 __all__ = ["Rows", "find_session", "list_states"]
@@ -52,6 +53,7 @@ class Rows:
         self._session = session
         self._states = states if session is not None else _with_related(states)
         self._transaction = self._get_transaction()
+        self._writes = 0 if session is None else count_uncommitted(session)
         self._pending = self._list_pending()
         compared = [each for each in self._states if each in self._pending]
         compared += itertools.islice(self._pending, OTHERS_MAX)
@@ -60,13 +62,15 @@ class Rows:
         self._documents = [(each, sum_value(each)) for each in documents]
 
     def find_uncommitted(self) -> str:
-        """Return the class of a row that has got an uncommitted change since, or ""."""
+        """Describe what has got an uncommitted change since, or ""."""
         has_committed = self._transaction is not None and self._transaction is not self._get_transaction()
         for state, is_deleted in self._list_pending().items():
             is_new = has_committed or self._pending.get(state) is not is_deleted
             if is_new or (state in self._values and _has_changed(state, self._values[state])):
-                return str(state.class_.__name__)
-        return ""
+                return f"a row of {state.class_.__name__}"
+        # A statement has no row, and a session forgets a flushed row that nothing else refers to.
+        writes = 0 if self._session is None else count_uncommitted(self._session)
+        return "the database" if writes > (0 if has_committed else self._writes) else ""
 
     def has_untracked_change(self) -> bool:
         """Return whether a JSON value was changed in place, which SQLAlchemy does not notice."""

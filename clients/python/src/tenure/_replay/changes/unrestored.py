@@ -1,7 +1,7 @@
 """Finds the changes that a replay never repeats, by one comparison around a call.
 
 Rules
-  * A changed frame or array, or an uncommitted change to a row, is *lost*.
+  * A changed frame, array or in-memory file, or an uncommitted change to a row, is *lost*.
   * A change to a *hidden* part, which is private or named like a secret, is *omitted*. It may be a cache or an access
     token, whose loss is harmless, so it never causes a hold.
   * Filling or clearing a *known cache*, such as a queryset's rows, is no change. Changing what it has held is one.
@@ -18,7 +18,7 @@ from typing import Any
 from tenure._base.codec.loaded_classes import derives
 from tenure._base.lazy_values import is_proxy, own_dict, row_state
 from tenure._replay.changes import objects
-from tenure._replay.changes.checksums import checksum_for
+from tenure._replay.changes.checksums import MEMORY_FILES, checksum_for
 from tenure._replay.changes.edits import Edit, compare
 from tenure._replay.changes.objects import OPAQUE, SCALARS, Path, is_client, is_same, is_secret, read_parts
 from tenure._replay.changes.rows import Rows, find_session, list_states
@@ -96,20 +96,22 @@ class Unrestored:
                 return
             if type(value) in SCALARS or id(value) in self._hidden or self._is_known(value):
                 continue
-            if is_client(value) and find_session(value) is None:
+            if objects.is_ignored_client(value):
                 continue
             if (parts := read_parts(value)) is not None:
                 self._hidden[id(value)] = value
                 self._queue.append((value, path, parts, True))
 
 
-def _check_sum(value: object, checksum: Callable[[Any], int], before: int) -> str:
+def _check_sum(value: Any, checksum: Callable[[Any], int], before: int) -> str:
+    if issubclass(type(value), MEMORY_FILES) and value.closed:  # An upload may close what it has read.
+        return ""
     return "" if checksum(value) == before else f"a change inside this {type(value).__name__} cannot be stored"
 
 
 def _check_rows(rows: Rows) -> str | bool:
     name = rows.find_uncommitted()
-    return f"the call must commit its change to a row of {name}" if name else rows.has_untracked_change()
+    return f"the call must commit its change to {name}" if name else rows.has_untracked_change()
 
 
 def _check_parts(value: object, before: Any) -> bool:
