@@ -14,8 +14,8 @@ from sidecar.dev.cluster import NODES, DevCluster, agent_of
 from sidecar.dev.processes import Process, describe_exit
 from sidecar.dev.state_dir import StateDir
 
-# The time from SIGTERM to SIGKILL. The manual asks for 20 s more than the longest effect.
-GRACE_S = 45.0
+# The time from SIGTERM to SIGKILL, which is the default of Kubernetes.
+GRACE_S = 30.0
 
 
 class Deployment:

@@ -49,18 +49,27 @@ test("a running effect counts against the drain, once the replica is stopping", 
   assert.deepEqual([durations.mayOutlastReplica("export"), durations.mayOutlastReplica("mail")], [true, false]);
 });
 
-test("only long effects evict the longest call", async (t) => {
-  let second = 0;
-  t.mock.method(performance, "now", () => second * 1_000);
-  const durations = new EffectDurations(() => 30_000);
-  const perform = (name: string, seconds: number) =>
-    durations.measure(name, async () => {
-      second += seconds;
-    });
-  await perform("export", 40);
-  await perform("export", 11);
-  for (const seconds of [1, 20]) {
-    for (let name = 0; name < 1_000; name++) await perform(String(name), seconds);
-    assert.equal(durations.mayOutlastReplica("export"), seconds === 1);
-  }
-});
+const SPREADS: [calls: number[], otherNames: number, needed: number][] = [
+  [[6, 6], 0, 8],
+  [[1, 2], 0, 9],
+  [[1, 6], 0, 27],
+  [[40, ...Array(20).fill(1)], 0, 3],
+  [[40, 1], 999, 42],
+  [[40, 1], 1_000, 2],
+];
+
+for (const [calls, otherNames, needed] of SPREADS) {
+  test(`an effect needs ${needed} s after calls of ${calls} s and ${otherNames} other effects`, async (t) => {
+    let second = 0;
+    t.mock.method(performance, "now", () => second * 1_000);
+    let left = needed;
+    const durations = new EffectDurations(() => left-- * 1_000);
+    const perform = (name: string, seconds: number) =>
+      durations.measure(name, async () => {
+        second += seconds;
+      });
+    for (const seconds of calls) await perform("export", seconds);
+    for (let name = 0; name < otherNames; name++) await perform(String(name), 1);
+    assert.deepEqual([durations.mayOutlastReplica("export"), durations.mayOutlastReplica("export")], [false, true]);
+  });
+}

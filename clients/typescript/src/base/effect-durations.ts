@@ -1,14 +1,17 @@
-/** Measures effects, so that a stopping replica starts none that is known to need more time than it has. */
+/** Measures effects, so that a stopping replica starts none that may need more time than it has. */
 
 const MARGIN_MS = 2_000;
-/** Shorter effects are not remembered. Hand-overs start for all calls while these still have time. */
-const LONG_MS = 10_000;
+/** A new replica has seen few calls. So, as in TCP's timeout, a multiple of their spread is added to the longest. */
+const SPREADS = 5;
+/** A spread alone leaves runs a few of the usual 30 seconds to finish. */
+const ESTIMATE_MAX_MS = 25_000;
+const CALLS_MAX = 20;
 const NAMES_MAX = 1_000;
 
-/** The longest call of each effect on one replica. `timeLeftMs` is infinite unless the replica is stopping. */
+/** The latest calls of each effect on one replica. `timeLeftMs` is infinite unless the replica is stopping. */
 export class EffectDurations {
   readonly #running = new Set<{ name: string; startedAt: number }>();
-  readonly #longest = new Map<string, number>();
+  readonly #recentMs = new Map<string, number[]>();
 
   constructor(private readonly timeLeftMs: () => number) {}
 
@@ -19,22 +22,25 @@ export class EffectDurations {
       return await work();
     } finally {
       this.#running.delete(call);
-      const lastedMs = performance.now() - call.startedAt;
-      if (lastedMs >= LONG_MS) this.#remember(name, Math.max(lastedMs, this.#longest.get(name) ?? 0));
+      this.#remember(name, performance.now() - call.startedAt);
     }
   }
 
   mayOutlastReplica(name: string): boolean {
     const allowedMs = this.timeLeftMs() - MARGIN_MS;
     if (allowedMs === Number.POSITIVE_INFINITY) return false;
-    if ((this.#longest.get(name) ?? 0) > allowedMs) return true;
-    return [...this.#running].some((each) => each.name === name && performance.now() - each.startedAt > allowedMs);
+    const ended = this.#recentMs.get(name) ?? [];
+    const oldest = [...this.#running].find((each) => each.name === name);
+    const longestMs = Math.max(oldest ? performance.now() - oldest.startedAt : 0, ...ended);
+    const estimateMs = Math.min(longestMs + SPREADS * (longestMs - Math.min(longestMs, ...ended)), ESTIMATE_MAX_MS);
+    return Math.max(longestMs, estimateMs) > allowedMs;
   }
 
-  #remember(name: string, longestMs: number): void {
-    this.#longest.delete(name);
-    this.#longest.set(name, longestMs);
-    const [oldest = ""] = this.#longest.keys();
-    if (this.#longest.size > NAMES_MAX) this.#longest.delete(oldest);
+  #remember(name: string, lastedMs: number): void {
+    const recent = [...(this.#recentMs.get(name) ?? []), lastedMs].slice(-CALLS_MAX);
+    this.#recentMs.delete(name);
+    this.#recentMs.set(name, recent);
+    const [oldest = ""] = this.#recentMs.keys();
+    if (this.#recentMs.size > NAMES_MAX) this.#recentMs.delete(oldest);
   }
 }

@@ -248,6 +248,7 @@ class Effect:
 
     def _warn_if_in_transaction(self) -> None:
         if self._is_in_transaction():
+            self._state.stopping.has_used_transaction = True
             warn_once(
                 "the effect %s has ended inside an open database transaction. A deploy, an approval or a crash can "
                 "roll that back, and no replay repeats what the effect has written. Begin and commit the transaction "

@@ -25,6 +25,7 @@ class Stopping:
         self.handler_task: asyncio.Task[Any] | None = None  # None for a plain handler
         self.is_unwinding = False  # True once a hand-over has stopped that task
         self.has_loop = False
+        self.has_used_transaction = False  # True once an effect has ended inside one
         self.effects: set[Call] = set()  # those whose records are begun and have no outcome yet
         self.repeatable: dict[Call, asyncio.Task[Any]] = {}  # those that another attempt may try without a person
         self.streams: dict[object, object] = {}  # the open streams of recorded requests, with their tasks or threads
@@ -51,6 +52,8 @@ class Stopping:
 
     def note_next_effect(self, call: Call) -> None:
         """Ask for the hand-over early if this new effect may not end in time."""
+        if self.has_used_transaction:
+            return  # A kill would cause a hold, which is better than a success after a rollback.
         if self.durations.may_outlast_replica(call.name) and not self.is_inside_effect(call):
             self.wants_hand_over = True
 
