@@ -1,5 +1,6 @@
 """A deploy arrives during a run's first email. The handlers have failure paths that it must not trigger."""
 
+import subprocess
 import uuid
 
 import psycopg
@@ -122,3 +123,5 @@ def test_deploy_books_and_mails_each_invoice_once(address, database, replicas, r
         assert sorted(connection.execute("select * from bookings")) == [(1,), (2,), (3,)]
     assert receiver.requests == [("/mail", invoice) for invoice in "123"]
     assert old.output.count("open database transaction") == handler.count("transaction")
+    explanation = subprocess.check_output(["tenure", "explain", job, "--address", address], text=True, timeout=60)
+    assert ("does not restore" in explanation) == ("transaction" in handler)

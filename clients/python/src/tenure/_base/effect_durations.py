@@ -34,7 +34,7 @@ class EffectDurations:
     def end(self, call: object) -> None:
         with self._lock:
             name, started_at = self._started.pop(call)
-            recent = self._recent[name] = self._recent.pop(name, None) or deque(maxlen=CALLS_MAX)
+            recent = self._recent[name] = self._recent.pop(name, deque(maxlen=CALLS_MAX))
             recent.append(time.monotonic() - started_at)
             if len(self._recent) > NAMES_MAX:
                 del self._recent[next(iter(self._recent))]

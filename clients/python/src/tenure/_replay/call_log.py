@@ -256,13 +256,14 @@ class CallLog:
         is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
         if is_among_first:
             log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
-        if Feature.NOTICES.is_in(self.run):
-            self._show_notice(notice, name, detail, key, is_spared=is_among_first)
+        self.show_notice(notice, name, detail, key, is_spared=is_among_first)
 
-    def _show_notice(
+    def show_notice(
         self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, *, is_spared: bool
     ) -> None:
         """Put a notice on the current call, or on a separate entry if the notice has a kind of its own."""
+        if not Feature.NOTICES.is_in(self.run):
+            return
         own_kind = NOTICE_KINDS.get(notice)
         entry = self.start(own_kind, name, detail, key) if own_kind else self.current()
         entry.message.notice = notice
