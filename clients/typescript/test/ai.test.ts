@@ -13,10 +13,10 @@ import {
   wrapLanguageModel,
 } from "ai";
 import { z } from "zod";
-import { SETTLED } from "../src/extensions/loops/tools.js";
 import { effect, meteredFetch, NotDone, NotNow, RecordUnknown, type Run, step } from "../src/index.js";
 import { type DurableOptions, durable } from "../src/integrations/ai/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { SETTLED } from "../src/models/loops/tools.js";
 import { settle, start } from "./support/occurrences.js";
 import { runAgain, runScript, using } from "./support/scripts.js";
 import { ACTIONS, ANSWER, callShop, startShop, supportAgent, Words } from "./support/shop.js";

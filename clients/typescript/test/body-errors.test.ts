@@ -6,9 +6,9 @@ import { createOpenAI } from "@ai-sdk/openai";
 import Anthropic from "@anthropic-ai/sdk";
 import { generateText, streamText } from "ai";
 import OpenAI from "openai";
-import { providerErrors } from "../src/extensions/providers/deferrals.js";
 import { meteredFetch, NotDone, type NotNow, Permanent, patient, Retry } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { providerErrors } from "../src/models/providers/deferrals.js";
 
 type Reply = () => Response;
 type Calls = ReturnType<typeof callsOf>;

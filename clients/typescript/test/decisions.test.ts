@@ -7,9 +7,9 @@ import { test } from "node:test";
 import { create, fromJson, type JsonObject } from "@bufbuild/protobuf";
 import { RecordSchema } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { ActionDecisionSchema, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
-import * as decisions from "../src/replay/decisions.js";
-import { type EffectCall, Facts, type Lookup } from "../src/replay/facts.js";
-import { newEntry, Owed } from "../src/replay/journal/entries.js";
+import * as decisions from "../src/durable/decisions.js";
+import { type EffectCall, Facts, type Lookup } from "../src/durable/facts.js";
+import { newEntry, Owed } from "../src/durable/journal/entries.js";
 
 type Answer = decisions.Decision | string;
 type CallFields = Partial<EffectCall> & { key: string; arguments?: string; lookup?: Lookup; tryNumber?: number };
@@ -205,7 +205,7 @@ for (const [rule, cases] of Object.entries(RULES)) {
 }
 
 test("the table has every rule of the header", () => {
-  const rules = read("../../src/replay/decisions.ts").match(/(?<=^ \* - )[\w -]+/gm);
+  const rules = read("../../src/durable/decisions.ts").match(/(?<=^ \* - )[\w -]+/gm);
   assert.deepEqual(rules, Object.keys(RULES));
 });
 

@@ -6,7 +6,7 @@ import { createOpenAI } from "@ai-sdk/openai";
 import { generateText } from "ai";
 import { effect, type Handler, InvalidArgument, NotDone, NotNow, Retry, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
-import { currentRun } from "../src/replay/current.js";
+import { currentRun } from "../src/jobs/current.js";
 import { startModelServer } from "./support/models.js";
 import { type Answer, JOB, outcome, serveJob, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";

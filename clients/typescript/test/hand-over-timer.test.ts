@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { EffectDurations } from "../src/base/effect-durations.js";
-import { HandOverTimer, waitBeforeHandOver } from "../src/runs/hand-over-timer.js";
+import { HandOverTimer, waitBeforeHandOver } from "../src/jobs/hand-over-timer.js";
 
 const CASES: [finish: number | undefined, drains: Record<number, number>, expected: number][] = [
   [undefined, {}, 115],

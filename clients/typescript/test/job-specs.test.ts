@@ -4,10 +4,10 @@ import { resolve } from "node:path";
 import { test } from "node:test";
 import { type DescField, type JsonValue, ScalarType, toJson } from "@bufbuild/protobuf";
 import { JobSpecSchema } from "../src/base/generated/tenure/v1/job_pb.js";
-import { toJobSpec } from "../src/runs/jobs/definitions.js";
-import { LONGEST_MS } from "../src/runs/jobs/generated/ranges.js";
-import type { JobOptions } from "../src/runs/jobs/options.js";
-import { buildSpec, OPTIONS } from "../src/runs/jobs/spec.js";
+import { toJobSpec } from "../src/jobs/definitions/definitions.js";
+import { LONGEST_MS } from "../src/jobs/definitions/generated/ranges.js";
+import type { JobOptions } from "../src/jobs/definitions/options.js";
+import { buildSpec, OPTIONS } from "../src/jobs/definitions/spec.js";
 
 const vectors: { name: string; typescript: JobOptions; spec: JsonValue }[] = JSON.parse(
   readFileSync(resolve(__dirname, "../../../conformance/vectors.json"), "utf8"),
@@ -21,16 +21,20 @@ for (const { name, typescript, spec } of vectors) {
 }
 
 test("the declared options match the fields of JobSpec", () => {
-  const source = readFileSync(resolve(__dirname, "../../src/runs/jobs/options.ts"), "utf8");
+  const source = readFileSync(resolve(__dirname, "../../src/jobs/definitions/options.ts"), "utf8");
   const declared = [...source.matchAll(/^ {2}(\w+)\?:/gm)].map(([, name]) => name).filter((name) => name !== "replace");
   for (const { name } of OPTIONS)
-    assert.ok(declared.includes(name), `add ${name} to SpecOptions in src/runs/jobs/options.ts`);
-  assert.equal(declared.length, OPTIONS.length, "src/runs/jobs/options.ts declares an option that job.proto lacks");
+    assert.ok(declared.includes(name), `add ${name} to SpecOptions in src/jobs/definitions/options.ts`);
+  assert.equal(
+    declared.length,
+    OPTIONS.length,
+    "src/jobs/definitions/options.ts declares an option that job.proto lacks",
+  );
   for (const field of JobSpecSchema.fields.filter(({ name }) => name === "approval" || name === "canary")) {
     for (const { localName } of field.message?.fields ?? []) {
       const name = localName.replace(/(Wall)?Ms$|Micros$/, "");
       const declaration = new RegExp(`${field.name}\\?: \\{[^}]*\\b${name}\\??:`);
-      assert.match(source, declaration, `add ${name} to ${field.name} in src/runs/jobs/options.ts`);
+      assert.match(source, declaration, `add ${name} to ${field.name} in src/jobs/definitions/options.ts`);
     }
   }
 });
@@ -71,7 +75,7 @@ test("an option sets each field of JobSpec", () => {
       if (field !== outer && setBySchedule.includes(field.name)) continue;
       const path = field === outer ? field.name : `${outer.name}.${field.name}`;
       const option = OPTIONS.find((each) => each.path === path);
-      assert.ok(option, `src/runs/jobs/spec.ts has no option for ${path}`);
+      assert.ok(option, `src/jobs/definitions/spec.ts has no option for ${path}`);
       const [value, json] = example(field, path);
       const spec = toJson(JobSpecSchema, buildSpec({ [option.name]: value }), { useProtoFieldName: true });
       const found = path.split(".").reduce<unknown>((part, name) => (part as Record<string, unknown>)[name], spec);

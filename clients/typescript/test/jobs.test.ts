@@ -1,11 +1,11 @@
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
-import { type ApplyOptions, applyJob, deleteJob, retryJob, triggerJob } from "../src/api/jobs/calls.js";
-import { listJobs, occurrences } from "../src/api/jobs/listing.js";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
-import { deployJobs } from "../src/runs/jobs/definitions.js";
-import type { JobOptions } from "../src/runs/jobs/options.js";
-import { buildSpec } from "../src/runs/jobs/spec.js";
+import { type ApplyOptions, applyJob, deleteJob, retryJob, triggerJob } from "../src/jobs/client/calls.js";
+import { listJobs, occurrences } from "../src/jobs/client/listing.js";
+import { deployJobs } from "../src/jobs/definitions/definitions.js";
+import type { JobOptions } from "../src/jobs/definitions/options.js";
+import { buildSpec } from "../src/jobs/definitions/spec.js";
 import type { Connection } from "../src/session/connection/types.js";
 import { connect } from "./support/connections.js";
 import { type Sidecar, startSidecar } from "./support/sidecar.js";

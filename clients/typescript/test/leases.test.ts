@@ -2,11 +2,11 @@
 
 import assert from "node:assert/strict";
 import { after, before, type TestContext, test } from "node:test";
-import { applyJob } from "../src/api/jobs/calls.js";
 import { LeaseService } from "../src/base/generated/tenure/v1/lease_pb.js";
 import { SwitchMode, SwitchScope, SwitchService } from "../src/base/generated/tenure/v1/switch_pb.js";
 import { Agent } from "../src/index.js";
-import { acquireLimit } from "../src/runs/limits.js";
+import { applyJob } from "../src/jobs/client/calls.js";
+import { acquireLimit } from "../src/jobs/limits.js";
 import type { Connection } from "../src/session/connection/types.js";
 import { acquireLease, type Lease } from "../src/session/leases/leases.js";
 import { openGuard } from "../src/session/switches.js";

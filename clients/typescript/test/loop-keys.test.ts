@@ -6,7 +6,7 @@ import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, tool } from "ai";
 import { durable } from "../src/integrations/ai/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
-import { currentRun } from "../src/replay/current.js";
+import { currentRun } from "../src/jobs/current.js";
 import { Words } from "./support/shop.js";
 
 const RECORDED = [

@@ -7,7 +7,7 @@ import { runInNewContext } from "node:vm";
 import { attachChanges, readChanges, readResult, storeResult } from "../src/base/codec/results.js";
 import { Agent, effect, NotDone, NotNow, type Run, step } from "../src/index.js";
 import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
-import { currentRun } from "../src/replay/current.js";
+import { currentRun } from "../src/jobs/current.js";
 import { type Execute, runAgain, runScript, using } from "./support/scripts.js";
 
 class Cart {

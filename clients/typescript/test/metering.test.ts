@@ -5,13 +5,13 @@ import { test } from "node:test";
 import { roundUp } from "../src/base/amounts.js";
 import { InvalidArgument } from "../src/base/errors.js";
 import { Permanent } from "../src/base/outcomes.js";
-import { meteredFetch } from "../src/extensions/metering/fetch.js";
-import { completePrice, costOf, highestCost } from "../src/extensions/metering/prices.js";
-import { kindOf, readRequest } from "../src/extensions/metering/requests.js";
-import { ResponseReader } from "../src/extensions/metering/responses.js";
-import { readUsage } from "../src/extensions/metering/usage.js";
-import { deferralOf, patient } from "../src/extensions/providers/deferrals.js";
-import { Model } from "../src/extensions/providers/outages.js";
+import { meteredFetch } from "../src/models/metering/fetch.js";
+import { completePrice, costOf, highestCost } from "../src/models/metering/prices.js";
+import { kindOf, readRequest } from "../src/models/metering/requests.js";
+import { ResponseReader } from "../src/models/metering/responses.js";
+import { readUsage } from "../src/models/metering/usage.js";
+import { deferralOf, patient } from "../src/models/providers/deferrals.js";
+import { Model } from "../src/models/providers/outages.js";
 
 const OPENAI = { seller: "https://api.openai.com/v1/chat/completions" };
 

@@ -1,10 +1,10 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, test } from "node:test";
+import { definitions } from "../src/durable/path.js";
 import { effect, type Handler, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
-import { currentRun } from "../src/replay/current.js";
-import { definitions } from "../src/replay/path.js";
+import { currentRun } from "../src/jobs/current.js";
 import { timedOut } from "../src/session/connection/failures.js";
 import type { FromThread } from "../src/session/connection/messages.js";
 import { outcome, settle, start, startMailServer } from "./support/occurrences.js";

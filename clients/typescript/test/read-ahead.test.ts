@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { effect, type Handler, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
-import { currentRun } from "../src/replay/current.js";
+import { currentRun } from "../src/jobs/current.js";
 import { outcome } from "./support/occurrences.js";
 import { runScript } from "./support/scripts.js";
 import { startSidecar } from "./support/sidecar.js";

@@ -6,9 +6,9 @@ import { createOpenAI } from "@ai-sdk/openai";
 import Anthropic from "@anthropic-ai/sdk";
 import { streamText } from "ai";
 import OpenAI from "openai";
-import { identify } from "../src/extensions/metering/recording/identity.js";
 import { effect, meteredFetch, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { identify } from "../src/models/metering/recording/identity.js";
 import { type Fault, type ModelServer, startModelServer } from "./support/models.js";
 
 const model = "local";

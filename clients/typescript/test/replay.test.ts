@@ -3,7 +3,7 @@ import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
 import { effect, type Handler, NotDone, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
-import { currentRun } from "../src/replay/current.js";
+import { currentRun } from "../src/jobs/current.js";
 import { outcome, settle, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { TermEnd } from "../src/base/generated/tenure/v1/election_pb.js";
-import { TermStreaks } from "../src/runs/term-streaks.js";
+import { TermStreaks } from "../src/election/term-streaks.js";
 
 test("failures back off up to 30 s, until a term goes well", (t) => {
   t.mock.method(Math, "random", () => 0);

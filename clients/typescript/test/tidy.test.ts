@@ -7,7 +7,7 @@ import { test } from "node:test";
 
 const SOURCE = resolve(__dirname, "../../src");
 /** Lowest first. */
-const LAYERS = ["base", "session", "replay", "runs", "extensions", "api", "index.ts", "integrations"];
+const LAYERS = ["base", "session", "election", "jobs", "durable", "models", "api", "index.ts", "integrations"];
 /** Matches static, deferred and type-only imports, and re-exports. */
 const IMPORT = /\b(?:from|import|require)[\s(]*"(\.[^"]*?)(?:\.js)?"/g;
 
@@ -78,7 +78,7 @@ test("files and directories form no import cycle", () => {
 });
 
 test("the decisions of replay are pure", () => {
-  const pure = ["decisions", "facts", "journal/entries", "journal/requests"].map((name) => `replay/${name}.ts`);
+  const pure = ["decisions", "facts", "journal/entries", "journal/requests"].map((name) => `durable/${name}.ts`);
   const impure =
     /(from|import) "[^.]|\b(async|await|Promise|Date|performance|process|globalThis|console|fetch|random|require|set(Timeout|Interval|Immediate))\b/;
   for (const file of pure) {

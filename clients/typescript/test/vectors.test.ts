@@ -10,7 +10,7 @@ import { decodeValue, encodeValue } from "../src/base/codec/values.js";
 import { describeCall } from "../src/base/descriptions.js";
 import { effect, InvalidArgument, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
-import { currentRun } from "../src/replay/current.js";
+import { currentRun } from "../src/jobs/current.js";
 import { outcomeOfStatus } from "../src/session/records/error-outcomes.js";
 
 const NOTATION: Record<string, (of: never) => unknown> = {

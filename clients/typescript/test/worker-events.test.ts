@@ -9,7 +9,7 @@ import { now } from "../src/base/clock.js";
 import { DelaySource, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import { AttachedSchema, SwitchesChangedSchema } from "../src/base/generated/tenure/v1/session_pb.js";
 import { type Handler, Indefinite, InvalidArgument, NotNow, patient, RunEnded, Unavailable } from "../src/index.js";
-import { Worker } from "../src/runs/worker.js";
+import { Worker } from "../src/jobs/worker.js";
 import type { Connection, Session, SessionEvent } from "../src/session/connection/types.js";
 import { eventually } from "./support/sidecar.js";
 

@@ -1,16 +1,16 @@
 /** Functions that take effect once per key, inside or outside a run. */
 
 import { checkChoice, checkOptions, invalid } from "../base/arguments.js";
+import { checkFunction, ERROR_RULES } from "../base/checks.js";
 import { isPlainObject } from "../base/codec/json.js";
 import { identify } from "../base/codec/keys.js";
 import { type Duration, toMs } from "../base/durations.js";
 import { AgentClosed, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../base/log.js";
-import { currentRun } from "../replay/current.js";
+import { currentRun } from "../jobs/current.js";
 import type { Connection } from "../session/connection/types.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "../session/records/records.js";
-import { checkFunction, ERROR_RULES } from "./checks.js";
 
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
 /** The longest wait that the cluster accepts in one request. */

@@ -1,6 +1,6 @@
 /** The current run, for the user's own log records. Apart from current.ts, whose declarations need Node's types. */
 
-import { currentRun } from "../replay/current.js";
+import { currentRun } from "../jobs/current.js";
 
 /**
  * Returns the fields that name the current run in your own log records, or `{}` outside a run.

@@ -4,14 +4,14 @@ import type { Cost } from "../base/amounts.js";
 import { runKey } from "../base/codec/keys.js";
 import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { InvalidArgument, RunEnded, SessionLost } from "../base/errors.js";
-import type { Account, Reservation, ReserveOptions } from "../extensions/account.js";
-import { type CommandOptions, type CommandResult, runCommand } from "../extensions/commands/command.js";
-import { IS_RUN } from "../extensions/loops/marks.js";
-import type { RunState } from "../replay/state.js";
-import type { Calls } from "../replay/unawaited.js";
-import type { Attempt } from "../runs/attempt.js";
-import type { OnceOptions, StepOptions } from "./older-forms.js";
-import { runOnce, runStep } from "./older-forms.js";
+import type { OnceOptions, StepOptions } from "../durable/forms/older-forms.js";
+import { runOnce, runStep } from "../durable/forms/older-forms.js";
+import type { RunState } from "../durable/state.js";
+import type { Account, Reservation, ReserveOptions } from "../jobs/account.js";
+import type { Attempt } from "../jobs/attempt.js";
+import { type CommandOptions, type CommandResult, runCommand } from "../jobs/commands/command.js";
+import { IS_RUN } from "../jobs/marks.js";
+import type { Calls } from "../jobs/unawaited.js";
 
 /** Does the work of one run. Its result is stored: bytes, text or JSON of at most 900,000 bytes. */
 export type Handler<Payload = unknown> = (run: Run<Payload>) => unknown;

@@ -1,8 +1,8 @@
 /** Attaches the extensions and the public `Run` to the runs of a worker, which imports none of them. */
 
-import { Account } from "../extensions/account.js";
-import { providerErrors } from "../extensions/providers/deferrals.js";
-import type { Wiring } from "../runs/execution.js";
+import { Account } from "../jobs/account.js";
+import type { Wiring } from "../jobs/execution.js";
+import { providerErrors } from "../models/providers/deferrals.js";
 import { Run } from "./run.js";
 
 export const wiring: Wiring = {

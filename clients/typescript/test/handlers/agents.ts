@@ -1,10 +1,10 @@
 /** Runs the agents of a tree as a framework and its adapter would, on the real `Loop`. See chaos/handlers/agents.py. */
 
 import assert from "node:assert/strict";
-import { Loop } from "../../src/extensions/loops/loop.js";
-import { identifyData } from "../../src/extensions/loops/shared-data.js";
-import { isTold } from "../../src/extensions/loops/tools.js";
-import { currentRun } from "../../src/replay/current.js";
+import { currentRun } from "../../src/jobs/current.js";
+import { Loop } from "../../src/models/loops/loop.js";
+import { identifyData } from "../../src/models/loops/shared-data.js";
+import { isTold } from "../../src/models/loops/tools.js";
 import { type Process, readAnswer } from "./services.js";
 import { type Agent, type Effect, functionOf, join, type Step, type Tool, type Turn } from "./trees.js";
 

@@ -7,7 +7,7 @@ import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../s
 import { History } from "../../src/integrations/testing/history.js";
 import { MemoryCluster } from "../../src/integrations/testing/memory.js";
 import { Store } from "../../src/integrations/testing/store.js";
-import { Worker } from "../../src/runs/worker.js";
+import { Worker } from "../../src/jobs/worker.js";
 import type { Session } from "../../src/session/connection/types.js";
 import { Interpreter, TICK_MS } from "./interpreter.js";
 import { Process, Services } from "./services.js";

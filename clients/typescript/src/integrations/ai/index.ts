@@ -11,10 +11,10 @@ import { checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { digest } from "../../base/codec/keys.js";
 import { quoted } from "../../base/descriptions.js";
 import { get } from "../../base/properties.js";
-import { Loop } from "../../extensions/loops/loop.js";
-import { identifyData } from "../../extensions/loops/shared-data.js";
-import { share } from "../../replay/changes/sharing.js";
-import { type CurrentRun, currentRun } from "../../replay/current.js";
+import { share } from "../../durable/changes/sharing.js";
+import { type CurrentRun, currentRun } from "../../jobs/current.js";
+import { Loop } from "../../models/loops/loop.js";
+import { identifyData } from "../../models/loops/shared-data.js";
 import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
 import { type OpenCalls, recordTool } from "./tools.js";
 

@@ -2,9 +2,9 @@
 
 import type { wrapLanguageModel } from "ai";
 import { invalid } from "../../base/arguments.js";
-import type { Loop } from "../../extensions/loops/loop.js";
-import type { Prompt } from "../../extensions/loops/prompts.js";
-import { currentRun } from "../../replay/current.js";
+import { currentRun } from "../../jobs/current.js";
+import type { Loop } from "../../models/loops/loop.js";
+import type { Prompt } from "../../models/loops/prompts.js";
 import type { OpenCalls } from "./tools.js";
 
 export type Model = ReturnType<typeof wrapLanguageModel>;

@@ -2,13 +2,13 @@
 
 import { isGeneratorFunction } from "node:util/types";
 import type { Tool, ToolExecutionOptions } from "ai";
-import { wrappers } from "../../api/decorators.js";
 import { looseFingerprint } from "../../base/codec/keys.js";
 import { NotDone } from "../../base/errors.js";
 import { get } from "../../base/properties.js";
-import type { Loop } from "../../extensions/loops/loop.js";
-import type { Prompt } from "../../extensions/loops/prompts.js";
-import { isTold, SETTLED } from "../../extensions/loops/tools.js";
+import { wrappers } from "../../durable/forms/decorators.js";
+import type { Loop } from "../../models/loops/loop.js";
+import type { Prompt } from "../../models/loops/prompts.js";
+import { isTold, SETTLED } from "../../models/loops/tools.js";
 
 /** The tool calls of the last turn that have not started, by their positions in its response. */
 export type OpenCalls = Map<number | string, { toolCallId: string; toolName: string; input: string }>;

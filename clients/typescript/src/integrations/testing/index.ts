@@ -4,8 +4,6 @@
 
 import { create } from "@bufbuild/protobuf";
 import type { Agent } from "../../api/agent.js";
-import { triggerJob } from "../../api/jobs/calls.js";
-import { waitForResult } from "../../api/jobs/results.js";
 import { registered } from "../../api/registry.js";
 import type { Handler } from "../../api/run.js";
 import { wiring } from "../../api/wiring.js";
@@ -16,9 +14,11 @@ import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument, NotFound } from "../../base/errors.js";
 import { JobSpecSchema, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../../base/log.js";
-import { toJobSpec } from "../../runs/jobs/definitions.js";
-import { checkSchema, type Schema } from "../../runs/schema.js";
-import { type Job, Worker } from "../../runs/worker.js";
+import { triggerJob } from "../../jobs/client/calls.js";
+import { waitForResult } from "../../jobs/client/results.js";
+import { toJobSpec } from "../../jobs/definitions/definitions.js";
+import { checkSchema, type Schema } from "../../jobs/schema.js";
+import { type Job, Worker } from "../../jobs/worker.js";
 import { History } from "./history.js";
 import type { End, Outcome } from "./lifecycle.js";
 import { type Crashes, MemoryCluster } from "./memory.js";

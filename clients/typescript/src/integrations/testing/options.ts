@@ -3,7 +3,7 @@
 import { isFieldSet } from "@bufbuild/protobuf";
 import { InvalidArgument } from "../../base/errors.js";
 import { JobMode, type JobSpec, JobSpecSchema } from "../../base/generated/tenure/v1/job_pb.js";
-import { inOptionTerms } from "../../runs/jobs/spec.js";
+import { inOptionTerms } from "../../jobs/definitions/spec.js";
 import type { History } from "./history.js";
 
 /** The helpers apply these, or reject the case in which they would matter. */

@@ -14,7 +14,7 @@ import {
   RecordState,
 } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { GetStepRequest, Run as RunMessage, SaveStepRequest } from "../../base/generated/tenure/v1/job_pb.js";
-import { PAGE_ITEMS_MAX } from "../../replay/read-ahead.js";
+import { PAGE_ITEMS_MAX } from "../../durable/read-ahead.js";
 
 type Step = { result?: Uint8Array; savedMs: bigint; position: bigint };
 type Begun = { outcome?: BeginOutcome; record: RecordMessage };

@@ -1,0 +1,224 @@
+/**
+ * The approval of one call of an effect. Requirement 18 of docs/reference/protocol.md has the rules.
+ *
+ * A handler can catch any error. So once the other calls of a waiting run have finished, the run is aborted, and the
+ * handler can store nothing that is based on the missing result.
+ */
+
+import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
+import { invalid, wrongValue } from "../base/arguments.js";
+import { publicData } from "../base/codec/instances.js";
+import { isPlainObject, writeJson } from "../base/codec/json.js";
+import { callId, digest, identify } from "../base/codec/keys.js";
+import { quoted, shorten } from "../base/descriptions.js";
+import { ApprovalRejected, RunEnded } from "../base/errors.js";
+import type { ActionDecision, ActionRequest } from "../base/generated/tenure/v1/job_pb.js";
+import { WAITING } from "../base/suspensions.js";
+import type { RunContext } from "../jobs/context.js";
+import { supports } from "../session/older-sidecars.js";
+import type { RequestLog } from "../session/records/observed-requests.js";
+import { decideApproval, decideBesideRequests, needsApproval } from "./decisions.js";
+import type { Path } from "./path.js";
+
+/** The limits of one report. A later attempt files the requests beyond them. */
+const REQUESTS_MAX = 1_000;
+const BYTES_MAX = 800_000;
+/** How often a person is asked about one call whose object keeps changing. */
+const CHANGES_MAX = 3;
+
+export type Action = Pick<ActionRequest, "key" | "function" | "arguments"> & { effect?: string; jobScope?: boolean };
+
+export interface Approval {
+  isNeeded: () => unknown;
+  /** The arguments that a decision is about, and their form for the approver. */
+  values: unknown[];
+  shown: unknown;
+  /** The object that the effect is called on. */
+  self: unknown;
+}
+
+/** One call of an effect, and the ids of the calls that enclose it. */
+interface Site {
+  name: string;
+  key: string;
+  inside: readonly string[];
+  hasJobScope: boolean;
+}
+
+export class Approvals {
+  /** The requests that this attempt will file, by their keys. */
+  readonly requests = new Map<string, Action>();
+  /** The effects whose functions are running, by their ids. */
+  readonly #begun = new Map<string, { name: string; log: RequestLog }>();
+  /** The ids of the calls that wait, or enclose one that does. */
+  readonly #waiting = new Set<string>();
+  #bytes = 0;
+
+  constructor(
+    private readonly context: RunContext,
+    private readonly path: Path,
+  ) {}
+
+  /**
+   * Returns whether an effect must wait for its own approval or for that of another call. `isAfterRequest` is false if
+   * the effect was admitted before any call requested an approval.
+   */
+  async mustWait(site: Site, approval: Approval | undefined, isAfterRequest: boolean): Promise<boolean> {
+    if (approval && (await this.#ask(site, approval))) return true;
+    if (!isAfterRequest) return false;
+    const isInEffect = site.inside.some((id) => this.#isActing(id));
+    return decideBesideRequests({ hasRequests: this.requests.size > 0, isInEffect }).action === "wait";
+  }
+
+  /** Throws if exactly this call was rejected, even if other arguments were approved later. */
+  throwIfRejected(site: Site, approval: Approval): void {
+    if (this.context.message.decisions.every((each) => each.approved)) return;
+    let verdict: ActionDecision | undefined;
+    try {
+      verdict = this.#findVerdict(describe(site, approval));
+    } catch {} // Arguments that cannot be shown to an approver have no verdict.
+    const { action } = decideApproval(verdict, { isNeeded: false });
+    if (verdict && action === "replay") throw rejection(site.name, verdict);
+  }
+
+  #findVerdict({ action, argumentsKey }: Described): ActionDecision | undefined {
+    // A decision without its effect is from release 0.4.0, which bound only the arguments.
+    const isOlder = (each: ActionDecision) => !each.effect && each.key === argumentsKey;
+    return this.context.message.decisions.find((each) => each.key === action.key || isOlder(each));
+  }
+
+  /** Ends the attempt, once its other calls have finished or wait too. */
+  async wait({ name, key, inside }: Site): Promise<never> {
+    const ids = [...inside, callId(key)];
+    for (const id of ids) this.#waiting.add(id);
+    await this.path.windDown(ids, () => [...this.#begun.keys()].some((id) => this.#isActing(id)));
+    this.context.abort(WAITING);
+    throw new RunEnded(`${quoted(name)} is not done, because the run waits for an approval`, {
+      reason: "AWAITING_APPROVAL",
+    });
+  }
+
+  /**
+   * Calls an effect's function.
+   * If a nested call waits for approval, so does the effect, even if it catches the error.
+   */
+  async enclose<T>(site: Site, log: RequestLog, work: () => T | PromiseLike<T>): Promise<T> {
+    const id = callId(site.key);
+    this.#begun.set(id, { name: site.name, log });
+    try {
+      return await work();
+    } finally {
+      this.#begun.delete(id);
+      if (this.#waiting.has(id)) await this.wait(site);
+    }
+  }
+
+  /** Returns whether the function of an effect with one of these ids is running. */
+  hasBegun(ids: readonly string[]): boolean {
+    return ids.some((id) => this.#begun.has(id));
+  }
+
+  /** Returns whether the effect's function is running, and no call inside it waits for an approval. */
+  #isActing(id: string): boolean {
+    return this.#begun.has(id) && !this.#waiting.has(id);
+  }
+
+  /** Returns true if the call needs a decision, and notes its request. Throws if it was rejected. */
+  async #ask(site: Site, approval: Approval): Promise<boolean> {
+    const { decisions } = this.context.message;
+    const answer = await approval.isNeeded();
+    if (typeof answer !== "boolean") throw wrongValue("the result of the approval function", "true or false", answer);
+    const isNeeded = needsApproval(site.key, decisions, { isRequired: answer });
+
+    let described: Described;
+    try {
+      described = describe(site, approval);
+    } catch (error) {
+      // Arguments that cannot be shown matter only if an approver has to see them.
+      if (isNeeded) throw error;
+      return false;
+    }
+
+    const verdict = this.#findVerdict(described);
+    const { action } = decideApproval(verdict, { isNeeded });
+    if (verdict && action === "replay") throw rejection(site.name, verdict);
+    if (action === "run") return false;
+    this.#checkMayAsk(site, described);
+    this.#addRequest(site, described.action);
+    return true;
+  }
+
+  /** Throws if waiting for an approval would never end, or would repeat an action. */
+  #checkMayAsk({ name, inside }: Site, { fieldsKey }: Described): void {
+    const earlierVerdicts = this.context.message.decisions.filter((each) => each.key.startsWith(fieldsKey));
+    if (earlierVerdicts.length >= CHANGES_MAX) {
+      const problem = `${quoted(name)} needs a new approval in every attempt, because the fields of its object change`;
+      throw invalid("approval", `${problem}. Compute them in a step, or make them private`);
+    }
+    const acted = inside.map((id) => this.#begun.get(id)).find((each) => each?.log.hasWritten);
+    if (acted) {
+      const problem = `${quoted(name)} needs an approval, but ${quoted(acted.name)} has already acted, and would repeat that`;
+      throw invalid("approval", `${problem}. Put its request or command into an effect or a step of its own`);
+    }
+  }
+
+  /** Adds a request to this attempt's report. If the report is full, a later attempt files it. */
+  #addRequest({ name, key, hasJobScope }: Site, action: Action): void {
+    if (supports(this.context.message, "jobScope")) {
+      action.effect = key;
+      action.jobScope = hasJobScope;
+    }
+    const bytes = Buffer.byteLength(Object.values(action).join("")) + 24; // with the framing of the fields
+    if (bytes > BYTES_MAX) {
+      const problem = `the arguments of ${quoted(name)} have ${bytes} bytes, and an approver can be shown ${BYTES_MAX}`;
+      throw invalid("approval", `${problem}. Pass a reference to the data`);
+    }
+    const fits = this.requests.size < REQUESTS_MAX && this.#bytes + bytes <= BYTES_MAX;
+    if (fits && !this.requests.has(action.key)) {
+      this.requests.set(action.key, action);
+      this.#bytes += bytes;
+    }
+  }
+}
+
+interface Described {
+  action: Action;
+  /** Identifies the call without its object, and with only the names of that object's fields. */
+  argumentsKey: string;
+  fieldsKey: string;
+}
+
+/** Returns the request that an approver sees, and the keys by which verdicts are matched to it. */
+function describe({ name, key }: Site, { values, shown, self }: Approval): Described {
+  const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
+  const data = publicData(self);
+  const argumentsKey = digest([key, exact]);
+  const fieldsKey = digest([argumentsKey, Object.keys(data ?? {}).sort()]);
+  // The object's data is shown as "this" beside the arguments, which must be named and not use that name.
+  const named = isPlainObject(shown) && !("this" in shown) ? shown : { arguments: shown };
+  const action = {
+    // A method's key starts with `fieldsKey`, so that `#checkMayAsk` finds the verdicts about other field values.
+    key: data ? fieldsKey + digest(data) : argumentsKey,
+    function: shorten(name, 128),
+    arguments: writeJson(data ? { this: data, ...named } : shown, "arguments", { replace: asJson }),
+  };
+  return { action, argumentsKey, fieldsKey };
+}
+
+/** Converts the plain data that JSON lacks, without shortening or masking any part of it. */
+function asJson(value: unknown): unknown {
+  if (isDate(value)) return value.toJSON();
+  if (isUint8Array(value)) return { $base64: Buffer.from(value).toString("base64") };
+  if (isSet(value) || isMap(value)) return [...value];
+  return typeof value === "number" && !Number.isFinite(value) ? String(value) : value;
+}
+
+function rejection(name: string, { actor, reason }: ActionDecision): ApprovalRejected {
+  const facts = { actor, explanation: reason };
+  if (!actor) {
+    const message = `${name} was not performed, because nobody approved it in time`;
+    return new ApprovalRejected(message, { reason: "APPROVAL_EXPIRED", facts });
+  }
+  const message = `${name} was not performed, because ${actor} rejected it`;
+  return new ApprovalRejected(reason ? `${message}: ${reason}` : message, { reason: "APPROVAL_REJECTED", facts });
+}

@@ -1,0 +1,264 @@
+/**
+ * What one call inside a tool changes in its loop's state. That is stored with the call's outcome, and includes the
+ * changes of the calls inside it. If it cannot be stored or restored, only a later attempt is held.
+ *
+ * A *slice* is a stretch in which only one call's code runs (changes/slices.ts). Comparing the state with a snapshot
+ * after each slice gives a *patch*. An object is *shared* if other runs use it too, and is then never restored.
+ */
+
+import { callId } from "../base/codec/keys.js";
+import { attachChanges } from "../base/codec/results.js";
+import { VALUE_BYTES_MAX } from "../base/codec/values.js";
+import { errorText, quoted } from "../base/descriptions.js";
+import { ResultNotKept } from "../base/errors.js";
+import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
+import type { Entry } from "../jobs/reporting/call-log.js";
+import { Differences, pathTo } from "./changes/differences.js";
+import type { Changes, Patch } from "./changes/patches.js";
+import type { ChangingCall, LoopState } from "./changes/restorer.js";
+import { inSlice, observe } from "./changes/slices.js";
+import { isInExposed, routeTo, Snapshot } from "./changes/snapshots.js";
+import { Unrestored } from "./changes/unrestored.js";
+import { show } from "./facts.js";
+import { holdPath } from "./holds.js";
+import type { RunState } from "./state.js";
+
+export class Recording implements ChangingCall {
+  /** The enclosing calls, and then this one. */
+  readonly lineage: readonly Recording[];
+  hasReturned = false;
+  /** Why the changes cannot be stored, or "". */
+  whyLost = "";
+  readonly #entry: Entry;
+  readonly #patches: Patch[] = [];
+  #snapshot: Snapshot | undefined;
+  #isRunning = false;
+  #hasResult = false;
+  #hasChangedShared = false;
+  #unrestored: Unrestored | undefined;
+  #hasOmitted = false;
+
+  constructor(
+    private readonly state: RunState,
+    readonly about: { key: string; name: string; detail: string },
+    readonly loop: LoopState,
+    readonly parent: Recording | undefined,
+  ) {
+    this.lineage = [...(parent?.lineage ?? []), this];
+    this.#entry = state.context.callLog.current;
+  }
+
+  /** True once the call has returned, and its changes are stored with its result or with an enclosing call's. */
+  get isSaved(): boolean {
+    return this.lineage.some((each) => each.hasReturned && each.#hasResult && !each.whyLost);
+  }
+
+  /** Restores the changes of this loop's replayed calls, so that this call's function sees them when it starts. */
+  async catchUp(): Promise<void> {
+    const { replay, restorer } = this.state;
+    await replay.order.waitForReads();
+    restorer.restore((call) => call.loop.key === this.loop.key, { isAheadOfWork: true });
+    // Each tool call has a `loop` object of its own, so this selects the calls inside the same tool call.
+    const isEarlierInTool = (call: ChangingCall) => call.loop === this.loop;
+    await settleChanges(this.state, isEarlierInTool);
+  }
+
+  /** Runs the call's function, and collects the changes that it makes. */
+  record<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    this.state.restorer.loops.set(this.about.key, this.loop.key);
+    this.#isRunning = true;
+    return observe(this, work);
+  }
+
+  startSlice(): void {
+    this.#forEachRunning((call) => {
+      call.#refreshSnapshot();
+      if (call.#snapshot) call.#unrestored ??= new Unrestored(call.#snapshot);
+    });
+  }
+
+  endSlice(): void {
+    this.state.restorer.slice++;
+    this.#forEachRunning((call) => call.#addPatch(this));
+  }
+
+  /** Returns the fields of a context that this call and those around it have changed, or undefined if that is unknown. */
+  listChangedFields(root: object): Set<string> | undefined {
+    inSlice(undefined, () => {}); // This ends the present slice, so that its changes are in the patches.
+    const isFullyRecorded = this.lineage.every((call) => call.#hasAllChanges);
+    if (!isFullyRecorded || Array.isArray(root)) return undefined;
+    return new Set(this.lineage.flatMap((call) => call.#listPatchedFields(root)));
+  }
+
+  get #hasAllChanges(): boolean {
+    return this.#isRunning && !this.whyLost && !this.#hasChangedShared && !this.#snapshot?.isPartial;
+  }
+
+  #listPatchedFields(root: object): string[] {
+    const targets = this.#patches.flatMap((patch) => patch.targets);
+    return targets.flatMap(({ path, edits }) => {
+      const [rootIndex, field] = path;
+      if (this.loop.roots[Number(rootIndex)] !== root) return [];
+      const editsRootItself = field === undefined;
+      return editsRootItself ? edits.map((edit) => String(edit.key)) : [String(field)];
+    });
+  }
+
+  /** Returns the result to store. Without changes, that is `result` itself. */
+  attachTo(result: Uint8Array): Uint8Array {
+    this.#hasResult = true;
+    const changes = this.encode((text) => attachChanges(result, text).length);
+    return attachChanges(result, changes);
+  }
+
+  /**
+   * Returns the changes as JSON, or why they are lost, or "" if there are none. `measure` returns the bytes that their
+   * record would have.
+   */
+  encode(measure: (text: string) => number): string {
+    const { context, restorer, replay } = this.state;
+    // The changes of the replayed calls inside this one count as its own, so they are applied first.
+    const [conflict] = restorer.settle((call) => call.lineage.includes(this));
+    if (conflict) this.whyLost ||= `those of ${show(conflict.call.about)} were not restored`;
+    this.#compareUnrestored();
+    if (this.#hasOmitted) this.state.handOver.hasUnstoredChanges = true;
+    const isIncomplete = this.#hasChangedShared || this.#hasOmitted || this.#snapshot?.isPartial === true;
+    if (!this.#patches.length && !this.whyLost && !isIncomplete) return "";
+
+    const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
+    const text = JSON.stringify({
+      ...origin,
+      patches: this.#patches,
+      shared: isIncomplete,
+    } satisfies Changes);
+    if (measure(text) > VALUE_BYTES_MAX) this.whyLost ||= "they are too large";
+    if (!this.whyLost) return text;
+
+    const why = `the changes of ${show(this.about)} to its context are not stored (${this.whyLost})`;
+    context.log.warn(`a later attempt repeats a step, or is held at an effect: ${quoted(why)}. Keep plain data there`);
+    replay.noteUnreplayable(why);
+    this.reportNotRestored();
+    return JSON.stringify({ ...origin, lost: this.whyLost } satisfies Changes);
+  }
+
+  /** Takes the changes of a replayed outcome. They are restored when the call returns. */
+  async load(text: string): Promise<void> {
+    const { context, restorer } = this.state;
+    // Two loops can make the same call of an effect. Its function ran once, so only the first loop gets the changes.
+    const firstLoop = restorer.loops.get(this.about.key) ?? this.loop.key;
+    if (!text || firstLoop !== this.loop.key) return;
+    restorer.loops.set(this.about.key, this.loop.key);
+    const { occurrence, token, patches, lost = "", shared }: Changes = JSON.parse(text);
+    // An effect with job scope may have happened in another occurrence, whose state is not this one's.
+    if (occurrence !== callId(context.message.idempotencyKey)) return this.reportNotRestored();
+    if (shared) this.reportNotRestored();
+    if (patches) restorer.add({ call: this, token, patches });
+    else await this.giveUp(token, lost);
+  }
+
+  /** Notes that the caller gets the outcome now. */
+  end(): void {
+    this.hasReturned = true;
+    this.#isRunning = false;
+    this.#snapshot = undefined;
+    this.#unrestored = undefined;
+    this.#patches.length = 0;
+    this.state.restorer.restore((call) => call === this);
+  }
+
+  /** Holds the occurrence for changes of the run with this token, unless a person has accepted their loss. */
+  async giveUp(token: number, cause: string): Promise<void> {
+    const { state } = this;
+    this.reportNotRestored();
+    const isFromThisRun = token === state.restorer.token;
+    if (isFromThisRun || state.facts.isCleared(BigInt(token))) return;
+    const why = `the changes of ${show(this.about)} to its context cannot be restored (${cause})`;
+    // A cluster without the journal cannot hold a path, so the call fails instead.
+    if (!state.replay.isOn) throw new ResultNotKept(why, { reason: "RESULT_NOT_KEPT" });
+    throw await holdPath(state, this.about, `${why}. Accept the new path to continue without them`);
+  }
+
+  noteOmitted(): void {
+    this.#hasOmitted = true;
+  }
+
+  /** Reports that some of the call's changes are not restored. */
+  reportNotRestored(): void {
+    this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.about, this.#entry);
+  }
+
+  #compareUnrestored(): void {
+    if (!this.#unrestored) return;
+    const { lost, hasOmitted, isBlind } = this.#unrestored.compare();
+    this.#hasOmitted ||= hasOmitted || isBlind;
+    for (const visit of lost) {
+      const isShared = this.state.restorer.claimAndCheckShared(routeTo(visit).map((each) => each.container));
+      if (isShared) this.#hasChangedShared = true;
+      else this.whyLost ||= "a change inside a typed array cannot be stored";
+    }
+  }
+
+  /** Applies `action` to this call and those around it. A hook must not throw, so an error only loses the changes. */
+  #forEachRunning(action: (call: Recording) => void): void {
+    for (const call of this.lineage) {
+      try {
+        if (call.#isRunning && !call.whyLost) action(call);
+      } catch (error) {
+        call.whyLost = errorText(error);
+      }
+    }
+  }
+
+  /** Brings the snapshot up to date as a slice starts, so that the changes of other calls are not recorded here. */
+  #refreshSnapshot(): void {
+    const { context, restorer } = this.state;
+    const { parent, loop } = this;
+    // An enclosing call of the same loop has just refreshed its snapshot.
+    if (parent?.loop === loop && !parent.whyLost && parent.#snapshot) {
+      this.#snapshot = parent.#snapshot;
+      return;
+    }
+    const isUpToDate = this.#snapshot?.listChanged().length === 0;
+    if (isUpToDate) return;
+
+    this.#snapshot = new Snapshot(loop.roots);
+    restorer.claimAndCheckShared([...this.#snapshot.visits.values()].map((each) => each.container));
+    if (!this.#snapshot.isPartial) return;
+    const risk = `the context of ${quoted(this.about.name)} is too large to compare, so a replay may lack changes to it`;
+    const warn = () => warnOnce(context.log, risk, `${risk}. Keep large data in a field that starts with "_"`);
+    queueMicrotask(warn); // A logger must not run inside a hook.
+  }
+
+  /** Adds a patch with what the slice has changed. `writer` is the innermost call of the slice. */
+  #addPatch(writer: Recording): void {
+    if (!this.#snapshot) return;
+    const { restorer } = this.state;
+    const differences = new Differences(this.#snapshot);
+    const patch: Patch = { slice: restorer.slice, targets: [] };
+    for (const visit of this.#snapshot.listChanged()) {
+      const route = routeTo(visit).map((each) => each.container);
+      const isShared = restorer.claimAndCheckShared(route);
+      if (isShared) {
+        this.#hasChangedShared = true;
+        continue;
+      }
+      const edits = differences.list(visit);
+      if (!edits.length) continue;
+      restorer.noteEdits(writer, route, edits);
+      patch.targets.push({ path: pathTo(visit), edits, ...(isInExposed(visit) && { exposed: true }) });
+    }
+    this.#hasOmitted ||= differences.hasOmitted;
+    if (patch.targets.length) this.#patches.push(patch);
+  }
+}
+
+/** Restores the remaining changes of some calls, or holds the occurrence. */
+export async function settleChanges({ restorer }: RunState, isChosen: (call: ChangingCall) => boolean): Promise<void> {
+  for (;;) {
+    const [conflict] = restorer.settle(isChosen);
+    if (!conflict) return;
+    restorer.dropFirstPatch(conflict);
+    await conflict.call.giveUp(conflict.token, "the data is not as the call had found it");
+  }
+}

@@ -1,0 +1,48 @@
+/** The one description of a call that every form of step and effect gives to the engine. */
+
+import type { Shown } from "../jobs/reporting/call-log.js";
+import type { Entry } from "./journal/entries.js";
+
+/** The user's function, and the object that it is called on. Calls that share a result must agree in both. */
+export interface Callee {
+  readonly fn: unknown;
+  readonly self?: unknown;
+}
+
+/** One call of a step or an effect, in any of their forms. */
+export interface Call<T> {
+  readonly name: string;
+  /** The texts that operators see. */
+  readonly description: { name: string; detail: string };
+  /** True for `step()` and `effect()`, and false for `run.step` and `run.once`. */
+  readonly decorated: boolean;
+  /** True if the user has wrapped the function. The calls of an agent loop are only `decorated`. */
+  readonly isWrapped?: boolean;
+  /** How the call is reported, beyond its description. Tenure's own steps lack it, and are not reported. */
+  readonly shown?: Partial<Shown>;
+  /** Chooses the caught errors that are replayed. By default, those are all errors of a wrapped function. */
+  readonly keepsError?: (error: unknown) => boolean;
+  /** True for the step around a tool's own step or effect. It stores only the errors that the model is told. */
+  readonly isWrapper?: boolean;
+  /** The arguments and `this` of a step, which it should not change. */
+  readonly given?: readonly unknown[];
+  readonly callee: Callee;
+  readonly work: () => T | PromiseLike<T>;
+  /** Throws if the call must not start after all. */
+  readonly check?: () => void;
+  /** Called when a step has no stored result. `lostMs` is when a result that is gone was saved, or 0. */
+  readonly onMissing?: (lostMs: bigint) => Promise<void>;
+  /** Chooses the results that a step stores. */
+  readonly keeps?: (value: unknown) => boolean;
+}
+
+/** Runs the user's code, and marks its errors as ones that the handler may catch and still succeed. */
+export type RunUserCode = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
+
+/** The part of a call's `Turn` (turns.ts) that the state of its run uses. */
+export interface OpenCall {
+  readonly entry: Entry;
+  readonly ownErrors: Set<unknown>;
+  run<T>(key: string, work: () => Promise<T>): Promise<T>;
+  bindEarlierErrors(): void;
+}

@@ -1,0 +1,440 @@
+/**
+ * Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md.
+ *
+ * To *begin* an effect's record asks the cluster for the right to perform it, and returns any earlier outcome instead.
+ * A *hold* puts the record in doubt without calling the function. It *stands for* the earlier effect that it may
+ * repeat. `Attempt` is here one try of the effect, not of the run.
+ */
+
+import { isMap, isSet } from "node:util/types";
+import { invalid } from "../base/arguments.js";
+import { isPlainObject } from "../base/codec/json.js";
+import { callId, runKey } from "../base/codec/keys.js";
+import { readChanges } from "../base/codec/results.js";
+import { quoted } from "../base/descriptions.js";
+import { ApprovalRejected, RecordInProgress, RecordUnknown, TenureError } from "../base/errors.js";
+import { BeginOutcome, OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
+import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
+import { throwAsRunEnded } from "../jobs/context.js";
+import { effectsNotEnabled, supports } from "../session/older-sidecars.js";
+import { RequestLog } from "../session/records/observed-requests.js";
+import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
+import type { Approval } from "./approvals.js";
+import type { Call, RunUserCode } from "./calls.js";
+import { decideLookup, decideOtherArguments, hasOtherArguments, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
+import { type EffectCall, type Lookup, show } from "./facts.js";
+import { holdPath } from "./holds.js";
+import { type Admission, holdError } from "./path.js";
+import type { RunState } from "./state.js";
+import { Turn } from "./turns.js";
+
+/** The wait for another attempt is split, so that the end of the run is noticed without abandoning a request. */
+const WAIT_MS = 2000;
+
+interface Rules<T> {
+  policy: Policy;
+  lookup?: (() => T | null | undefined | PromiseLike<T | null | undefined>) | undefined;
+  approval?: Approval | undefined;
+  /** A hold that the caller has already decided on. */
+  admission?: Admission;
+  /** The fingerprint of the arguments, if a key identifies the effect. */
+  arguments: string;
+  keyDefinition: string;
+  /** As `Placement.arguments`. */
+  digests?: string;
+  hasJobScope?: boolean;
+}
+
+export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
+  const key = runKey(state.context.message, suffix);
+  const turn = new Turn(state, call, key);
+  await turn.enter();
+  return state.watch(call, CallKind.EFFECT, key, turn, (runUserCode) =>
+    new Effect(state, call, rules, key, turn, runUserCode).run(),
+  );
+}
+
+/** One call of an effect. It gathers the facts for decisions.ts, and does the I/O. */
+class Effect<T> {
+  readonly #effect: EffectCall & { hasJobScope: boolean };
+
+  constructor(
+    private readonly state: RunState,
+    private readonly call: Call<T>,
+    private readonly rules: Rules<T>,
+    private readonly key: string,
+    private readonly turn: Turn,
+    private readonly runUserCode: RunUserCode,
+  ) {
+    this.#effect = {
+      name: call.description.name,
+      detail: call.description.detail,
+      key,
+      decorated: call.decorated,
+      isWrapped: call.isWrapped ?? false,
+      inside: state.scope.inside,
+      keyDefinition: rules.keyDefinition,
+      digests: rules.digests ?? "",
+      isRetry: turn.trail.isRetry,
+      hasJobScope: rules.hasJobScope ?? false,
+    };
+  }
+
+  /** Returns the effect's result, and notes what its outcome means for the attempt's other calls. */
+  async run(): Promise<T> {
+    const { state, key } = this;
+    this.#checkCall();
+    // A running effect counts as uncertain, so that a loop stops if its tool returns without awaiting the effect.
+    const running = { error: `${quoted(this.call.name)} still runs`, inside: this.#effect.inside };
+    state.uncertainEffects.set(key, running);
+    try {
+      const value = await this.#replayOrPerform();
+      state.facts.finishedEffects.add(key);
+      this.turn.bindEarlierErrors();
+      return value;
+    } catch (error) {
+      // The handler may catch a person's rejection and start a fallback. As the call's own error, the rejection goes
+      // into the journal, so later attempts take the same branch. A request that has only expired has no actor.
+      const isRejectedByPerson = error instanceof ApprovalRejected && error.facts.actor;
+      if (isRejectedByPerson && !this.state.hasStoppedEffects) this.turn.ownErrors.add(error);
+      throw error;
+    } finally {
+      const hasOnlyRunningMark = state.uncertainEffects.get(key) === running; // `#perform` replaces it after a real doubt.
+      if (hasOnlyRunningMark) state.uncertainEffects.delete(key);
+    }
+  }
+
+  /** Throws if the effect cannot be called in this place or in this cluster. */
+  #checkCall(): void {
+    const { state, call, key } = this;
+    const { message } = state.context;
+    const { inside, hasJobScope } = this.#effect;
+    const name = quoted(call.name);
+    if (inside.some((id) => state.abandoned.has(id))) {
+      throw invalid("fn", `effect ${name} has not started, because its tool has already failed`);
+    }
+    const feature = hasJobScope ? "jobScope" : "paths";
+    if (call.decorated && !supports(message, feature)) throw effectsNotEnabled(name, message.featureLevel, feature);
+    if (inside.includes(callId(key))) {
+      throw invalid("key", `effect ${name} calls itself, and would wait forever. Give the calls other keys`);
+    }
+    const hasKey = this.rules.keyDefinition !== "";
+    state.checkSameCallee(call, key, hasKey);
+  }
+
+  /** Takes the call through the checks that can reject, delay or hold it, and then to its record. */
+  async #replayOrPerform(): Promise<T> {
+    const { key, rules } = this;
+    const { context, facts, path, approvals, handOver } = this.state;
+    handOver.isExpected ||= this.call.decorated;
+    if (rules.approval) approvals.throwIfRejected(this.#effect, rules.approval);
+    await this.#compareArguments();
+    const elsewhere = await this.#findInJob();
+    if (elsewhere) return this.#replay(elsewhere);
+
+    this.#throwIfStopped();
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.turn);
+    // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
+    const mayWait = rules.approval || approvals.requests.size;
+    if (mayWait && (await path.isNotDone(key))) {
+      const waits = await this.#mustAwaitApproval({ isAfterRequest: true });
+      if (waits) await this.#awaitApproval();
+    }
+
+    // Read this before waiting: an approval that another call requests from now on does not delay this effect.
+    const isAfterRequest = approvals.requests.size > 0;
+    const admission = rules.admission ?? (await path.admit(this.#effect));
+    const begin = () => this.#beginAndEnd(admission, isAfterRequest);
+    // A completed effect is only read, so a shutdown or a hand-over need not wait for it.
+    if (facts.effects.get(key)?.state === RecordState.COMPLETED) return begin();
+    if (!admission.hold && this.turn.changes) await this.turn.changes.catchUp();
+    // A shutdown may have begun during the waits above. The hand-over then goes before a hold, because the effect that
+    // was not reached may belong to a task that only waits for the hand-over.
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.turn);
+    return context.effects.during(
+      { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
+      begin,
+    );
+  }
+
+  get #isNewWork(): boolean {
+    return !this.state.facts.hasOutcome(this.key);
+  }
+
+  /** Begins the record. Replays its answer if it has one, and otherwise holds or performs the effect. */
+  async #beginAndEnd({ hold, standsFor }: Admission, isAfterRequest: boolean): Promise<T> {
+    const { key } = this;
+    const { context, facts, replay } = this.state;
+    const earlier = facts.effects.get(key);
+    const isStored = earlier?.state === RecordState.COMPLETED;
+    replay.journal.noteEffect(callId(key));
+    // The journal is saved first, so that a replay after a crash takes the branch that has led to this effect.
+    if (!hold && !isStored) await replay.save();
+    const begun = await (isStored
+      ? replay.order.pauseDuring(this.#readCompleted(earlier))
+      : this.#begin({ standsFor }));
+    if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
+    if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
+
+    const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
+    if (hold) return this.#hold(attempt, hold);
+    attempt.attach = (result) => this.turn.changes?.attachTo(result) ?? result;
+    const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
+    if (attempt.whyNotKept)
+      replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
+    return value;
+  }
+
+  /**
+   * If the effect has happened with other arguments, holds the occurrence, or adds a notice if its key excuses that.
+   */
+  async #compareArguments(): Promise<void> {
+    const { state, key, turn } = this;
+    if (!hasOtherArguments(state.facts, this.#effect)) return;
+    const hasSwappedSteps = state.replay.journal.followsSwappedStep(turn.entry, turn.trail);
+    const { action, why } = decideOtherArguments(state.facts, this.#effect, { hasSwappedSteps });
+    if (action === "hold") throw await holdPath(state, this.#effect, why);
+    state.path.withOtherArguments.add(callId(key));
+    state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
+  }
+
+  /**
+   * Returns another occurrence's outcome of an effect with job scope, if there is one. Checking that early avoids an
+   * approval request or a hold for work that is already done.
+   */
+  async #findInJob(): Promise<Begun | undefined> {
+    const { context, path } = this.state;
+    const mayNeedAPerson = this.rules.approval || context.message.hasEffects;
+    const shouldPeek = this.#effect.hasJobScope && mayNeedAPerson && (await path.isNotDone(this.key));
+    if (!shouldPeek) return undefined;
+    try {
+      return await this.#begin({ peek: true });
+    } catch (error) {
+      if (error instanceof TenureError && error.reason === "RECORD_NOT_FOUND") return undefined;
+      throw error;
+    }
+  }
+
+  /** Keeps a new effect from starting if the handler may have taken a doubt for a failure. */
+  #throwIfStopped(): void {
+    const { state, call } = this;
+    if (!this.#isNewWork) return;
+    if (mayRepeatDoubt(state.facts, this.#effect)) {
+      state.stopEffects(`a call of ${call.name} is in doubt, and without a key the next may be the same work`);
+    }
+    state.throwIfStopped(show(this.#effect));
+  }
+
+  /** Returns whether this call's approval, or that of another call, keeps the effect from starting. */
+  #mustAwaitApproval({ isAfterRequest }: { isAfterRequest: boolean }): Promise<boolean> {
+    const { approval } = this.rules;
+    const watched = approval && { ...approval, isNeeded: () => this.runUserCode(approval.isNeeded) };
+    return this.state.approvals.mustWait(this.#effect, watched, isAfterRequest);
+  }
+
+  /** Ends the attempt. A later one continues after the verdict. */
+  #awaitApproval(): Promise<never> {
+    this.turn.bindEarlierErrors();
+    return this.state.approvals.wait(this.#effect);
+  }
+
+  /** Returns the outcome of an effect that an earlier attempt has completed, without a commit if possible. */
+  async #readCompleted(record: Record): Promise<Begun> {
+    const { context, path } = this.state;
+    // If a deploy has given the effect job scope, beginning the record stores that.
+    const gainsJobScope = this.#effect.hasJobScope && !record.placement?.jobScope;
+    if (gainsJobScope || !path.effectScan.covers(this.key)) return this.#begin();
+    context.throwIfEnded();
+    const { result } = await path.effectScan.get(this.key);
+    if (!result) return this.#begin();
+    return { outcome: BeginOutcome.COMPLETED, record: { ...record, result } };
+  }
+
+  /** Begins the record. If another attempt still runs the effect, waits for its outcome. */
+  async #begin({ standsFor = "", peek = false } = {}): Promise<Begun> {
+    const { key } = this;
+    const { context, facts } = this.state;
+    const { session, message } = context;
+    const request = {
+      key,
+      peek,
+      // A hold must end in doubt even if this process dies, whatever the effect's own policy is.
+      ownerLoss: this.rules.policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
+      waitMs: BigInt(WAIT_MS),
+      ...(supports(message, "effectNames") && this.call.description),
+      ...(supports(message, "paths") && { placement: this.#place(standsFor) }),
+    };
+    const options = { timeoutMs: WAIT_MS + ANSWER_MS, startsWork: !peek && !standsFor };
+    try {
+      for (;;) {
+        context.throwIfEnded();
+        const begun = await session.call("beginRecord", request, options);
+        if (begun.outcome !== BeginOutcome.IN_PROGRESS) return begun;
+      }
+    } catch (error) {
+      if (!(error instanceof RecordInProgress)) throwAsRunEnded(error);
+      this.turn.ownErrors.add(error); // Another occurrence has the effect. The handler may catch this and succeed.
+      facts.noteNotBegun(key);
+      throw error;
+    }
+  }
+
+  /** Returns the effect's place on the path, for later attempts. */
+  #place(standsFor: string) {
+    const { context, path } = this.state;
+    const { decorated, keyDefinition, inside, digests, hasJobScope } = this.#effect;
+    // A step that was not stored may answer differently in a later attempt, which must then reach this effect.
+    // Recording the effect as decorated and without a key definition enforces that.
+    const form = path.stepNotStored ? { decorated: true } : { decorated, keyDefinition };
+    const placement = { ...form, inside: inside.join("/"), standsFor };
+    if (!supports(context.message, "journal")) return placement;
+    return { ...placement, arguments: digests, afterLoss: path.stepNotStored, jobScope: hasJobScope };
+  }
+
+  /** Puts the begun record in doubt without calling the function, so that a person decides about it. */
+  async #hold(attempt: Attempt, why: string): Promise<never> {
+    await attempt.fail(why, "held");
+    this.state.stopEffects(why);
+    throw holdError(why);
+  }
+
+  /** Performs the effect, unless a lookup finds it or a check at the last moment stops it. */
+  async #start(attempt: Attempt, isAfterRequest: boolean): Promise<T> {
+    const { state, call, key, rules } = this;
+    const { context, facts } = state;
+    const { message } = context;
+    const giveUp = async (error: unknown): Promise<never> => {
+      await attempt.fail("the caller gave up before it began", "notDone");
+      throw error;
+    };
+    this.#warnIfNewWithoutPath(attempt);
+    state.effectArguments.set(key, rules.arguments);
+
+    // After a restore from a backup, even an effect with a new record may have happened.
+    const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
+    const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
+    const { action } = decideLookup(facts, this.#effect, classifyLookup(found), attempt.id.attempt);
+    if (action === "hold") return this.#hold(attempt, this.#explainUnclearLookup(found));
+    if (action === "replay") return this.#keepFound(attempt, found as T);
+
+    const isEarlierTryRuledOut = !mayHaveHappened || rules.lookup !== undefined;
+    attempt.untried = supports(message, "paths") && isEarlierTryRuledOut;
+    // `#replayOrPerform` checks the approval only for an effect that has certainly not happened.
+    // This covers the others.
+    const waits = await this.#mustAwaitApproval({ isAfterRequest }).catch(giveUp);
+    try {
+      call.check?.();
+      context.throwIfEnded(); // the process may have been frozen while it waited
+    } catch (error) {
+      return giveUp(error);
+    }
+    if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => this.#awaitApproval());
+    return this.#perform(attempt);
+  }
+
+  /** Completes the record with the result of an earlier try, which the lookup has found. */
+  #keepFound(attempt: Attempt, found: T): Promise<T> {
+    this.state.facts.noteReplay(this.key);
+    this.state.replay.hasNewEffect = true;
+    this.turn.changes?.reportNotRestored(); // What the earlier try had changed is unknown.
+    return attempt.keep(found, this.rules.policy);
+  }
+
+  #warnIfNewWithoutPath(attempt: Attempt): void {
+    const { context, facts } = this.state;
+    const { name } = this.call;
+    const isNewInLaterAttempt = context.message.hasEffects && attempt.id.attempt === 1;
+    if (!isNewInLaterAttempt || facts.hasPath) return;
+    const risk = `run.once(${quoted(name)}) is new in a later attempt, and repeats an effect if the code has changed`;
+    warnOnce(context.log, `new ${name}`, `${risk}. A function wrapped in effect() is held in that case`);
+  }
+
+  #explainUnclearLookup(found: unknown): string {
+    const answer = found === false ? "false" : "an empty collection";
+    const problem = `the lookup of ${show(this.#effect)} has returned ${answer}`;
+    const remedy = "Return its result, or undefined if it has not happened";
+    return `${problem}, which does not say whether the effect has happened. ${remedy}`;
+  }
+
+  /** Asks the effect's `inDoubt` function, if it has one, for the result of an earlier try. */
+  async #lookUp(number: number): Promise<T | null | undefined> {
+    const { state, key } = this;
+    const { lookup } = this.rules;
+    if (!lookup) return undefined;
+    // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
+    const look = () => this.turn.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
+    return await this.runUserCode(() => new RequestLog().observe(look));
+  }
+
+  /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
+  async #perform(attempt: Attempt): Promise<T> {
+    const { state, call, key, turn } = this;
+    const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => turn.invoke(call.work));
+    try {
+      const value = await this.runUserCode(() => attempt.perform(work, this.rules.policy));
+      if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);
+      else state.replay.hasNewEffect = true;
+      return value;
+    } catch (error) {
+      if (attempt.isUncertain) state.uncertainEffects.set(key, { error, inside: this.#effect.inside });
+      throw error;
+    } finally {
+      turn.isInDoubt = attempt.isInDoubt;
+      if (attempt.isInDoubt) state.facts.doubts.set(key, this.#effect);
+    }
+  }
+
+  /** Returns the record's stored result, or throws its failure or its doubt. */
+  async #replay(begun: Begun): Promise<T> {
+    const { state, call, key } = this;
+    const { callLog } = state.context;
+    state.facts.noteReplay(key);
+    state.observer.hasReplayed = true;
+    if (call.shown) callLog.current.state = CallState.REUSED;
+    let result: T;
+    try {
+      result = replay(key, begun) as T;
+    } catch (error) {
+      if (error instanceof RecordUnknown && isEarlierDoubt(state.facts, this.#effect)) {
+        state.stopEffects(`the effect ${show(this.#effect)} is in doubt`);
+      }
+      throw error;
+    }
+    this.#compareWithFirstCall(begun);
+
+    const isSettledByOperator = begun.record?.resolved;
+    const parent = this.#effect.inside.at(-1);
+    if (parent && isSettledByOperator) state.aroundSettled.add(parent);
+    const changes = readChanges(begun.record?.result);
+    // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
+    if (!changes && isSettledByOperator) this.turn.changes?.reportNotRestored();
+    await this.turn.changes?.load(changes);
+    return result;
+  }
+
+  /** Reports a replay that shares its record with another call, of another occurrence or of this attempt. */
+  #compareWithFirstCall(begun: Begun): void {
+    const { state, call, key, rules } = this;
+    const recorded = rules.hasJobScope && begun.record?.placement?.arguments;
+    if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
+
+    // Within this attempt, a second call with other arguments is a conflict, and an identical one is merged.
+    const first = state.effectArguments.get(key);
+    if (first === undefined) state.effectArguments.set(key, rules.arguments);
+    else if (first !== rules.arguments) {
+      state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
+    } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
+  }
+}
+
+function classifyLookup(found: unknown): Lookup {
+  if (found === undefined || found === null) return "not_found";
+  return found === false || isEmptyCollection(found) ? "unclear" : "found";
+}
+
+function isEmptyCollection(value: unknown): boolean {
+  if (isSet(value) || isMap(value)) return value.size === 0;
+  if (Array.isArray(value)) return value.length === 0;
+  return isPlainObject(value) && Object.keys(value).length === 0;
+}

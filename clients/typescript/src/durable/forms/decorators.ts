@@ -1,0 +1,300 @@
+/** `step` and `effect`, which wrap an ordinary function. See docs/reference/steps-and-effects.md. */
+
+import { Run } from "../../api/run.js";
+import { checkChoice, checkOptions, invalid, wrongValue } from "../../base/arguments.js";
+import { checkFunction, checkInDoubt, checkName } from "../../base/checks.js";
+import { digestArguments, isSubject } from "../../base/codec/instances.js";
+import { isPlainObject, typeName } from "../../base/codec/json.js";
+import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "../../base/codec/keys.js";
+import { findSecretParameters, MASK } from "../../base/codec/secrets.js";
+import { describeCall, quoted } from "../../base/descriptions.js";
+import { TenureError } from "../../base/errors.js";
+import { warnOnce } from "../../base/log.js";
+import { activeRuns, currentRun } from "../../jobs/current.js";
+import { toolContexts } from "../../jobs/marks.js";
+import { captureSite } from "../../jobs/reporting/stacks.js";
+import type { Call } from "../calls.js";
+import { performEffect } from "../effects.js";
+import { addDefinition } from "../path.js";
+import type { RunState } from "../state.js";
+import { performNumberedStep } from "../steps.js";
+import { IdentityGuard } from "./identity-guard.js";
+
+/** Matches the start of a function without default or rest parameters. */
+const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
+/** Stands for a run or a signal among a call's arguments, because those are new in every attempt. */
+const RUN = { $name: "Run" };
+
+/** The functions that `step` and `effect` have returned. An adapter does not wrap them again. */
+export const wrappers = new WeakSet<object>();
+type Property<A extends unknown[]> = A[0] extends object | undefined ? keyof NonNullable<A[0]> & string : never;
+
+/** The options of `step`. */
+export interface KeyOptions<A extends unknown[] = never, This = unknown> {
+  /**
+   * Identifies a call in place of its arguments: a function of the arguments, or the names of properties of the first
+   * argument. Use it when an argument may differ in the next attempt, or is not plain data.
+   */
+  key?: ((this: This, ...args: A) => unknown) | Property<A> | readonly Property<A>[];
+}
+
+/** The options of `effect`. */
+export interface EffectOptions<A extends unknown[] = never, T = unknown, This = unknown> extends KeyOptions<A, This> {
+  /**
+   * Decides what happens to an effect in doubt. "throw", the default, holds the occurrence for review. "repeat" tries
+   * again. A function is called before each further try, and returns the result, or nothing if there was no effect.
+   */
+  inDoubt?: "throw" | "repeat" | ((this: This, ...args: A) => T | null | undefined | PromiseLike<T | null | undefined>);
+  /**
+   * Whether a person must approve a call with its exact arguments first. The attempt then ends, and another one follows
+   * the decision. A rejection or an expiry throws `ApprovalRejected`.
+   */
+  approval?: boolean | ((this: This, ...args: A) => boolean | PromiseLike<boolean>);
+  /**
+   * With "job", the effect happens once for each `key` across all occurrences of the job. While another occurrence has
+   * it in doubt or waits for its approval, the call throws `RecordInProgress`. Catch that to skip the item.
+   */
+  scope?: "occurrence" | "job";
+}
+
+/**
+ * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
+ *
+ * Every call counts, so the third identical call is a third step. If the handler catches an error and then starts an
+ * effect, later attempts get that error too. Outside a run, it just calls `fn`.
+ */
+export function step<A extends unknown[], T, This = unknown>(
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: NoInference<KeyOptions<A, This>> = {},
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkOptions(options, "step", { key: "any" });
+  return wrap(define("step", name, fn, options), (state, call, { key, values }) => {
+    // A bare step has no key or argument that says which item it is for.
+    const isBare = key === undefined && values.every((each) => each === RUN);
+    const identity = key === undefined ? ["arguments", values] : ["key", key];
+    return performNumberedStep(state, call, identity, isBare);
+  });
+}
+
+/**
+ * Wraps a function that must happen once, such as a payment, across all attempts at an occurrence.
+ *
+ * If `fn` throws without proof that it has done nothing, the effect is in doubt. Outside a run, the call rejects.
+ */
+export function effect<A extends unknown[], T, This = unknown>(
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: NoInference<EffectOptions<A, Awaited<T>, This>> = {},
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkOptions(options, "effect", { key: "any", inDoubt: "any", approval: "any", scope: "string" });
+  checkChoice(options.scope, "scope", ["occurrence", "job"]);
+  if (options.scope === "job" && options.key === undefined) {
+    throw invalid("key", 'scope: "job" needs a key, which names the work across occurrences, such as key: "invoice"');
+  }
+  const { approval = false } = options;
+  if (typeof approval !== "boolean" && typeof approval !== "function") {
+    throw wrongValue("approval", "true, false or a function of the effect's arguments", approval);
+  }
+  const inDoubt = checkInDoubt(options.inDoubt);
+
+  // Each record stores how its key was derived, so a later attempt notices if a deploy has changed that.
+  const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
+  const keySourceDigest = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
+  const wrapped = wrap(define("effect", name, fn, options), (state, call, { key, values, shown, self, args }) => {
+    const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
+    // An approver's rejection still counts after a deploy has removed the option `approval`.
+    const checksApproval = approval !== false || state.context.message.decisions.length > 0;
+    return performEffect(state, call, decoratedEffectSuffix(name, values, key), {
+      policy: { decorated: true, repeat: inDoubt !== "throw" },
+      lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
+      approval: checksApproval ? { isNeeded, values, shown, self } : undefined,
+      arguments: key === undefined ? "" : looseFingerprint(values),
+      keyDefinition: keySourceDigest + shapeOf(key),
+      digests: digestArguments(values, self),
+      hasJobScope: options.scope === "job",
+    });
+  });
+  if (keySourceDigest) addDefinition(`${keySourceDigest}/${name}`);
+  return wrapped;
+}
+
+/** Keeps the options from deciding the types of the function. `NoInfer` would need TypeScript 5.4. */
+type NoInference<T> = [T][T extends unknown ? 0 : never];
+
+interface Invocation<A, This> {
+  self: This;
+  args: A;
+  /** The arguments that identify the call, unless it has a key. */
+  values: unknown[];
+  /** The exact arguments, for an approver to read. */
+  shown: unknown;
+  /** `shown` without the secret parameters. */
+  masked: unknown;
+  key: unknown;
+}
+
+/** What is known about a wrapped function before any call. */
+interface Definition<A extends unknown[], T, This> {
+  kind: "step" | "effect";
+  name: string;
+  /** For messages, such as `step "draft"`. */
+  label: string;
+  fn: (this: This, ...args: A) => T;
+  source: string;
+  /** Set if the function has the option `key`. */
+  keyOf: ((self: This, args: A) => unknown) | undefined;
+  /** How many arguments the function can see, or undefined for all. */
+  visibleCount: number | undefined;
+  secretPositions: Set<number>;
+}
+
+/** Checks the arguments of `step` or `effect`, and reads the function's source. */
+function define<A extends unknown[], T, This>(
+  kind: "step" | "effect",
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: KeyOptions<A, This>,
+): Definition<A, T, This> {
+  checkFunction(fn, `${kind}(name, fn)`);
+  checkName(name, `${kind}(name, fn)`);
+  const label = `${kind} ${quoted(name)}`;
+  if (fn.constructor.name.includes("Generator")) {
+    throw invalid("fn", `${label} is a generator, whose work starts after it has returned. Return an array instead`);
+  }
+  const keyOf = keyFunction(label, options.key);
+  // `map` and agent frameworks pass further arguments. Those that the function cannot see do not identify a call.
+  const source = Function.prototype.toString.call(fn);
+  const hasFixedParameters = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source);
+  const visibleCount = hasFixedParameters ? fn.length : undefined;
+  return { kind, name, label, fn, source, keyOf, visibleCount, secretPositions: findSecretParameters(source) };
+}
+
+/** Returns the function that the user calls. In a run, it describes each call and passes it to `perform`. */
+function wrap<A extends unknown[], T, This>(
+  definition: Definition<A, T, This>,
+  perform: (state: RunState, call: Call<Awaited<T>>, invocation: Invocation<A, This>) => Promise<Awaited<T>>,
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  const { kind, name, fn } = definition;
+  // This is not an async function, because that would hide whether the caller awaits the call.
+  function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
+    const state = currentRun.getStore()?.state;
+    if (!state) return callOutsideRun(definition, this, args);
+    const start = async (): Promise<Awaited<T>> => {
+      const invocation = identify(state, definition, this, args);
+      return perform(state, buildCall(state, definition, invocation), invocation);
+    };
+    return state.calls.start(`${kind}(${name})`, start, kind);
+  }
+  wrappers.add(wrapped);
+  return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
+}
+
+/** Rejects an effect. Calls a step's function without storing its result. */
+async function callOutsideRun<A extends unknown[], T, This>(
+  { kind, label, fn }: Definition<A, T, This>,
+  self: This,
+  args: A,
+): Promise<Awaited<T>> {
+  const remedy = "Call it from a job's handler. A callback that another task calls needs AsyncResource.bind";
+  if (kind === "effect") {
+    throw new TenureError(`${label} was called outside a run, so nothing would keep it from repeating. ${remedy}`, {
+      reason: "NO_RUN",
+    });
+  }
+  // While a handler runs, this is likely one of its callbacks that has lost the async context.
+  const active = [...activeRuns].find((each) => each.valid);
+  if (active) warnOnce(active.log, label, `${label} was called outside a run, so its result is not stored. ${remedy}`);
+  return await fn.apply(self, args);
+}
+
+/** Reads a call's arguments and its key. Throws if they cannot identify the call in another attempt. */
+function identify<A extends unknown[], T, This>(
+  state: RunState,
+  { label, keyOf, visibleCount, secretPositions }: Definition<A, T, This>,
+  self: This,
+  args: A,
+): Invocation<A, This> {
+  const { values, shown, masked } = readArguments(args.slice(0, visibleCount), secretPositions);
+  try {
+    const key = keyOf?.(self, args);
+    if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
+    else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
+    return { self, args, values, shown, masked, key };
+  } catch (error) {
+    state.reject(Symbol(), error); // The attempt fails even if the handler catches this.
+    throw error;
+  }
+}
+
+/** Describes one call for the replay engine. */
+function buildCall<A extends unknown[], T, This>(
+  state: RunState,
+  { kind, name, label, fn, source, keyOf }: Definition<A, T, This>,
+  { self, args, values, masked, key }: Invocation<A, This>,
+): Call<Awaited<T>> {
+  const description = describeCall(name, masked, key);
+  const readIdentity = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
+  const guard = new IdentityGuard(state, label, readIdentity);
+  guard.rejectIfLeftByEffect();
+  const invoke = () => fn.apply(self, args);
+  return {
+    name,
+    description,
+    shown: { input: masked, site: captureSite() },
+    decorated: true,
+    isWrapped: true,
+    given: isSubject(self) ? [self, ...values] : values,
+    // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
+    callee: kind === "step" && keyOf ? { fn: source } : { fn, self },
+    work: () => (kind === "step" ? guard.runStep(invoke) : guard.runEffect(invoke)),
+    check: () => guard.rejectIfChanged(),
+  };
+}
+
+/** Returns the `values`, `shown` and `masked` of an `Invocation`. */
+function readArguments(args: unknown[], secretPositions: Set<number>) {
+  // A trailing `undefined` counts as an argument that was left out.
+  const lastGiven = args.findLastIndex((each) => each !== undefined);
+  const values = args.slice(0, lastGiven + 1).map(standIn);
+  const maskedValues = values.map((each, index) => (secretPositions.has(index) ? MASK : each));
+  // People see a single argument without brackets, and never a framework's context.
+  const forPeople = (all: unknown[]): unknown => {
+    const listed = all.filter((_, index) => !toolContexts.has(args[index] as object));
+    return listed.length === 1 ? listed[0] : listed;
+  };
+  return { values, shown: forPeople(values), masked: forPeople(maskedValues) };
+}
+
+/** Returns the value that stands for an argument in the identity of a call. */
+function standIn(argument: unknown): unknown {
+  if (argument instanceof Run || argument instanceof AbortSignal) return RUN;
+  return toolContexts.has(argument as object) ? { $loop: toolContexts.get(argument as object) } : argument;
+}
+
+/** Checks the option `key`, and returns a function that computes a call's key. Without the option, returns none. */
+function keyFunction<A extends unknown[], This>(label: string, key: KeyOptions<A, This>["key"]) {
+  if (key === undefined) return undefined;
+  const names = [key].flat();
+  const namesProperties = names.length > 0 && names.every((each) => typeof each === "string");
+  if (typeof key !== "function" && !namesProperties) {
+    throw invalid("key", `the key of ${label} must be a function, or the names of properties, not ${typeName(key)}`);
+  }
+  return (self: This, args: A): unknown => {
+    const parts = typeof key === "function" ? [key.apply(self, args)] : names.map((each) => Object(args[0])[each]);
+    // A single part is the key itself. Among several, null counts as a value, but a missing property does not.
+    if (parts.length === 1 && parts[0] != null) return parts[0];
+    if (parts.length > 1 && !parts.includes(undefined)) return parts;
+    const remedy = "Pass a function that returns a value, or name properties that the first argument has";
+    throw invalid("key", `the key of ${label} has no value in this call. ${remedy}`);
+  };
+}
+
+/** Identifies the properties of a key's value, so that a deploy which adds one changes the key's definition. */
+function shapeOf(key: unknown): string {
+  const shape = [key]
+    .flat()
+    .filter(isPlainObject)
+    .map((part) => Object.keys(part).sort());
+  return shape.length ? `.${fingerprint(shape).toString("hex", 0, 4)}` : "";
+}

@@ -1,0 +1,40 @@
+/** Holds an occurrence for review where no call is about to begin a record. */
+
+import { runKey } from "../base/codec/keys.js";
+import type { RecordUnknown } from "../base/errors.js";
+import { BeginOutcome, OwnerLossPolicy, type Placement } from "../base/generated/tenure/v1/dedup_pb.js";
+import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
+import { Attempt } from "../session/records/records.js";
+import { holdError } from "./path.js";
+import type { RunState } from "./state.js";
+
+interface Subject {
+  key: string;
+  name: string;
+  detail: string;
+  placement?: Partial<Omit<Placement, "$typeName" | "$unknown">> | undefined;
+}
+
+/** Holds the occurrence until a person lets it leave its recorded path. Returns the error for the handler. */
+export async function holdPath(state: RunState, about: Subject, why: string): Promise<RecordUnknown> {
+  const { context } = state;
+  const error = holdError(why);
+  const isFirst = state.facts.claimHold(why);
+  state.stopEffects(why);
+  state.reject(Symbol(), error);
+  if (isFirst) {
+    const key = runKey(context.message, `path-${context.message.token}`);
+    const placement = { decorated: true, standsFor: about.key, wholePath: true };
+    await putInDoubt(context, { ...about, key, placement }, why);
+  }
+  return error;
+}
+
+/** Begins the subject's record and ends it as held. Does nothing if the record already has an answer. */
+export async function putInDoubt({ session, log }: RunContext, subject: Subject, why: string): Promise<void> {
+  const { key, name, detail, placement } = subject;
+  const request = { key, name, detail, placement, ownerLoss: OwnerLossPolicy.UNKNOWN };
+  const { outcome, record } = await session.call("beginRecord", request).catch(throwAsRunEnded);
+  if (outcome !== BeginOutcome.NEW || !record) return;
+  await new Attempt(session, log, { key, attempt: record.attempt }).fail(why, "held");
+}

@@ -1,0 +1,247 @@
+/**
+ * What one attempt knows about its own steps and effects: how they nest, who has made them, and which were rejected.
+ *
+ * A call is *rejected* if Tenure has made it throw, and not the user's function. The attempt then cannot succeed.
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { isDeepStrictEqual } from "node:util";
+import { invalid } from "../base/arguments.js";
+import { publicData } from "../base/codec/instances.js";
+import { callId } from "../base/codec/keys.js";
+import { quoted } from "../base/descriptions.js";
+import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
+import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
+import type { RunContext } from "../jobs/context.js";
+import type { Calls } from "../jobs/unawaited.js";
+import { Approvals } from "./approvals.js";
+import type { Call, Callee, OpenCall, RunUserCode } from "./calls.js";
+import type { LoopState } from "./changes/restorer.js";
+import { Restorer } from "./changes/restorer.js";
+import { decideAfterStop } from "./decisions.js";
+import type { Facts } from "./facts.js";
+import { HandOver } from "./hand-overs.js";
+import type { TakenNumbers } from "./journal/taken-numbers.js";
+import { Notices } from "./notices.js";
+import { Path } from "./path.js";
+import { StepScan } from "./read-ahead.js";
+import { Replay } from "./replay.js";
+
+const DEPTH_MAX = 60;
+
+/** The handler, or one invocation of a step's or an effect's function. */
+export interface Scope {
+  readonly state: RunState;
+  /** The innermost enclosing call that has an entry in the journal. */
+  readonly turn?: OpenCall | undefined;
+  /** Set inside a tool that has a context. */
+  readonly loop?: LoopState | undefined;
+  /** The ids of the enclosing calls, outermost first. */
+  readonly inside: readonly string[];
+  /** For each kind of identical steps, the numbers of those that are running or have returned. */
+  readonly taken: Map<string, TakenNumbers>;
+}
+
+/** The error of a call, and the ids of the calls that enclose it. */
+interface Failure {
+  readonly error: unknown;
+  readonly inside: readonly string[];
+}
+
+/** Follows the calls of an attempt, to learn which work the next one need not repeat. */
+export interface CallObserver {
+  /** Set when a call returns its stored result. */
+  hasReplayed: boolean;
+  /** Set when the function of a call starts. */
+  hasPerformed: boolean;
+  /** Encloses one try of the call with this key. */
+  saving<T>(key: string, work: () => Promise<T>): Promise<T>;
+}
+
+const scopes = new AsyncLocalStorage<Scope>();
+
+export class RunState {
+  readonly path: Path;
+  readonly facts: Facts;
+  readonly approvals: Approvals;
+  readonly handOver: HandOver = new HandOver(this);
+  readonly replay: Replay;
+  readonly stepScan: StepScan;
+  readonly notices: Notices;
+  readonly restorer: Restorer;
+  /** The ids of the tool calls whose errors the model was told. It may try their work again. */
+  readonly abandoned = new Set<string>();
+  /** The ids of the calls directly around an effect that an operator has settled as done. */
+  readonly aroundSettled = new Set<string>();
+  /** The effects that still run, or have failed and may have happened. A tool that ends around one stops its loop. */
+  readonly uncertainEffects = new Map<string, Failure>();
+  /** The steps that this attempt has stored or replayed, by key, each with the callee of its first call. */
+  readonly storedSteps = new Map<string, Callee>();
+  /** The end of each running step's latest call, by key. The next call with that key waits for it. */
+  readonly stepEnds = new Map<string, Promise<void>>();
+  /** For each effect, the fingerprint of the arguments that it was done with. */
+  readonly effectArguments = new Map<string, string>();
+  /** The identities that effects have given their own arguments by changing them. */
+  readonly mutated = new Set<string>();
+  readonly #root: Scope = { state: this, inside: [], taken: new Map() };
+  readonly #firstCallees = new Map<string, Callee>();
+  readonly #rejected = new Map<unknown, Failure>();
+
+  constructor(
+    readonly context: RunContext,
+    readonly calls: Calls,
+    readonly observer: CallObserver,
+  ) {
+    this.path = new Path(context);
+    this.facts = this.path.facts;
+    this.approvals = new Approvals(context, this.path);
+    this.replay = new Replay(context, this.path);
+    this.stepScan = new StepScan(context);
+    this.notices = new Notices(context);
+    this.restorer = new Restorer(Number(context.message.token));
+  }
+
+  /** True if steps were replayed, and the function of no step or effect was called. */
+  get hasOnlyReplayed(): boolean {
+    return !this.observer.hasPerformed && this.storedSteps.size > 0;
+  }
+
+  get scope(): Scope {
+    const scope = scopes.getStore();
+    return scope?.state === this ? scope : this.#root;
+  }
+
+  /** Calls a user's function inside the call with this key. */
+  enter<T>(key: string, work: () => T, turn = this.scope.turn): T {
+    this.observer.hasPerformed = true;
+    const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
+    return scopes.run({ state: this, turn, loop: this.scope.loop, inside, taken: new Map() }, work);
+  }
+
+  /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */
+  resume<T>(scope: Scope, work: () => T): T {
+    return scopes.run(scope, work);
+  }
+
+  /**
+   * Reports a conflict if another function or `this` has made the same call in this attempt. If the call has a key, an
+   * equal copy of `this` is no conflict.
+   */
+  checkSameCallee(call: Call<unknown>, identity: string, hasKey = false): void {
+    const { fn, self } = call.callee;
+    const first = this.#firstCallees.get(identity) ?? call.callee;
+    this.#firstCallees.set(identity, first);
+    if (fn !== first.fn) {
+      const remedy = "Wrap a function once, outside of loops, and pass what differs as arguments";
+      this.conflict(call, "two functions", remedy);
+      return;
+    }
+    if (self === first.self) return;
+    const isExcusedCopy = hasKey && publicData(first.self) && isDeepStrictEqual(first.self, self);
+    if (isExcusedCopy) return;
+    this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
+  }
+
+  /** Reports two different calls that share a key: throws for a decorated call, and warns for the older forms. */
+  conflict({ name, description, decorated }: Call<unknown>, what: string, remedy: string): void {
+    const problem = `${quoted(name)} (${quoted(description.detail)}) was called with ${what}, which would share one result`;
+    if (decorated) throw invalid("key", `${problem}. ${remedy}`);
+    warnOnce(this.context.log, `shared ${name}`, `${problem}. A function wrapped in effect() throws in that case`);
+  }
+
+  /**
+   * Runs a call, and records its error as a rejection if Tenure has caused it. `work` must run the user's code through
+   * the function that it is given.
+   */
+  async watch<T>(
+    call: Call<T>,
+    kind: CallKind,
+    key: string,
+    turn: OpenCall | undefined,
+    work: (runUserCode: RunUserCode) => Promise<T>,
+  ): Promise<T> {
+    const { decorated, description, shown } = call;
+    const ownErrors = turn?.ownErrors ?? new Set<unknown>();
+    const runUserCode = collectErrorsIn(ownErrors);
+    const perform = async (): Promise<T> => {
+      this.context.throwIfEnded();
+      return await this.observer.saving(key, () => work(runUserCode));
+    };
+    const start = () => this.path.whileOpen(key, () => (turn ? turn.run(key, perform) : perform()));
+
+    this.forget(key);
+    try {
+      if (!shown) return await start();
+      return await this.context.callLog.record({ kind, key, ...description, ...shown }, start);
+    } catch (error) {
+      this.#noteIfRejected(key, error, ownErrors, decorated);
+      throw error;
+    }
+  }
+
+  /** Records a call's error as a rejection, unless the handler may catch that error and still succeed. */
+  #noteIfRejected(key: string, error: unknown, ownErrors: Set<unknown>, isDecorated: boolean): void {
+    const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
+    const isWrongUseOfOlderForm = !isDecorated && error instanceof InvalidArgument;
+    const mayBeCaught = ownErrors.has(error) || isStoredAnswer || isWrongUseOfOlderForm;
+    // If the run has ended, any error may be due to the abort, so the end itself is recorded as the rejection.
+    try {
+      this.context.throwIfEnded();
+      if (!mayBeCaught) this.reject(key, error);
+    } catch (ended) {
+      this.reject(key, ended);
+    }
+  }
+
+  /** Records that Tenure has rejected a call, so that the attempt fails even if the handler catches the error. */
+  reject(key: unknown, error: unknown): void {
+    this.#rejected.set(key, { error, inside: this.scope.inside });
+  }
+
+  /** Drops what an earlier call with this key has left behind, because the call is made again. */
+  forget(key: string): void {
+    this.#rejected.delete(key);
+    this.uncertainEffects.delete(key);
+  }
+
+  /** Returns the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */
+  findRejection(key?: string): Failure | undefined {
+    for (const each of this.#rejected.values()) if (!key || each.inside.includes(callId(key))) return each;
+    return undefined;
+  }
+
+  throwIfRejected(key?: string): void {
+    const rejection = this.findRejection(key);
+    if (rejection) throw rejection.error;
+  }
+
+  /** Lets no further effect start, because the handler gets an error that an undisturbed run would not get. */
+  stopEffects(why: string): void {
+    this.facts.whyNoEffects ||= why;
+    this.facts.claimHold(why); // The handler now leaves its path for a known reason, which needs no second hold.
+  }
+
+  get hasStoppedEffects(): boolean {
+    return Boolean(this.facts.whyNoEffects);
+  }
+
+  /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */
+  throwIfStopped(what: string): void {
+    const isInEffect = this.approvals.hasBegun(this.scope.inside);
+    const { action, why } = decideAfterStop(this.facts, { isInEffect });
+    if (action === "run") return;
+    throw new RecordUnknown(`${what} has not started, because ${why}`, { reason: "RECORD_UNKNOWN" });
+  }
+}
+
+function collectErrorsIn(errors: Set<unknown>): RunUserCode {
+  return async (code) => {
+    try {
+      return await code();
+    } catch (error) {
+      errors.add(error);
+      throw error;
+    }
+  };
+}

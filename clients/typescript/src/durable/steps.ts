@@ -1,0 +1,249 @@
+/**
+ * Steps: work that is expensive but safe to repeat, and whose result later attempts reuse.
+ * See docs/reference/steps-and-effects.md.
+ *
+ * A `Turn` is the call's passage through the journal (turns.ts). Identical calls are numbered.
+ */
+
+import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
+import { attachChanges, readChanges, readResult, storeResult } from "../base/codec/results.js";
+import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
+import { RunEnded } from "../base/errors.js";
+import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
+import type { RunContext } from "../jobs/context.js";
+import { persistInRun } from "../jobs/context.js";
+import { isUnanswered } from "../session/connection/resending.js";
+import { supports } from "../session/older-sidecars.js";
+import { RequestLog } from "../session/records/observed-requests.js";
+import type { Call, Callee, RunUserCode } from "./calls.js";
+import { OMITTED, watchArguments } from "./changes/arguments.js";
+import { decideStep } from "./decisions.js";
+import { show } from "./facts.js";
+import { TakenNumbers } from "./journal/taken-numbers.js";
+import { loadFromRecord, saveAsRecord } from "./older-steps.js";
+import type { Stored } from "./read-ahead.js";
+import type { RunState } from "./state.js";
+import { Turn } from "./turns.js";
+
+/** Performs a step whose key includes its number among the identical calls within the enclosing call. */
+export async function performNumberedStep<T>(
+  state: RunState,
+  call: Call<T>,
+  identity: unknown,
+  isBare: boolean,
+): Promise<T> {
+  const { inside, taken } = state.scope;
+  const keyOf = (number: number): string =>
+    runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number));
+  // The key of the first call stands for all identical calls.
+  const firstKey = keyOf(0);
+  const numbers = taken.get(firstKey) ?? new TakenNumbers();
+  taken.set(firstKey, numbers);
+  const turn = new Turn(state, call, firstKey);
+  await turn.enter({ taken: numbers, isBare });
+  const { number } = turn.entry;
+  try {
+    const key = number === 0 ? firstKey : keyOf(number);
+    return await performInTurn(state, call, key, turn, () => state.checkSameCallee(call, firstKey));
+  } catch (error) {
+    // A failed call frees its number, so that a retry stores its result under the same key.
+    if (turn.hasNumber) numbers.delete(number);
+    throw error;
+  }
+}
+
+/** Gets the callee of the call that has stored or replayed a step earlier in the attempt, and may throw. */
+type Check = (firstCallee?: Callee) => void;
+
+/** Performs a step whose key is given. Tenure's own steps are not `shown`, and get no entry in the journal. */
+export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
+  const turn = call.shown && new Turn(state, call, key);
+  await turn?.enter();
+  return performInTurn(state, call, key, turn, check);
+}
+
+/** Returns the step's stored result, or calls its function and stores the result. `turn` is already entered. */
+export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
+  return state.watch(call, CallKind.STEP, key, turn, (runUserCode) => {
+    const step = new Step(state, call, key, turn, runUserCode);
+    // Concurrent calls with one key run one after another, so that the later ones get the first one's result.
+    const previousEnd = state.stepEnds.get(key) ?? Promise.resolve();
+    const result = previousEnd.then(() => step.replayOrPerform(check));
+    // A promise keeps its async context in memory, and with it the call's report and stack.
+    const forget = (): void => {
+      if (state.stepEnds.get(key) === end) state.stepEnds.delete(key);
+    };
+    const end = result.then(forget, forget);
+    state.stepEnds.set(key, end);
+    return result;
+  });
+}
+
+/** One call of a step. It gathers the facts for decisions.ts, and does the I/O. */
+class Step<T> {
+  constructor(
+    private readonly state: RunState,
+    private readonly call: Call<T>,
+    private readonly key: string,
+    private readonly turn: Turn | undefined,
+    private readonly runUserCode: RunUserCode,
+  ) {}
+
+  async replayOrPerform(check: Check | undefined): Promise<T> {
+    const { state, call, key, turn } = this;
+    check?.(state.storedSteps.get(key));
+    const { result, savedMs = 0n, position = 0n } = await this.#load();
+    const decoded = result && this.#decode(result);
+    const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
+    if (decision.action === "replay") {
+      this.#noteReplay(savedMs, position);
+      const changes = readChanges(result);
+      if (changes === OMITTED) this.#reportNotRestored();
+      await turn?.changes?.load(changes);
+      this.#noteStored();
+      return decoded?.value as T;
+    }
+    if (decision.isLoss) state.facts.noteStepLost(savedMs);
+    await call.onMissing?.(savedMs);
+    return await this.#perform({ isNew: !decision.isLoss });
+  }
+
+  #load(): Promise<Stored> {
+    const { state, call, key } = this;
+    // The step around a tool is stored only after an error. Asking for it would cost each replayed tool a round trip.
+    const isAbsent = call.isWrapper && state.stepScan.isAbsent(key) && !state.storedSteps.has(key);
+    return isAbsent ? Promise.resolve({}) : loadStep(state, key);
+  }
+
+  #decode(result: Uint8Array): { value: T } | undefined {
+    try {
+      return { value: readResult(result) as T };
+    } catch (error) {
+      this.#warnAboutResult(`cannot be read, so it runs again: ${quoted(errorText(error))}`);
+      return undefined;
+    }
+  }
+
+  #noteReplay(savedMs: bigint, position: bigint): void {
+    const { context, facts, observer } = this.state;
+    facts.noteReplay(this.key);
+    this.turn?.noteStored(savedMs, position);
+    observer.hasReplayed = true;
+    if (this.call.shown) context.callLog.current.state = CallState.REUSED;
+  }
+
+  /** Calls the step's function once it may start. `isNew` is false if it only replaces a lost result. */
+  async #perform({ isNew }: { isNew: boolean }): Promise<T> {
+    const { state, call, key, turn } = this;
+    const { context, replay, handOver } = state;
+    // After an outdated error, the attempt only finds out which calls follow it (decisions.ts), so no step runs.
+    if (replay.outdatedErrors.size) state.throwIfStopped(quoted(call.name));
+    // The journal must say whose step this is before its result is stored.
+    if (turn?.mayBeSwapped) await replay.save();
+    if (!call.isWrapper) await turn?.changes?.catchUp();
+    if (turn) await handOver.admit(call, turn);
+    context.throwIfEnded();
+
+    const started = performance.now();
+    const compareArguments = call.given && watchArguments(call.given);
+    const invoke = () => (turn ? turn.invoke(call.work) : state.enter(key, call.work));
+    const value = await this.runUserCode(() => new RequestLog().observe(invoke));
+    const change = compareArguments?.(value, state.scope.loop?.roots);
+    if (change) handOver.hasUnstoredChanges = true;
+    if (change === "public") this.#reportNotRestored();
+    if (change === "omitted") turn?.changes?.noteOmitted();
+
+    await handOver.beforeSaving(key);
+    state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
+    if (call.keeps?.(value) === false) return value;
+    return this.#store(value, performance.now() - started, isNew, change === "omitted" ? OMITTED : "");
+  }
+
+  #reportNotRestored(): void {
+    this.state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...this.call.description, key: this.key });
+  }
+
+  /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
+  async #store(value: T, durationMs: number, isNew: boolean, changes: string): Promise<T> {
+    const { call, key, turn } = this;
+    const { context, replay } = this.state;
+    const stored = storeResult(value, "step", call.decorated);
+    const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
+    let whyNot: string;
+    if (stored.bytes) {
+      const result = turn?.changes?.attachTo(stored.bytes) ?? attachChanges(stored.bytes, changes);
+      whyNot = this.#explainLostChanges();
+      if (!whyNot) whyNot = await save(context, { ...fields, result });
+    } else {
+      whyNot = stored.whyNot;
+    }
+
+    if (stored.bytes && !whyNot) {
+      replay.hasNewStep ||= isNew;
+      this.#noteStored();
+    } else {
+      await this.#saveLoss(fields, whyNot);
+    }
+    return stored.value;
+  }
+
+  /** Returns why the step must run again to repeat its changes to a loop's context, or "". */
+  #explainLostChanges(): string {
+    // A wrapper's result is the error that the model was told. Running its tool again could have an effect.
+    if (this.call.isWrapper) return "";
+    const whyLost = this.turn?.changes?.whyLost;
+    return whyLost ? `its changes to the context are lost: ${whyLost}` : "";
+  }
+
+  /** Saves the step without a result, so that a later attempt knows of the loss. */
+  #saveLoss(fields: { key: string }, whyNot: string): Promise<unknown> {
+    const { context, path, replay } = this.state;
+    const notStored = shorten(whyNot, NOT_STORED_BYTES_MAX);
+    path.stepNotStored = true;
+    replay.noteUnreplayable(`the result of ${show(this.call.description)} is not stored (${notStored})`);
+    this.#warnAboutResult(`is not stored, so a later attempt repeats it: ${quoted(whyNot)}`);
+    return save(context, { ...fields, notStored });
+  }
+
+  /** Notes that the step has a stored result, which identical calls of this attempt then load. */
+  #noteStored(): void {
+    const { storedSteps } = this.state;
+    if (!storedSteps.has(this.key)) storedSteps.set(this.key, this.call.callee);
+  }
+
+  #warnAboutResult(problem: string): void {
+    this.state.context.log.warn(`the result of step ${quoted(this.call.name)} ${problem}`);
+  }
+}
+
+/** Reads a step, unless no attempt can have stored it. Pass `peek` if the step's own call will read it again. */
+export async function loadStep(state: RunState, key: string, { peek = false } = {}): Promise<Stored> {
+  const { context, storedSteps, stepScan, replay } = state;
+  const { message } = context;
+  if (stepScan.isOn) return replay.order.pauseDuring(stepScan.get(key, { peek }));
+  const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || storedSteps.has(key);
+  if (!mayBeStored) return {};
+  return replay.order.pauseDuring(persistInRun(context, () => load(context, key)));
+}
+
+function load(context: RunContext, key: string): Promise<Stored> {
+  const { session, message } = context;
+  return supports(message, "steps")
+    ? session.call("getStep", { runId: message.runId, key })
+    : loadFromRecord(context, key);
+}
+
+/** Stores a step. Returns "", or the reason why the cluster has rejected it. */
+async function save(context: RunContext, step: { key: string; result?: Uint8Array; notStored?: string }) {
+  const { session, message } = context;
+  try {
+    if (supports(message, "steps")) {
+      const request = { runId: message.runId, token: message.token, ...step };
+      await context.track(persistInRun(context, () => session.call("saveStep", request)));
+    } else if (step.result) await saveAsRecord(context, step.key, step.result);
+    return "";
+  } catch (error) {
+    if (error instanceof RunEnded || isUnanswered(error)) throw error;
+    return errorText(error);
+  }
+}

@@ -1,0 +1,240 @@
+/**
+ * Campaigns for a lease, and runs a function while this replica holds it.
+ *
+ * A promise cannot be cancelled. So the lease is released, and the next campaign starts, only after the function has
+ * ended. The exception is a missed heartbeat, after which the session's watchdog may release the lease earlier.
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { once } from "node:events";
+import { now } from "../base/clock.js";
+import { type LeaseLost, SwitchedOff } from "../base/errors.js";
+import { TermEnd } from "../base/generated/tenure/v1/election_pb.js";
+import { type Logger, warnOnce } from "../base/log.js";
+import { describe, withStack } from "../jobs/failures.js";
+import type { Connection, Session } from "../session/connection/types.js";
+import type { Declaration, HeldLease, Lease } from "../session/leases/lease.js";
+import { acquireLease, isOutage } from "../session/leases/leases.js";
+import { pause, withAny } from "../session/leases/signals.js";
+import { kills, switchedOff, watchElectionSupport, watchSwitches } from "../session/switches.js";
+import type { LeaderSettings } from "./leader-options.js";
+import { TermStreaks } from "./term-streaks.js";
+
+const RETRY_MS = 200;
+const STUCK_MS = 5_000;
+const ERROR_BYTES_MAX = 1_024;
+/** The ends of terms whose function was asked to stop. The cluster knows the other causes itself. */
+const ENDS_BY_CAUSE: Record<string, TermEnd> = {
+  closing: TermEnd.SHUTDOWN,
+  stalled: TermEnd.STALLED,
+  not_started: TermEnd.NOT_STARTED,
+};
+
+interface Ending {
+  readonly end: TermEnd;
+  readonly error?: string;
+}
+
+/** The connection of the agent whose leader function the calling code belongs to. */
+export const leadingIn = new AsyncLocalStorage<Connection>();
+
+export class Leader {
+  readonly #label: string;
+  /** Set while the function is running. */
+  #lease: HeldLease | undefined;
+  readonly #logged = new Set<string>();
+  #streaks = new TermStreaks();
+  /** The settings with which the latest campaign or term has declared the election, if it has. */
+  #declared: LeaderSettings | undefined;
+
+  constructor(
+    private readonly connection: Connection,
+    private readonly name: string,
+    private fn: (lease: Lease) => unknown,
+    private settings: LeaderSettings,
+    private readonly log: Logger,
+  ) {
+    this.#label = `leader ${JSON.stringify(name)}`;
+  }
+
+  get working(): boolean {
+    return this.#lease !== undefined;
+  }
+
+  /** Stops the current function, which might otherwise run the old code forever. */
+  replace(fn: (lease: Lease) => unknown, settings: LeaderSettings): void {
+    this.fn = fn;
+    this.settings = settings;
+    this.#streaks = new TermStreaks();
+    this.#lease?.lose("closing");
+  }
+
+  /** Campaigns until `stop` has aborted and the function has ended. Never rejects. */
+  async serve(stop: AbortSignal): Promise<void> {
+    this.#setLease(undefined);
+    while (!stop.aborted) {
+      let delayMs = RETRY_MS;
+      try {
+        const session = await this.connection.session({ signal: stop });
+        const lease = await withAny([stop, session.signal], (over) => this.#campaign(session, over));
+        if (lease) delayMs = await this.#lead(session, lease, stop);
+      } catch (error) {
+        if (stop.aborted) break;
+        // The worker reports an outage, and the next campaign reports a switch.
+        if (!isOutage(error) && !(error instanceof SwitchedOff)) {
+          delayMs = this.#streaks.backoffMs();
+          this.#logOnce("warn", `${this.#label} cannot campaign, retrying: ${describe(error)}`);
+        }
+      }
+      await pause(delayMs, stop);
+    }
+    this.connection.watch?.(this, undefined);
+  }
+
+  #setLease(lease: HeldLease | undefined): void {
+    this.#lease = lease;
+    this.connection.watch?.(this, { kind: "leader", lease: this.name, term: lease?.term?.shared });
+  }
+
+  /** Waits for the lease. During a switch, it stays out of the queue, and returns nothing once the switch has ended. */
+  async #campaign(session: Session, over: AbortController): Promise<HeldLease | undefined> {
+    const { signal } = over;
+    let wasOffAtStart: boolean | undefined;
+    const unsubscribe = watchSwitches(session, this.name, (applying) => {
+      const first = applying.find(kills) ?? applying[0];
+      const error = first && switchedOff(this.#label, first);
+      if (error) this.#logOnce("warn", error.message);
+      else this.#logOnce("info", `${this.#label} waits for its lease`);
+      // The first call sets the state in which the campaign starts. A change in either direction ends it.
+      wasOffAtStart ??= Boolean(error);
+      if (wasOffAtStart !== Boolean(error)) over.abort(error);
+    });
+    let declares: boolean | undefined;
+    const unwatch = watchElectionSupport(session, (isSupported) => {
+      declares ??= isSupported;
+      // The next campaign declares the election.
+      if (isSupported && !declares) over.abort();
+    });
+    this.#declared = declares ? this.settings : undefined;
+    try {
+      const leader = declares ? toDeclaration(this.settings) : {};
+      const options = { wait: Infinity, signal };
+      if (!wasOffAtStart) return await acquireLease(this.connection, this.name, options, undefined, leader);
+      if (!signal.aborted) await once(signal, "abort");
+    } catch (error) {
+      if (error !== signal.reason) throw error;
+    } finally {
+      unsubscribe();
+      unwatch();
+    }
+    return undefined;
+  }
+
+  /** Serves one term, and returns the delay before the next campaign. */
+  async #lead(session: Session, lease: HeldLease, stop: AbortSignal): Promise<number> {
+    const close = (): void => {
+      lease.setHeartbeatTimeout(0); // A shutdown has its own deadline for the cleanup.
+      lease.lose("closing");
+    };
+    if (stop.aborted) close();
+    stop.addEventListener("abort", close);
+    // The cluster leaves the lease alone if the kill names a job.
+    const unsubscribe = watchSwitches(session, this.name, (applying) => {
+      if (applying.some(kills)) lease.lose("killed");
+    });
+    if (!lease.term?.advance("granted", "running")) lease.lose("not_started");
+    let hasElections = false;
+    const unwatch = watchElectionSupport(session, (isSupported) => {
+      hasElections = isSupported;
+      if (isSupported) void this.#declare(lease);
+    });
+    this.#logged.clear();
+    const startedAt = now();
+    const ending = lease.valid ? await this.#callFunction(lease, stop) : endingAfterStop(lease);
+    lease.term?.end();
+    unsubscribe();
+    unwatch();
+    stop.removeEventListener("abort", close);
+    if (hasElections) lease.ending = ending;
+    // The name stays taken in this agent until the release is confirmed, so a shutdown need not wait for a sidecar.
+    void lease[Symbol.asyncDispose]();
+    const isByChoice = causeOf(lease) === "released";
+    this.log.info(`${this.#label} steps down: ${isByChoice ? "its function has ended" : causeOf(lease)}`);
+    this.#streaks.add(ending.end, now() - startedAt);
+    if (this.#streaks.keepsReturning) this.#warnOfReturns();
+    return isByChoice || ending.end === TermEnd.STALLED ? this.#streaks.backoffMs() : RETRY_MS;
+  }
+
+  /** Declares the election during a term, if the feature level or the options have changed since the campaign began. */
+  async #declare(lease: HeldLease): Promise<void> {
+    const { settings } = this;
+    if (this.#declared !== settings && (await lease.declare(toDeclaration(settings)))) this.#declared = settings;
+  }
+
+  /** Calls the leader's function. Logs an error if it fails, or keeps running after the lease is lost. */
+  async #callFunction(lease: HeldLease, stop: AbortSignal): Promise<Ending> {
+    const { fn } = this;
+    const { heartbeatMs } = this.settings;
+    let timer: NodeJS.Timeout | undefined;
+    const expectEnd = (): void => {
+      if (!stop.aborted) lease.term?.noteStop();
+      if (causeOf(lease) === "stalled") {
+        this.log.warn(`${this.#label} must stop: it has not called lease.heartbeat() for ${heartbeatMs / 1_000} s`);
+      }
+      const problem = `the function of ${this.#label} has not stopped (${causeOf(lease)}), so this replica cannot lead again`;
+      const remedy = "Pass lease.signal to the calls that it waits for";
+      timer = setTimeout(() => this.log.error(`${problem}. ${remedy}`), STUCK_MS).unref();
+    };
+    lease.signal.addEventListener("abort", expectEnd);
+    this.#setLease(lease);
+    lease.setHeartbeatTimeout(heartbeatMs);
+    this.log.info(`${this.#label} leads with fencing token ${lease.token}`);
+    const unlessStopped = (own: Ending) =>
+      lease.valid || causeOf(lease) === "released" ? own : endingAfterStop(lease);
+    try {
+      await leadingIn.run(this.connection, () => fn(lease));
+      return unlessStopped({ end: TermEnd.RETURNED });
+    } catch (error) {
+      if (isStop(error, lease.signal)) return endingAfterStop(lease);
+      this.log.error(`the function of ${this.#label} has failed: ${withStack(error)}`);
+      return unlessStopped({ end: TermEnd.FAILED, error: summarize(error) });
+    } finally {
+      this.#setLease(undefined);
+      lease.signal.removeEventListener("abort", expectEnd);
+      clearTimeout(timer);
+    }
+  }
+
+  #warnOfReturns(): void {
+    const problem = `the function of ${this.#label} keeps returning at once, and each return passes the lease on`;
+    const risk = "Timers and promises that it has started continue without the lease, so they may run on every replica";
+    const remedy = "Let the function last as long as its work, and stop that work when lease.signal aborts";
+    warnOnce(this.log, `returns ${this.name}`, `${problem}. ${risk}. ${remedy}`);
+  }
+
+  /** Logs each message once between two terms, because a rejected campaign is repeated every second. */
+  #logOnce(level: keyof Logger, message: string): void {
+    if (!this.#logged.has(message)) this.log[level](message);
+    this.#logged.add(message);
+  }
+}
+
+const toDeclaration = ({ election }: LeaderSettings): Declaration => ({ election, stepsDown: true });
+
+const endingAfterStop = (lease: Lease): Ending => ({ end: ENDS_BY_CAUSE[causeOf(lease) ?? ""] ?? TermEnd.UNSPECIFIED });
+
+/** Returns the start of an error, as one line that the cluster accepts. */
+function summarize(error: unknown): string {
+  const line = describe(error)
+    .replace(/[\p{C}\p{Z}]/gu, " ")
+    .normalize();
+  return line.slice(0, new TextEncoder().encodeInto(line, new Uint8Array(ERROR_BYTES_MAX)).read);
+}
+
+const causeOf = (lease: Lease): string | undefined => (lease.signal.reason as LeaseLost).facts.cause;
+
+/** Returns whether an error only reports the abort. Libraries throw the signal's reason, wrap it, or have their own. */
+function isStop(error: unknown, { aborted, reason }: AbortSignal): boolean {
+  if (!aborted || !(error instanceof Error)) return false;
+  return error === reason || error.cause === reason || /Abort/.test(error.name + error.constructor.name);
+}

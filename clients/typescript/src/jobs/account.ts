@@ -1,0 +1,509 @@
+/**
+ * A run's allowance and spending, and their reports to the cluster (requirement 16).
+ *
+ * Reservations within the allowance need no call. Reports state totals, so a repeated one counts nothing twice.
+ * An unconfirmed amount counts as spent, but may not have been billed.
+ *
+ * The *allowance* is what the run may spend without asking. The protocol calls it a share. `#total` is the spent
+ * amount plus the open reservations. A *unit* is dollars (in millionths) or model tokens.
+ */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { create } from "@bufbuild/protobuf";
+import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "../base/amounts.js";
+import { type Duration, toMs } from "../base/durations.js";
+import {
+  AgentClosed,
+  Indefinite,
+  InvalidArgument,
+  OverBudget,
+  RunEnded,
+  SessionLost,
+  Unavailable,
+} from "../base/errors.js";
+import { BudgetService, type ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
+import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
+import { isUnknownField, supports } from "../session/older-sidecars.js";
+import type { RunContext } from "./context.js";
+import type { CurrentRun } from "./current.js";
+import { currentRun } from "./current.js";
+import type { CostReport, Costs } from "./extensions.js";
+
+const CAUSES_MAX = 64;
+const REPORT_INTERVAL_MS = 1_000;
+/** A cluster without budgets rejects every report. */
+const REJECTED_PAUSE_MS = 60_000;
+/** The cluster may notice the loss of a run later than this process does, so settling takes several tries. */
+const SETTLE_AFTER_MS = [0, 5_000, 30_000];
+/** The causes of an unconfirmed cost with which the call has not failed. */
+const ANSWERED = ["no_usage", "background"];
+
+/** The highest cost of one call, for `run.reserve`. */
+export interface ReserveOptions extends Cost {
+  /** The time to wait for a budget that only other reservations fill. Defaults to 30 s. */
+  wait?: Duration;
+  signal?: AbortSignal;
+}
+
+/** The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as unconfirmed. */
+export interface Reservation extends AsyncDisposable {
+  /** Counts the real cost, and frees the rest. In a unit that is left out, the reserved amount counts as unconfirmed. */
+  settle(cost: Cost): void;
+  /** Frees the reservation of a call that is known not to have been processed. */
+  free(): void;
+  /** Counts the whole reservation as unconfirmed, unless it has already ended. */
+  doubt(): void;
+}
+
+/** An error inside a response with status 200. */
+export interface BodyError {
+  readonly error: Record<string, unknown>;
+  readonly url: string;
+  readonly kind: "temporary" | "rejection" | "unknown";
+  /** True once a later request of the run has been answered, as after a fallback. */
+  isOvertaken?: boolean;
+}
+
+/** The outcomes of one run's metered requests. */
+export class RunRequests {
+  answers = 0;
+  /** The requests whose last try has failed, and whether each is at fault. */
+  readonly failed = new Map<string, boolean>();
+  /** By request, for its last try. */
+  readonly bodyErrors = new Map<string, BodyError>();
+}
+
+export interface MeteredRun extends CurrentRun {
+  account: Account;
+}
+
+/** Returns the run of the calling code, with its account. */
+export function currentMeteredRun(): MeteredRun | undefined {
+  const run = currentRun.getStore();
+  if (!(run?.state.observer instanceof Account)) return undefined;
+  return { ...run, account: run.state.observer };
+}
+
+export class Account implements Costs {
+  readonly requests = new RunRequests();
+  /** Whether a step or an effect has returned its stored result. */
+  hasReplayed = false;
+  /** Whether the function of a step or an effect has been called. */
+  hasPerformed = false;
+  readonly #context: RunContext;
+  readonly #finished = new AbortController();
+  readonly #unsubscribe: () => void;
+  readonly #spent = perUnit(() => 0);
+  /** The sum of the reservations that have not ended. */
+  readonly #reserved = perUnit(() => 0);
+  readonly #unconfirmed = perUnit(() => 0);
+  /** The number of calls with an unconfirmed cost, by the code of their `CostCause`. */
+  readonly #causes = new Map<string, number>();
+  /** The units in which the handler has stated a cost. */
+  readonly #statedUnits = new Set<keyof Amount>();
+  /** The total without failed calls, which the next attempt need not repeat. */
+  readonly #spentOnAnswers = perUnit(() => 0);
+  /** The part of that which it need not repeat either: see `checkpointed` and `saving`. */
+  #spentOnStored = perUnit(() => 0);
+  /** By the key of their step or effect. */
+  readonly #costOfFailedTries = new Map<string, Amount>();
+  #allowance: Share;
+  /** The total and the version of the allowance in the last report that the cluster has answered. */
+  #lastReport = { spent: perUnit(() => 0), version: 0n };
+  /** Set if the last report found a budget exhausted. */
+  #rejection?: { answer: ExtendShareResponse; total: Amount };
+  #inFlight?: Promise<unknown>;
+  #timer?: NodeJS.Timeout;
+  #isReporting = false;
+  #hasWarned = false;
+  #reportsUnconfirmed: boolean;
+  #finalReport?: CostReport;
+
+  constructor(context: RunContext) {
+    const { message, session } = context;
+    this.#context = context;
+    this.#allowance = message.share ?? create(ShareSchema);
+    this.#reportsUnconfirmed = supports(message, "detailedReports");
+    const adoptOwnShare = (runs: { runId: string; share?: Share }[]): void => {
+      const share = runs.find((run) => run.runId === message.runId)?.share;
+      if (share?.version) this.#adoptAllowance(share);
+    };
+    this.#unsubscribe = session.subscribe((event) => {
+      if (event.case === "attached") adoptOwnShare(event.value.runs);
+      else if (event.case === "shareChanged") adoptOwnShare([event.value]);
+    });
+    this.#scheduleReport();
+  }
+
+  get spent(): Required<Cost> {
+    return { usd: this.#spent.micros / 1e6, tokens: this.#spent.tokens };
+  }
+
+  /** True if a budget or the job's own cap limits dollars, and the job is not declared free. */
+  get capsDollars(): boolean {
+    return this.#allowance.usdMicros !== undefined && !this.#allowance.free;
+  }
+
+  get hasPaidForFailure(): boolean {
+    return UNITS.some((unit) => this.#spent[unit] > this.#spentOnAnswers[unit]);
+  }
+
+  /** Aborts when the final cost is taken. */
+  get finished(): AbortSignal {
+    return this.#finished.signal;
+  }
+
+  /** Reserves the highest cost of a call. Rejects with `OverBudget` if it does not fit. */
+  async reserve(options: ReserveOptions): Promise<Reservation> {
+    const reserved = toAmount(options, { wait: "any", signal: "signal" });
+    const { callLog } = this.#context;
+    const entry = callLog.current;
+    await callLog.waiting("budget", this.take(reserved, toMs(options.wait ?? "30s", "wait"), options.signal));
+    let open = true;
+    const end = (known: Partial<Amount>, cause?: string): void => {
+      if (!open) throw new InvalidArgument("this reservation has already ended. Add further cost with run.spend()");
+      open = false;
+      this.release(reserved, known, {}, entry, cause);
+    };
+    const doubt = (cause: string): void => {
+      if (open) end({}, cause);
+    };
+    const free = (): void => end(nothingOf(reserved));
+    const settle = (cost: Cost): void => end(toAmount(cost));
+    return { settle, free, doubt: () => doubt("error"), [Symbol.asyncDispose]: async () => doubt("unsettled") };
+  }
+
+  /** Counts a cost that had no reservation. Then throws `OverBudget` if a budget is known to be exhausted. */
+  spend(cost: Cost): void {
+    this.release({}, toAmount(cost));
+    const rejection = this.#rejection;
+    const total = this.#total();
+    if (!rejection) return;
+    // The total falls when a reservation ends below its amount. The budget may then suffice again.
+    const isStillExhausted = UNITS.every((unit) => total[unit] >= rejection.total[unit]);
+    if (isStillExhausted) throw this.#overBudget(rejection.answer, total);
+  }
+
+  /** Sets `amount` aside, and first asks for a larger allowance if that is necessary. */
+  async take(amount: Partial<Amount>, waitMs: number, cancel?: AbortSignal): Promise<void> {
+    const context = this.#context;
+    // The wait must end before the run times out, because a timeout would use up an attempt.
+    const until = performance.now() + Math.min(waitMs, context.remainingMs() / 2);
+    const signals = cancel ? [cancel, context.signal] : [context.signal];
+    let pauseMs = 50;
+    for (;;) {
+      cancel?.throwIfAborted();
+      context.throwIfEnded();
+      this.#finished.signal.throwIfAborted();
+      for (const unit of UNITS) if (amount[unit] !== undefined) this.#statedUnits.add(unit);
+      const needed = this.#total(amount);
+      if (this.#fitsAllowance(needed)) break;
+
+      // Only one request is sent at a time. The answer to the open request may already raise the allowance.
+      if (this.#inFlight) {
+        await unlessAborted(this.#inFlight, signals);
+        continue;
+      }
+      const hasOpenCalls = UNITS.some((unit) => this.#reserved[unit] > 0);
+      // If the cluster grants the larger allowance, the next round finds that the amount fits.
+      const answer = await unlessAborted(this.#startRequest(needed, { extend: true }), signals);
+      if (!answer.refusedBy) continue;
+
+      // A reservation usually ends below its amount, so waiting helps if reservations are what fills the budget.
+      const mayBecomeFree = hasOpenCalls || answer.heldByOthers;
+      if (!mayBecomeFree || performance.now() + pauseMs > until) {
+        throw this.#overBudget(answer, needed);
+      }
+      await unlessAborted(sleep(pauseMs), signals);
+      pauseMs = Math.min(2 * pauseMs, 1_000);
+    }
+    for (const unit of UNITS) this.#reserved[unit] += amount[unit] ?? 0;
+  }
+
+  /**
+   * Ends a reservation, and counts the `known` cost as spent. For a unit that `known` lacks, the larger of `reserved`
+   * and `atLeast` counts instead, as unconfirmed for this `cause`.
+   */
+  release(
+    reserved: Partial<Amount>,
+    known: Partial<Amount>,
+    atLeast: Partial<Amount> = {},
+    entry = this.#context.callLog.current,
+    cause = "no_usage",
+  ): void {
+    const isUnconfirmed = UNITS.some((unit) => known[unit] === undefined && (reserved[unit] || atLeast[unit]));
+    if (isUnconfirmed) this.#countCause(cause);
+    for (const unit of UNITS) {
+      const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
+      this.#reserved[unit] -= reserved[unit] ?? 0;
+      this.#spent[unit] += cost;
+      const wasAnswered = known[unit] !== undefined || ANSWERED.includes(cause);
+      if (wasAnswered) this.#spentOnAnswers[unit] += cost;
+      entry.charge(unit, cost);
+      if (known[unit] === undefined) this.#unconfirmed[unit] += cost;
+      else this.#statedUnits.add(unit);
+    }
+    this.#scheduleReport();
+  }
+
+  noteNotStarted(): void {
+    this.release({}, { micros: 0, tokens: 0 });
+  }
+
+  /** Notes that the next attempt need not spend again what has been spent so far. */
+  checkpointed(): void {
+    this.#spentOnStored = { ...this.#spentOnAnswers };
+    this.#costOfFailedTries.clear();
+  }
+
+  /**
+   * Runs one try of a step or an effect. After a success, its cost counts as `#spentOnStored`, because the next
+   * attempt replays the result. The cost of a failure counts there only once another try has started.
+   */
+  async saving<T>(key: string, work: () => Promise<T>): Promise<T> {
+    // This try supersedes an earlier one that failed, so the next attempt will not repeat that one.
+    this.#countAsStored(this.#costOfFailedTries.get(key));
+    this.#costOfFailedTries.delete(key);
+    const before = { ...this.#spentOnAnswers };
+    const cost = (): Amount => perUnit((unit) => this.#spentOnAnswers[unit] - before[unit]);
+    try {
+      const result = await work();
+      this.#countAsStored(cost());
+      return result;
+    } catch (error) {
+      this.#costOfFailedTries.set(key, cost());
+      throw error;
+    }
+  }
+
+  #countAsStored(cost: Amount | undefined): void {
+    // Concurrent steps see each other's costs, so the sum is limited to the total.
+    this.#spentOnStored = perUnit((unit) =>
+      Math.min(this.#spentOnStored[unit] + (cost?.[unit] ?? 0), this.#spentOnAnswers[unit]),
+    );
+  }
+
+  /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
+  finish(hasSucceeded = false): CostReport {
+    if (this.#finalReport) return this.#finalReport;
+    const { message } = this.#context;
+    this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
+    this.#unsubscribe();
+    clearTimeout(this.#timer);
+
+    const total = this.#total();
+    const inDoubt = perUnit((unit) => this.#unconfirmed[unit] + this.#reserved[unit]);
+    if (UNITS.some((unit) => this.#reserved[unit])) this.#countCause("unsettled");
+    if (total.micros || total.tokens) this.#assumeUnreported(total, inDoubt);
+    // For an empty report, the cluster charges its estimate. An attempt that has only replayed reports 0 instead,
+    // unless it has succeeded: a job that never states a cost must still be charged once.
+    const isFreeReplay = this.hasReplayed && !this.hasPerformed && !hasSucceeded;
+    this.#finalReport = this.#statedUnits.size || isFreeReplay ? this.#toReport(total, inDoubt) : {};
+    return this.#finalReport;
+  }
+
+  /** Fills in the estimate for each unit that has a budget, and in which the handler has stated no cost. */
+  #assumeUnreported(total: Amount, inDoubt: Amount): void {
+    const { message, log } = this.#context;
+    const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
+    for (const unit of UNITS) {
+      // The largest candidate, so that the cost is not understated. It is infinite if no budget limits the unit.
+      const assumed = Math.max(this.#allowedAmount()[unit], ...guesses.map((guess) => guess[unit]));
+      if (this.#statedUnits.has(unit) || assumed === 0 || assumed === Infinity) continue;
+      total[unit] = assumed;
+      inDoubt[unit] = assumed;
+      this.#countCause("unreported");
+      const name = unit === "micros" ? "usd" : "tokens";
+      log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
+    }
+  }
+
+  /** Reports the cost of a lost run, whose whole allowance would otherwise count as spent. Never rejects. */
+  async settleLost(): Promise<void> {
+    const { connection, session, message, log } = this.#context;
+    const request = { runId: message.runId, sessionId: session.id, ...this.finish() };
+    // A run that continues earlier work and states no cost reports 0, so that the estimate is not charged twice.
+    if (this.hasReplayed) request.spent ??= create(CostSchema);
+    const hadAllowance = message.share || this.#allowance.version;
+    if (!request.spent || !hadAllowance) return;
+
+    for (const pauseMs of SETTLE_AFTER_MS) {
+      if (pauseMs) await sleep(pauseMs, undefined, { ref: false });
+      try {
+        await connection.unary(BudgetService.method.settleRun, { ...request });
+        return;
+      } catch (error) {
+        log.info(`the cost of the lost run ${message.runId} of ${message.job} is not settled: ${error}`);
+        if (error instanceof AgentClosed) return;
+        // An older sidecar does not know unconfirmed amounts.
+        if (isUnknownField(error)) request.inDoubt = undefined;
+      }
+    }
+  }
+
+  /** Counts one more call whose cost is unconfirmed for this cause. */
+  #countCause(cause: string): void {
+    if (!supports(this.#context.message, "costCauses")) return;
+    this.#causes.set(cause, (this.#causes.get(cause) ?? 0) + 1);
+  }
+
+  /** Returns the allowance. A unit that no budget limits is infinite. */
+  #allowedAmount(): Amount {
+    return {
+      micros: Number(this.#allowance.usdMicros ?? Infinity),
+      tokens: Number(this.#allowance.tokens ?? Infinity),
+    };
+  }
+
+  #total(more: Partial<Amount> = {}): Amount {
+    return perUnit((unit) => this.#spent[unit] + this.#reserved[unit] + (more[unit] ?? 0));
+  }
+
+  #fitsAllowance(total: Amount): boolean {
+    return UNITS.every((unit) => total[unit] <= this.#allowedAmount()[unit]);
+  }
+
+  #toReport(spent: Amount, inDoubt: Amount): CostReport {
+    const hasDoubt = this.#reportsUnconfirmed && (inDoubt.micros || inDoubt.tokens);
+    if (!hasDoubt) return { spent: toMessage(spent) };
+    const causes = [...this.#causes].slice(0, CAUSES_MAX).map(([code, count]) => ({ code, count: BigInt(count) }));
+    return { spent: toMessage(spent), inDoubt: toMessage(inDoubt, causes) };
+  }
+
+  /** Returns the error for a rejected `total`. Its facts say how much the next attempt needs to get past this point. */
+  #overBudget(answer: ExtendShareResponse, total: Amount): OverBudget {
+    // A call may have ended since the request, below its reservation.
+    const more = perUnit((unit) => Math.max(total[unit] - this.#spent[unit], 0));
+    // The next attempt needs that much, and again the cost of the answered calls whose results are not stored.
+    const needed = toMessage(perUnit((unit) => more[unit] + this.#spentOnAnswers[unit] - this.#spentOnStored[unit]));
+    const facts = {
+      budget: answer.refusedBy,
+      new_window_wall_ms: String(answer.newWindowWallMs),
+      needed_usd_micros: String(needed.usdMicros),
+      needed_tokens: String(needed.tokens),
+    };
+    return new OverBudget(answer.explanation, { reason: "OVER_BUDGET", facts });
+  }
+
+  /** Takes the cluster's allowance, unless it is outdated. A newer version ends an earlier rejection. */
+  #adoptAllowance(share: Share): void {
+    if (share.version < this.#allowance.version) return;
+    if (share.version > this.#allowance.version) this.#rejection = undefined;
+    this.#allowance = share;
+    this.#scheduleReport();
+  }
+
+  /** Reports the total, and states the `needed` allowance. Callers first wait until `#inFlight` is unset. */
+  #startRequest(needed: Amount, { extend }: { extend: boolean }): Promise<ExtendShareResponse> {
+    const answer = this.#sendRequest(needed, extend).finally(() => {
+      this.#inFlight = undefined;
+    });
+    this.#inFlight = answer.catch(() => {});
+    return answer;
+  }
+
+  /** Sends one report, and adopts the allowance in its answer. With `extend`, it also asks for a spare amount. */
+  async #sendRequest(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+    const { message, session } = this.#context;
+    const spent = { ...this.#spent };
+    const total = this.#total();
+    const { version, reserved } = this.#allowance;
+    // In a unit that the handler has not reported, all that the cluster has reserved counts as in use.
+    const inUse = perUnit((unit) => (this.#statedUnits.has(unit) ? total[unit] : fromMessage(reserved)[unit]));
+    // Naming the version lets the cluster take back the unused part of an allowance that it has withdrawn.
+    const acknowledgement = version ? { shareVersion: version, inUse: toMessage(inUse) } : {};
+    const request = {
+      runId: message.runId,
+      token: message.token,
+      needed: toMessage(needed),
+      wanted: extend ? toMessage(perUnit((unit) => 2 * needed[unit])) : undefined,
+      ...this.#toReport(spent, this.#unconfirmed),
+      ...acknowledgement,
+    };
+    try {
+      const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
+      this.#lastReport = { spent, version };
+      this.#adoptAllowance(answer.share ?? create(ShareSchema));
+      if (extend && !answer.refusedBy) this.#rejection = undefined;
+      return answer;
+    } catch (error) {
+      const isDoubtUnsupported = request.inDoubt && isUnknownField(error);
+      if (!isDoubtUnsupported) throw error;
+      this.#reportsUnconfirmed = false; // the session has moved to an older sidecar
+      return this.#sendRequest(needed, extend);
+    }
+  }
+
+  /** Returns whether the allowance is exceeded, or has a new version that no report has acknowledged. */
+  #isUrgent(): boolean {
+    return !this.#fitsAllowance(this.#total()) || this.#lastReport.version < this.#allowance.version;
+  }
+
+  #needsReport(): boolean {
+    const changed = UNITS.some((unit) => this.#spent[unit] !== this.#lastReport.spent[unit]);
+    return !this.#finished.signal.aborted && (changed || this.#isUrgent());
+  }
+
+  /** Starts reporting after a second, or at once if the allowance is exceeded or has changed. */
+  #scheduleReport(): void {
+    if (this.#isReporting || !this.#needsReport()) return;
+    if (this.#timer && !this.#isUrgent()) return;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => void this.#keepReporting(), this.#isUrgent() ? 0 : REPORT_INTERVAL_MS).unref();
+  }
+
+  /** Reports once a second, for as long as the total changes or exceeds the allowance. */
+  async #keepReporting(): Promise<void> {
+    const { message, log } = this.#context;
+    const run = `run ${message.runId} of ${message.job}`;
+    this.#timer = undefined;
+    this.#isReporting = true;
+    for (;;) {
+      while (this.#inFlight) await this.#inFlight;
+      if (!this.#needsReport()) break;
+      let pauseMs = REPORT_INTERVAL_MS;
+      const total = this.#total();
+      const overdrawn = !this.#fitsAllowance(total);
+      // An overdrawn run asks for 1 more, so that a rejection shows that the budget is exhausted.
+      const needed = perUnit((unit) => total[unit] + (overdrawn && total[unit] ? 1 : 0));
+      try {
+        const answer = await this.#startRequest(needed, { extend: overdrawn });
+        // A budget that only other runs' reservations fill is not exhausted, so `spend` must not throw for it.
+        if (answer.refusedBy) this.#rejection = answer.heldByOthers ? undefined : { answer, total };
+      } catch (error) {
+        // `#isReporting` stays set, because the cluster would reject every further report.
+        if ([RunEnded, SessionLost, AgentClosed].some((kind) => error instanceof kind)) return;
+        const isUnanswered = error instanceof Unavailable || error instanceof Indefinite;
+        if (!isUnanswered) {
+          log.info(`the cost report of ${run} was rejected: ${error}`);
+          pauseMs = REJECTED_PAUSE_MS;
+        } else if (overdrawn && !this.#hasWarned) {
+          this.#hasWarned = true;
+          log.warn(`${run} has exceeded its allowance and cannot report that, so it may exceed a budget: ${error}`);
+        }
+      }
+      await sleep(pauseMs, undefined, { signal: this.#finished.signal, ref: false }).catch(() => {});
+    }
+    this.#isReporting = false;
+  }
+}
+
+/** Rejects with the reason of the first signal that aborts. `work` continues, because other callers may wait for it. */
+function unlessAborted<T>(work: Promise<T>, signals: AbortSignal[]): Promise<T> {
+  const signal = AbortSignal.any(signals);
+  return new Promise((resolve, reject) => {
+    const abort = (): void => reject(signal.reason);
+    if (signal.aborted) abort();
+    signal.addEventListener("abort", abort);
+    void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+  });
+}
+
+function toMessage({ micros, tokens }: Amount, causes: { code: string; count: bigint }[] = []): CostMessage {
+  const clamp = (amount: number): bigint => BigInt(Math.min(amount, AMOUNT_MAX));
+  return create(CostSchema, { usdMicros: clamp(micros), tokens: clamp(tokens), causes });
+}
+
+function fromMessage(cost?: CostMessage): Amount {
+  return { micros: Number(cost?.usdMicros ?? 0), tokens: Number(cost?.tokens ?? 0) };
+}

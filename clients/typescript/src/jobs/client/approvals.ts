@@ -1,0 +1,90 @@
+/** Listing and deciding approval requests. */
+
+import { checkOptions, flag, jobName, text } from "../../base/arguments.js";
+import { NotFound } from "../../base/errors.js";
+import { type Approval, ApprovalCause, ApprovalService } from "../../base/generated/tenure/v1/approval_pb.js";
+import { Decision } from "../../base/generated/tenure/v1/job_pb.js";
+import type { Logger } from "../../base/log.js";
+import type { Connection } from "../../session/connection/types.js";
+import { defaultActor } from "../definitions/definitions.js";
+import { CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
+import { pages } from "./pages.js";
+
+/** A request that waits for a decision. */
+export interface ApprovalRequest {
+  readonly id: string;
+  readonly job: string;
+  readonly due: Date;
+  readonly cause: "action" | "run" | "change" | "budget";
+  readonly explanation: string;
+  /** For an action: the name of the effect, and its exact arguments as JSON. */
+  readonly function: string;
+  readonly arguments: string;
+  readonly deadline: Date;
+  /** Warnings for the approver, such as that a change weakens the approval policy. */
+  readonly warnings: readonly string[];
+}
+
+/** The options of `agent.decideApproval`. */
+export interface DecideOptions extends ChangeOptions {
+  approve: boolean;
+}
+
+export async function listApprovals(
+  connection: Connection,
+  log: Logger,
+  job?: string,
+  options: { signal?: AbortSignal } = {},
+): Promise<ApprovalRequest[]> {
+  checkOptions(options, "listApprovals", { signal: "signal" });
+  const { tenant } = connection;
+  const list = async (which: object): Promise<Approval[]> => {
+    const fetch = (pageToken: string) =>
+      connection.unary(ApprovalService.method.listApprovals, { tenant, ...which, pageToken }, options);
+    const all = [];
+    for await (const page of pages(fetch)) all.push(page);
+    // A sidecar without paging returns one page, whose total can exceed its content.
+    const onlyPage = all.length === 1 ? all[0] : undefined;
+    const more = onlyPage ? Number(onlyPage.total) - onlyPage.approvals.length : 0;
+    if (more > 0) log.warn(`${more} more approvals are pending, which this sidecar is too old to list`);
+    return all.flatMap((page) => page.approvals);
+  };
+
+  const found: Approval[] = [];
+  for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
+    try {
+      // A list shortens large requests. An approver needs the exact arguments, so those are fetched one by one.
+      const complete = each.shortened ? await list({ approvalId: each.approvalId }) : [each];
+      found.push(...complete);
+    } catch (error) {
+      if (!(error instanceof NotFound)) throw error; // Otherwise it was decided in the meantime.
+    }
+  }
+  return found.map(toApprovalRequest);
+}
+
+function toApprovalRequest(approval: Approval): ApprovalRequest {
+  return {
+    id: approval.approvalId,
+    job: approval.job,
+    explanation: approval.explanation,
+    function: approval.function,
+    arguments: approval.arguments,
+    warnings: approval.warnings,
+    cause: String(ApprovalCause[approval.cause] ?? approval.cause).toLowerCase() as ApprovalRequest["cause"],
+    due: new Date(Number(approval.dueWallMs)),
+    deadline: new Date(Number(approval.deadlineWallMs)),
+  };
+}
+
+export async function decideApproval(
+  connection: Connection,
+  request: ApprovalRequest | string,
+  options: DecideOptions,
+): Promise<void> {
+  checkOptions(options, "decideApproval", { approve: "any", ...CHANGE_OPTIONS });
+  const { approve, actor = defaultActor(), reason, signal } = options;
+  const approvalId = text(typeof request === "string" ? request : request?.id, "request.id");
+  const decision = flag(approve, "approve") ? Decision.APPROVE : Decision.REJECT;
+  await connection.unary(ApprovalService.method.decideApproval, { approvalId, decision, actor, reason }, { signal });
+}

@@ -1,0 +1,171 @@
+/** Applying, triggering, retrying and deleting jobs. */
+
+import { checkOptions, entries, jobName, text, time, whole } from "../../base/arguments.js";
+import { encodeValue } from "../../base/codec/values.js";
+import { InvalidArgument, NotFound, Skipped } from "../../base/errors.js";
+import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
+import { type Logger, standardError } from "../../base/log.js";
+import type { Connection } from "../../session/connection/types.js";
+import { applyDefinition, defaultActor } from "../definitions/definitions.js";
+import type { AppliedOptions } from "../definitions/options.js";
+import { buildSpec } from "../definitions/spec.js";
+import { type Occurrence, occurrences, toOccurrence } from "./listing.js";
+
+export interface ChangeOptions {
+  /** The name in the audit log. Defaults to the user of the process. */
+  actor?: string;
+  reason?: string;
+  signal?: AbortSignal;
+}
+
+export interface ApplyOptions extends AppliedOptions, Omit<ChangeOptions, "reason"> {
+  /** Fails with the reason JOB_REVISION_MISMATCH unless the job has this revision. 0 requires that it does not exist. */
+  expectedRevision?: number;
+}
+
+export interface TriggerOptions extends ChangeOptions {
+  /** With a payload, the occurrence queues behind running ones. Without, the job's overlap policy applies. */
+  payload?: unknown;
+  /**
+   * An idempotency key, such as the ID of an order. The occurrence is always queued. A repeat starts nothing: it returns
+   * the first occurrence with `repeated` set, or rejects with `RecordMismatch` if the payload differs. A job's keys are
+   * kept for 30 days, or one day if records use a quarter of their capacity.
+   */
+  key?: string;
+  /** Throws an error with the reason SKIPPED if the occurrence will not run. By default, that logs a warning. */
+  mustRun?: boolean;
+  /** Allows one attempt even if the job is paused. */
+  despitePause?: boolean;
+}
+
+export interface RetryOptions extends ChangeOptions {
+  /** Selects the occurrence of a job that is given by name. Defaults to the latest one without success. */
+  due?: Date;
+  /** Makes all checks and changes nothing. */
+  dryRun?: boolean;
+  /** Lets an at-most-once occurrence start again. It needs the operator role. */
+  repeatAtMostOnce?: boolean;
+  /** Confirms that the occurrence did nothing after the backup that was restored. It needs the operator role. */
+  nothingSinceBackup?: boolean;
+}
+
+export const CHANGE_OPTIONS = { actor: "string", reason: "string", signal: "signal" } as const;
+
+function audit(options: ChangeOptions, verb: string): { actor: string; reason: string } {
+  return { actor: options.actor ?? defaultActor(), reason: options.reason ?? `${verb} by a program` };
+}
+
+/** Creates or updates a job, and returns its revision. A job that runs once removes itself with its history. */
+export async function applyJob(
+  connection: Connection,
+  name: string,
+  options: ApplyOptions,
+  log: Logger = standardError,
+): Promise<number> {
+  entries(options, "the options of applyJob"); // Throws unless they are an object.
+  const { expectedRevision, actor, signal, ...define } = options;
+  checkOptions({ actor, signal }, "applyJob", CHANGE_OPTIONS);
+  const runsOnce = define.after != null || define.schedule instanceof Date;
+  if (runsOnce) define.removeWhenOver ??= true;
+  const job = {
+    tenant: connection.tenant,
+    name: jobName(name, connection.tenant),
+    spec: buildSpec(define),
+    expectedRevision: expectedRevision == null ? undefined : BigInt(whole(expectedRevision, "expectedRevision")),
+  };
+  const origin = { actor: actor ?? defaultActor() };
+  const session = await connection.session({ signal });
+  const applied = await applyDefinition(session, log, job, origin, { signal });
+  return Number(applied.revision);
+}
+
+/** Triggers a job, and returns the new occurrence without waiting for it. Its idempotency keys are new. */
+export async function triggerJob(
+  connection: Connection,
+  log: Logger,
+  name: string,
+  options: TriggerOptions = {},
+  traceparent = "",
+): Promise<Occurrence> {
+  checkOptions(options, "triggerJob", {
+    payload: "any",
+    key: "string",
+    mustRun: "boolean",
+    despitePause: "boolean",
+    ...CHANGE_OPTIONS,
+  });
+  const { payload, key, mustRun, signal } = options;
+  const request = {
+    name: jobName(name, connection.tenant),
+    payload: payload == null ? undefined : encodeValue(payload),
+    despitePause: options.despitePause,
+    traceparent,
+    ...audit(options, "triggered"),
+  };
+  const response = await (key === undefined
+    ? connection.unary(JobService.method.triggerJob, request, { signal })
+    : connection.unary(JobService.method.triggerJobOnce, { ...request, key }, { signal }));
+  const repeated = "repeated" in response && response.repeated;
+  const found = { ...toOccurrence(response.occurrence as OccurrenceMessage), repeated };
+  if (found.state === "skipped" || found.state === "missed") {
+    const message = `job ${JSON.stringify(found.job)} was triggered, but will not run: ${found.state} (${found.reason})`;
+    if (mustRun) throw new Skipped(message, { reason: "SKIPPED", facts: { state: found.state, why: found.reason } });
+    log.warn(message);
+  }
+  return found;
+}
+
+/**
+ * Returns the job's latest occurrence without success. If only other occurrences are due at `due`, this returns one of
+ * them, so that the sidecar explains the rejection.
+ */
+async function findUnsuccessful(connection: Connection, job: string, options: RetryOptions): Promise<Occurrence> {
+  if (job.endsWith("*")) {
+    throw new InvalidArgument("retryJob continues one occurrence: list a pattern with occurrences(), and retry each");
+  }
+  const dueMs = options.due == null ? undefined : time(options.due, "due");
+  let atDue: Occurrence | undefined;
+  for await (const each of occurrences(connection, job, { signal: options.signal })) {
+    if (each.job !== job) continue;
+    if (dueMs !== undefined && each.due.getTime() !== dueMs) continue;
+    if (["failed", "skipped", "missed", "cancelled", "unknown"].includes(each.state)) return each;
+    if (dueMs !== undefined) atDue = each;
+  }
+  if (atDue) return atDue;
+  const which = options.due ? `that was due at ${options.due.toISOString()}` : "that ended without success";
+  throw new NotFound(`job ${JSON.stringify(job)} has no occurrence ${which}`, { reason: "OCCURRENCE_NOT_FOUND" });
+}
+
+/** Continues an occurrence that ended without success. It keeps its keys, payload, checkpoint, steps and effects. */
+export async function retryJob(
+  connection: Connection,
+  job: string | Occurrence,
+  options: RetryOptions = {},
+): Promise<Occurrence> {
+  const flags = { dryRun: "boolean", repeatAtMostOnce: "boolean", nothingSinceBackup: "boolean" } as const;
+  checkOptions(options, "retryJob", { due: "any", ...flags, ...CHANGE_OPTIONS });
+  const isOccurrence = typeof job === "object" && job !== null;
+  if (isOccurrence && options.due != null) {
+    throw new InvalidArgument("an occurrence has its own due time: pass due only with the name of a job");
+  }
+  const found = isOccurrence ? job : await findUnsuccessful(connection, jobName(job, connection.tenant), options);
+  const request = {
+    job: text(found.job, "occurrence.job"),
+    dueWallMs: BigInt(time(found.due, "occurrence.due")),
+    sequence: BigInt(whole(found.sequence, "occurrence.sequence", Number.MAX_SAFE_INTEGER)),
+    attempt: whole(found.attempt, "occurrence.attempt"),
+    dryRun: options.dryRun,
+    repeatAtMostOnce: options.repeatAtMostOnce,
+    nothingSinceBackup: options.nothingSinceBackup,
+    ...audit(options, "retried"),
+  };
+  const response = await connection.unary(JobService.method.retryOccurrence, request, { signal: options.signal });
+  return toOccurrence(response.occurrence as OccurrenceMessage);
+}
+
+/** Deletes a job, cancels its pending occurrences and interrupts its runs. The history stays until it expires. */
+export async function deleteJob(connection: Connection, name: string, options: ChangeOptions = {}): Promise<void> {
+  checkOptions(options, "deleteJob", CHANGE_OPTIONS);
+  const request = { name: jobName(name, connection.tenant), ...audit(options, "deleted") };
+  await connection.unary(JobService.method.deleteJob, request, { signal: options.signal });
+}

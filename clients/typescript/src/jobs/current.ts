@@ -1,0 +1,25 @@
+/** The run that the calling code belongs to. */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import type { RunState } from "../durable/state.js";
+import type { RunContext } from "./context.js";
+import type { Entry } from "./reporting/call-log.js";
+
+export interface CurrentRun {
+  context: RunContext;
+  state: RunState;
+  /** The innermost reported call. */
+  entry?: Entry;
+}
+
+/** Stands for AsyncLocalStorage in the published declarations, which must compile without Node's types. */
+interface Storage<T> {
+  getStore(): T | undefined;
+  run<R, A extends unknown[]>(store: T, callback: (...args: A) => R, ...args: A): R;
+}
+
+/** Set in a handler and in everything that it starts. */
+export const currentRun: Storage<CurrentRun> = new AsyncLocalStorage<CurrentRun>();
+
+/** The runs whose handlers are running in this process. */
+export const activeRuns = new Set<RunContext>();

@@ -1,0 +1,232 @@
+/**
+ * Takes one run from its arrival to its report.
+ *
+ * A promise cannot be cancelled. So a run is reported only after its handler has ended, and a handler that ignores
+ * its signal is never acknowledged as stopped (requirement 8).
+ */
+
+import { once } from "node:events";
+import { setImmediate as turn } from "node:timers/promises";
+import { decodeValue } from "../base/codec/values.js";
+import { warnOnce } from "../base/log.js";
+import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import type { Action } from "../durable/approvals.js";
+import { checkSuccess, closeJournal } from "../durable/endings.js";
+import { startTrail } from "../durable/journal/trails.js";
+import { chooseRequests, explainWithheld } from "../durable/rehearsals.js";
+import { RunState } from "../durable/state.js";
+import type { Attempt } from "./attempt.js";
+import { activeRuns, currentRun } from "./current.js";
+import type { Costs, ProviderErrors } from "./extensions.js";
+import { describe, unwrap } from "./failures.js";
+import { Report } from "./reports.js";
+import { type Schema, validate } from "./schema.js";
+import { inSpan } from "./tracing.js";
+import { Calls } from "./unawaited.js";
+
+/** The time that a final outcome keeps for its report while it waits for steps and effects. */
+const REPORT_MS = 2_000;
+const RECHECK_MS = 250;
+
+export interface Served {
+  readonly handler: (run: never) => unknown;
+  readonly schema?: Schema<unknown> | undefined;
+}
+
+/** The parts of a run that higher layers supply. */
+export interface Wiring {
+  readonly providers: ProviderErrors;
+  attach(attempt: Attempt): RunParts;
+}
+
+interface RunParts {
+  readonly costs: Costs;
+  /** Returns the argument of the handler. */
+  createRun(state: RunState, payload: unknown): unknown;
+}
+
+type Outcome = { value: unknown } | { error: unknown };
+
+/** Calls the handler and reports the outcome. Without `served`, it returns the run to the cluster. */
+export async function execute(attempt: Attempt, served: Served | undefined, wiring: Wiring): Promise<void> {
+  const parts = wiring.attach(attempt);
+  const { costs } = parts;
+  const report = new Report(attempt, costs);
+  const state = new RunState(attempt, new Calls(attempt), costs);
+  // There is no outcome if the handler was not called.
+  const outcome = served && (await callHandler(attempt, parts, state, served));
+  if (!outcome) costs.noteNotStarted();
+  const failure = outcome && "error" in outcome ? outcome : undefined;
+  if (failure && attempt.expired && !attempt.signal.aborted && !isChosen(failure.error)) {
+    // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
+    await once(attempt.signal, "abort");
+  }
+
+  const requests = attempt.interrupted ? [] : chooseRequests(state);
+  const closing = outcome ? closeJournal(state, failure, attempt.providers) : undefined;
+  attempt.end(); // A task that the handler has left behind must not start a call during that save.
+  state.stepScan.close();
+  state.path.effectScan.close();
+  const isUncounted = await closing;
+  if (failure) attempt.callLog.blame(failure.error, attempt.isSuspended);
+
+  // An approval request or a hand-over is reported whatever the handler made of its error, unless it was interrupted.
+  if (attempt.lost) {
+    attempt.log.warn(`${attempt.label} ${describeLostRun(outcome)}; it had already been lost: ${attempt.cause}`);
+    void costs.settleLost();
+  } else if (!outcome) {
+    await report.notStarted(served !== undefined);
+  } else if (attempt.interrupted) {
+    await reportOutcome(report, outcome);
+  } else if (state.approvals.requests.size) {
+    await reportRequests(report, state, requests, { isUncounted });
+  } else if (state.handOver.stoppedBefore) {
+    await report.handedOver(`before ${state.handOver.stoppedBefore}`);
+  } else if (isUncounted) {
+    await report.replayed("replayed the errors that an earlier attempt had caught");
+  } else {
+    await reportOutcome(report, outcome);
+  }
+  attempt.callLog.close();
+}
+
+/** Hands a run back without calling its handler. */
+export async function decline(attempt: Attempt, why: string, wiring: Wiring): Promise<void> {
+  const { costs } = wiring.attach(attempt);
+  costs.noteNotStarted();
+  await new Report(attempt, costs).declined(why);
+  attempt.callLog.close();
+}
+
+/** `requests` is empty if they are withheld until a replay has come to the same ones (rehearsals.ts). */
+function reportRequests(report: Report, state: RunState, requests: Action[], { isUncounted = false }): Promise<void> {
+  if (requests.length) return report.waiting(requests);
+  if (isUncounted) return report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
+  return report.withheld(explainWithheld(state));
+}
+
+function reportOutcome(report: Report, outcome: Outcome): Promise<void> {
+  return "value" in outcome ? report.success(outcome.value) : report.failure(outcome.error);
+}
+
+function describeLostRun(outcome: Outcome | undefined): string {
+  if (!outcome) return "was not started";
+  return "value" in outcome ? "finished anyway" : "has stopped";
+}
+
+/**
+ * Calls the handler, waits for its calls, and returns its outcome. Returns undefined without calling it if the run is
+ * no longer valid or the replica is stopping.
+ */
+async function callHandler(
+  attempt: Attempt,
+  { costs, createRun }: RunParts,
+  state: RunState,
+  served: Served,
+): Promise<Outcome | undefined> {
+  const { message, log, label } = attempt;
+  let payload: unknown;
+  try {
+    payload = decodeValue(message.payload);
+    if (served.schema) payload = await validate(served.schema, payload);
+  } catch (error) {
+    costs.noteNotStarted();
+    return { error };
+  }
+
+  await attempt.confirm();
+  if (!attempt.valid || attempt.shouldHandOver || attempt.session.claim?.(message) === false) return undefined;
+
+  const run = createRun(state, payload);
+  const work = wrapHandler(attempt, state, () => served.handler(run as never));
+
+  attempt.working = true;
+  activeRuns.add(attempt);
+  const due = new Date(Number(message.dueWallMs));
+  log.info(`${label} starts: attempt ${message.attempt}, due ${due.toISOString()}`);
+  try {
+    const value = await currentRun.run({ context: attempt, state }, () => inSpan(attempt, costs, work));
+    return { value };
+  } catch (error) {
+    return { error };
+  } finally {
+    attempt.working = false;
+    activeRuns.delete(attempt);
+  }
+}
+
+/** Returns a function that runs the handler and waits for its open calls. It throws unless the attempt is a success. */
+function wrapHandler(attempt: Attempt, state: RunState, handler: () => unknown): () => Promise<unknown> {
+  const { calls } = state;
+  return async () => {
+    let value: unknown;
+    try {
+      value = await startTrail(handler);
+    } catch (error) {
+      state.replay.handlerEnded = state.replay.journal.events;
+      // No attempt follows `Permanent`, so none can overlap the calls that are left running.
+      const canLeave = () => !attempt.interrupted && !calls.hasCommand && !state.approvals.requests.size;
+      await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
+      warnIfPollingInStep(attempt, state, error);
+      throw error;
+    }
+    calls.noteReturn();
+    await waitForCalls(attempt, () => !calls.hasUnfinished);
+    checkUnawaited(attempt, calls);
+    state.throwIfRejected();
+    await checkSuccess(state);
+    return value;
+  };
+}
+
+/** Warns if a handler defers after only replaying steps. It would get the same results and defer forever. */
+function warnIfPollingInStep({ message, log, label, providers }: Attempt, state: RunState, error: unknown): void {
+  if (!state.hasOnlyReplayed || state.replay.replayedErrors.size) return;
+  const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);
+  if (!unwrap(error, providers).every(isPoll)) return;
+  const problem = `${label} has only replayed steps, and is deferred again`;
+  warnOnce(log, `poll ${message.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);
+}
+
+/** Warns about the calls that the handler has not awaited. Throws the error of one, which a success would hide. */
+function checkUnawaited({ log, label }: Attempt, calls: Calls): void {
+  for (const { description, kind, state, error } of calls.unawaited) {
+    const hasFailed = state === "failed";
+    const failure = hasFailed ? `, which has failed: ${JSON.stringify(describe(error))}` : "";
+    log.warn(`${label} did not await ${JSON.stringify(description)}${failure}. Write \`await\` before it`);
+    if (hasFailed && kind !== "checkpoint") throw error;
+  }
+}
+
+/**
+ * Waits for the steps and effects that a handler has left running, so that the next attempt cannot overlap them.
+ * If the outcome `isFinal`, the wait ends in time for the report.
+ */
+async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<void> {
+  const reservedMs = Math.min(REPORT_MS, attempt.remainingMs() / 2);
+  while (attempt.pending.size) {
+    if (isFinal() && mustReportNow(attempt, reservedMs)) {
+      attempt.log.warn(`${attempt.label} has ended and left steps or effects running`);
+      return;
+    }
+    let timer: NodeJS.Timeout | undefined;
+    await new Promise<void>((resolve) => {
+      attempt.onChange = resolve;
+      timer = setTimeout(resolve, RECHECK_MS).unref();
+    });
+    clearTimeout(timer);
+    await turn(); // The code that waited for one call may now start the next.
+  }
+}
+
+function mustReportNow(attempt: Attempt, reservedMs: number): boolean {
+  if (attempt.lost) return false; // A lost run has no report.
+  // An abort by this process, as in a shutdown, has no grace period to use.
+  const isAbortedLocally = attempt.cause !== undefined && !attempt.interrupted;
+  return isAbortedLocally || attempt.remainingMs() <= reservedMs;
+}
+
+/** Returns whether the handler has thrown the error to choose how its run ends. */
+function isChosen(error: unknown): boolean {
+  return error instanceof Retry || error instanceof NotNow || error instanceof Permanent;
+}

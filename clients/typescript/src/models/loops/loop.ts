@@ -1,0 +1,208 @@
+/**
+ * One run of an agent, as steps and effects. An adapter passes each model call and each tool call through a `Loop`.
+ *
+ * A model call is a step, identified by its loop and its turn. A turn that is asked again starts a new branch, so the
+ * later turns of the old one are not replayed. A kill, a deferral, a doubt or any other error of Tenure stops the loop:
+ * every later call throws it too, and the run cannot succeed.
+ *
+ * A *turn* is one model call. The loop's *place* (numbering.ts) is the recorded or new loop whose keys it uses.
+ */
+
+import { digest, identify, runKey } from "../../base/codec/keys.js";
+import { describeCall, quoted } from "../../base/descriptions.js";
+import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
+import { settleChanges } from "../../durable/call-changes.js";
+import type { Call } from "../../durable/calls.js";
+import type { FirstValues } from "../../durable/changes/restorer.js";
+import { performEffect } from "../../durable/effects.js";
+import type { Entry } from "../../durable/journal/entries.js";
+import type { Scope } from "../../durable/state.js";
+import { performStep } from "../../durable/steps.js";
+import { type CurrentRun, currentRun } from "../../jobs/current.js";
+import { isRun, toolContexts } from "../../jobs/marks.js";
+import { Numbering, type Place } from "./numbering.js";
+import { NO_PROMPT, type Prompt } from "./prompts.js";
+import { noteFirstValues } from "./shared-data.js";
+import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
+
+/** The loops directly inside each call, by their identities. */
+const numberings = new WeakMap<Scope, Map<string, Numbering>>();
+const HOLD = { policy: { repeat: false }, arguments: "", keyDefinition: "" };
+
+/** The stored form of a turn. */
+type RecordedTurn<T> = [branch: string, response: T];
+
+export class Loop {
+  readonly #scope: Scope;
+  readonly #firstValues: FirstValues;
+  readonly #numbering: Numbering;
+  #takingPlace: Promise<Place> | undefined;
+  #place: Place | undefined;
+  readonly #failedTries: Entry[] = [];
+  #turnNumber = 0;
+  #openTools = 0;
+  /** The token of the run that asked the last turn. It is part of the next turn's key. */
+  #branch = "";
+  #holdsPlace = false;
+  #hasAskedModel = false;
+  #stopError: unknown;
+
+  /** Create this in the context from which the agent was started. `subject` tells its loops apart. */
+  constructor(
+    private readonly run: CurrentRun,
+    private readonly agent: string,
+    subject: unknown,
+    private readonly hasKey: boolean,
+  ) {
+    this.#scope = run.state.scope;
+    this.#firstValues = this.#scope.loop?.firstValues ?? new WeakMap();
+    run.state.handOver.isExpected = true;
+
+    // The loops of one identity inside one call share a `Numbering`, which gives each its place.
+    const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
+    const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
+    const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
+    const isOnlyIdentity = () => loops.size === 1;
+    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent, isOnlyIdentity);
+    loops.set(identity, this.#numbering);
+    numberings.set(this.#scope, loops);
+  }
+
+  get hasStarted(): boolean {
+    return this.#takingPlace !== undefined;
+  }
+
+  /** Throws the error that has stopped the loop. */
+  check(): void {
+    if (this.#stopError) throw this.#stopError;
+  }
+
+  /** Records that the loop is over. An adapter calls this before the handler gets the loop's result. */
+  async finish(): Promise<void> {
+    if (this.#holdsPlace && !this.#stopError)
+      await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
+  }
+
+  /**
+   * Frees the loop's place, so that a retry replays its turns.
+   * With `failure`, the run succeeds only after that retry.
+   */
+  fail(failure?: { error: unknown }): void {
+    const { state } = this.run;
+    if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
+    this.#holdsPlace = false;
+    if (!failure) return;
+    // Under the place's key, so that `turn` drops this rejection if the loop is tried again.
+    const key = this.#place?.key ?? Symbol();
+    const error = this.#stopError ?? failure.error;
+    state.resume(this.#scope, () => state.reject(key, error));
+  }
+
+  /** Returns the next turn's stored response, or calls `ask` and stores its result. A stream's error is a stop. */
+  turn<T>(systemPrompt: Prompt, ask: () => Promise<T>, isStream = false): Promise<T> {
+    const { state, context } = this.run;
+    return this.#enter("step", systemPrompt, async (place) => {
+      const suffix = `turn-${digest([place.key, this.#turnNumber, this.#branch])}`;
+      const key = runKey(context.message, suffix);
+      const description = describeCall(this.agent, undefined, `turn ${this.#turnNumber + 1}`);
+      const work = async (): Promise<RecordedTurn<T>> => {
+        const unstored = place.unstored.get(key);
+        if (unstored) return unstored as RecordedTurn<T>;
+        return [String(context.message.token), await ask()];
+      };
+      const call = { name: this.agent, description, decorated: true, callee: { fn: Loop }, work } as const;
+
+      // The loop is running, so the failure that `fail` has noted for an earlier try no longer stands.
+      state.forget(place.key);
+      const step = {
+        ...call,
+        onMissing: (lostMs: bigint) => this.#holdIfLost(place, call, suffix, lostMs),
+        keepsError: isStream ? undefined : keepsError,
+        shown: { kind: CallKind.MODEL },
+      };
+      const recorded = await this.#tryTurn(performStep(state, step, key));
+
+      const isStored = state.storedSteps.has(key);
+      if (!isStored) place.unstored.set(key, recorded);
+      const [branch, response] = recorded;
+      this.#turnNumber += 1;
+      this.#branch = branch;
+      return response;
+    });
+  }
+
+  /** Handles a turn without a stored response: holds the occurrence if effects have followed a lost response. */
+  async #holdIfLost<T>(place: Place, call: Call<T>, suffix: string, lostMs: bigint): Promise<void> {
+    const { state, context } = this.run;
+    const isInMemory = place.unstored.has(runKey(context.message, suffix));
+    if (isInMemory) return;
+    if (this.#hasAskedModel) return; // The loop is on a new branch, whose turns no earlier attempt had.
+    // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
+    const hold = { ...call.description, key: runKey(context.message, `${suffix}-lost`) };
+    const admission = await state.path.findLostTurn(hold, place.key, lostMs);
+    if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
+    this.#hasAskedModel = true;
+  }
+
+  /** Awaits one try of a turn. A success forgets the failed tries, which the framework has hidden from the handler. */
+  async #tryTurn<T>(response: Promise<T>): Promise<T> {
+    const { thrown, journal } = this.run.state.replay;
+    try {
+      await response;
+    } catch (error) {
+      const entry = thrown.get(error)?.at(-1);
+      if (entry) this.#failedTries.push(entry);
+      throw error;
+    }
+    for (const entry of this.#failedTries.splice(0)) journal.discardError(entry);
+    return response;
+  }
+
+  /** Returns the result of a tool call of the last turn, or a `Told`. */
+  tool(systemPrompt: Prompt, call: ToolCall): Promise<unknown> {
+    const { state } = this.run;
+    return this.#enter("effect", systemPrompt, async ({ key }) => {
+      toolContexts.set(call.context, key);
+      // The objects whose changes are recorded: this tool's context, and those of the tools around its loop.
+      const roots = [...(this.#scope.loop?.roots ?? [])];
+      if (typeof call.state === "object" && call.state && !isRun(call.state)) roots.push(call.state);
+      for (const root of roots) noteFirstValues(this.#firstValues, root);
+      const scope = { ...state.scope, loop: roots.length ? { key, roots, firstValues: this.#firstValues } : undefined };
+
+      const which = digest([key, this.#turnNumber, call.index, call.name, call.input]);
+      this.#openTools++;
+      const result = await state.resume(scope, () => performTool(state, which, call));
+      // A tool that has thrown stays open, because its loop has stopped.
+      this.#openTools--;
+      // A replayed change may wait for that of a parallel tool. After the last tool, it is applied or causes a hold.
+      if (this.#openTools === 0) await settleChanges(state, (each) => each.loop.key === key);
+      return result;
+    });
+  }
+
+  /** Runs `work` inside the loop's place, which the first call takes. An error frees it, and may stop the loop. */
+  async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (place: Place) => Promise<T>): Promise<T> {
+    const { state } = this.run;
+    const inLoop = async (): Promise<T> => {
+      // A key alone identifies the loop, so its prompt is not compared.
+      this.#takingPlace ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
+      const place = await this.#takingPlace;
+      this.#place = place;
+      this.#holdsPlace = true;
+      place.isTaken = true;
+      return state.enter(place.key, () => work(place));
+    };
+    this.check();
+    try {
+      // The framework may call from any async context, so return to the run and the scope that started the loop.
+      const start = () => state.calls.start(`the loop of ${this.agent}`, inLoop, kind);
+      return await currentRun.run(this.run, () => state.resume(this.#scope, start));
+    } catch (error) {
+      // A tool call ("effect") throws only errors that must stop the loop.
+      // A model's ordinary error is left to the framework's retries.
+      this.#stopError ??= kind === "effect" ? error : findStop(error);
+      this.fail(this.#stopError ? { error } : undefined);
+      throw this.#stopError ?? error;
+    }
+  }
+}

@@ -1,0 +1,245 @@
+/**
+ * Decides which recorded loop of its identity (identity.ts) a loop continues. None may get another customer's turns.
+ *
+ * Rules
+ *   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
+ *   * A loop continues a recorded one whose prompt has the same input (prompts.ts). Times are no input.
+ *   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
+ *   * Any other loop is new, and *replaces* a recorded one. decisions.ts keeps it from repeating that loop's effects. If a
+ *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
+ *
+ * Terms
+ * - A *place* is one numbered loop of the identity, recorded or new. The keys of its turns derive from its key.
+ * - The *sole loop* is the only one that its caller has: there is no other place, prompt or identity.
+ * - A `prompt` that is a string is the digest of a system prompt. `ownPrompt` is that of the loop which is starting.
+ */
+
+import { setTimeout as delay } from "node:timers/promises";
+import { invalid } from "../../base/arguments.js";
+import { callId, digest, runKey } from "../../base/codec/keys.js";
+import { readResult } from "../../base/codec/results.js";
+import { describeCall, quoted } from "../../base/descriptions.js";
+import { CallNotice } from "../../base/generated/tenure/v1/job_pb.js";
+import { TOGETHER_MS } from "../../durable/path.js";
+import type { RunState } from "../../durable/state.js";
+import { loadStep, performStep } from "../../durable/steps.js";
+import { digestForKey, digestForOlderKey, digestParts, type Prompt, type PromptDigests } from "./prompts.js";
+
+interface Input extends PromptDigests {
+  /** The run that has stored it. */
+  readonly token: number;
+  readonly replaces?: number;
+}
+
+/** One number among the loops of an identity. Steps store its prompt, its input and its end. */
+export interface Place {
+  readonly key: string;
+  readonly number: number;
+  /** As in the loop's key. */
+  readonly prompt: string;
+  input?: Input;
+  isTaken?: boolean;
+  isFinished?: boolean;
+  isWithdrawn?: boolean;
+  /** The turns that the cluster could not store. The handler may try the loop again in this attempt. */
+  readonly unstored: Map<string, unknown>;
+}
+
+/** The loops of one identity in one attempt. */
+export class Numbering {
+  readonly #places: Place[] = [];
+  /** For each prompt of this attempt, the recorded prompt that it stands for. */
+  readonly #recordedPromptOf = new Map<string, string>();
+  /** The prompts that have waited for a better claim. */
+  readonly #waitingPrompts = new Set<string>();
+  #loaded: Promise<void> | undefined;
+
+  /** `isAlone` returns false once the caller has loops of other identities. */
+  constructor(
+    private readonly state: RunState,
+    private readonly identity: string,
+    private readonly agent: string,
+    private readonly isAlone: () => boolean,
+  ) {}
+
+  /** Takes the recorded place that a loop continues, or a new one. Adds a notice if the prompt has changed. */
+  async take(prompt: Prompt): Promise<Place> {
+    this.#loaded ??= this.#loadPlaces();
+    await this.#loaded;
+
+    // A loop that an older release has recorded has no input, and another digest of the same prompt.
+    const older = digestForOlderKey(prompt);
+    const hasOlderKey = this.#places.some((each) => !each.input && each.prompt === older);
+    const ownPrompt = hasOlderKey ? older : digestForKey(prompt);
+    const digests = digestParts(prompt);
+
+    const standsFor = await this.#matchPrompt(ownPrompt, digests);
+    const free = this.#listFree().filter((each) => each.prompt === standsFor);
+    // The digest omits dates, so prefer the place that was recorded for the same ones.
+    const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
+    const place = recorded ?? this.#addPlace(standsFor);
+    place.isTaken = true;
+    if (!recorded) await this.#saveNew(place, digests);
+
+    const { key, input } = place;
+    if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
+    const hasOtherDates = input && input.dates !== digests.dates;
+    const hasOtherInput = ownPrompt !== place.prompt && !hasSameInput(place, digests);
+    if (hasOtherDates || hasOtherInput) {
+      this.state.notices.add(CallNotice.OTHER_PROMPT, { key, name: this.agent, detail: "" });
+    }
+    return place;
+  }
+
+  /** Records that the handler gets the loop's result. Only a sole loop's end matters, and that has number 0. */
+  async finish(place: Place): Promise<void> {
+    if (place.number === 0 && place.input && !place.isFinished) await this.#saveStep(stepNameOf(place, "end"), true);
+    place.isFinished = true;
+  }
+
+  #listFree(): Place[] {
+    return this.#places.filter((each) => !each.isTaken && !each.isWithdrawn);
+  }
+
+  /** Returns the free places whose prompt no prompt of this attempt stands for. */
+  #listUnclaimed(): Place[] {
+    const claimed = new Set(this.#recordedPromptOf.values());
+    return this.#listFree().filter((each) => !claimed.has(each.prompt));
+  }
+
+  #addPlace(prompt: string): Place {
+    const number = this.#places.length;
+    const place = { key: digest([this.identity, number, prompt]), number, prompt, unstored: new Map() };
+    this.#places.push(place);
+    return place;
+  }
+
+  /** Returns the recorded prompt that a prompt of this attempt stands for. */
+  async #matchPrompt(ownPrompt: string, digests: PromptDigests): Promise<string> {
+    const prompts = this.#recordedPromptOf;
+    const isNewPrompt = !prompts.has(ownPrompt);
+    const isTakenByOtherPrompt = isNewPrompt && [...prompts.values()].includes(ownPrompt);
+    if (isTakenByOtherPrompt) {
+      const problem = `two loops of agent ${quoted(this.agent)} differ only in their system prompts`;
+      throw invalid("key", `${problem}, so one may have the other's turns. Pass { key } to the adapter`);
+    }
+    if (isNewPrompt && this.#findContinued(ownPrompt, digests)) {
+      // A concurrent loop that starts a little later may have exactly the recorded prompt.
+      this.#waitingPrompts.add(ownPrompt);
+      await delay(TOGETHER_MS);
+    }
+    // Search again, because other loops may have taken places during the delay.
+    let standsFor = prompts.get(ownPrompt);
+    standsFor ??= this.#findContinued(ownPrompt, digests)?.prompt ?? ownPrompt;
+    prompts.set(ownPrompt, standsFor);
+    return standsFor;
+  }
+
+  /** Returns the recorded loop that a loop continues although its prompt differs. */
+  #findContinued(ownPrompt: string, digests: PromptDigests): Place | undefined {
+    const unclaimed = this.#listUnclaimed();
+    const hasExactMatch = unclaimed.some((each) => each.prompt === ownPrompt);
+    if (!unclaimed.length || hasExactMatch) return undefined;
+
+    // The first match wins: the same text at another time, the same input, an operator's decision, the sole loop.
+    const isOnlyPrompt = [...this.#recordedPromptOf.keys(), ...this.#waitingPrompts].every(
+      (each) => each === ownPrompt,
+    );
+    const alike = unclaimed.filter((each) => hasSameInput(each, digests));
+    const atOtherTime = alike.find((each) => digests.whole && each.input?.whole === digests.whole);
+    if (atOtherTime) return atOtherTime;
+
+    // A deploy has edited the constant part of the prompt. The built part identifies the loop, unless several recorded
+    // prompts share it. An empty built part is enough only if this attempt has no other prompt.
+    const isUnambiguous = new Set(alike.map((each) => each.prompt)).size === 1;
+    if (isUnambiguous && (isOnlyPrompt || digests.built)) return alike[0];
+
+    const confirmed = this.#findConfirmed(ownPrompt, unclaimed);
+    if (confirmed) return confirmed;
+
+    const isSoleLoop = this.isAlone() && isOnlyPrompt && this.#places.length === 1;
+    return isSoleLoop ? unclaimed.find((each) => !each.isFinished) : undefined;
+  }
+
+  /** Returns a recorded loop whose replacement was withdrawn, preferably a replacement with this prompt. */
+  #findConfirmed(ownPrompt: string, unclaimed: Place[]): Place | undefined {
+    const withdrawn = this.#places.filter((each) => each.isWithdrawn);
+    const withOwnPrompt = withdrawn.filter((each) => each.prompt === ownPrompt);
+    const others = withdrawn.filter((each) => each.prompt !== ownPrompt);
+    for (const { input } of [...withOwnPrompt, ...others]) {
+      const replaced = unclaimed.find((each) => each.number === input?.replaces);
+      if (replaced) return replaced;
+    }
+    return undefined;
+  }
+
+  /**
+   * Stores a new place. It replaces the first unclaimed one that no other loop replaces. A constant prompt needs no
+   * digests, which saves its loop two commits.
+   */
+  async #saveNew(place: Place, digests: PromptDigests): Promise<void> {
+    const replaced = new Set(this.#places.filter((each) => each.isTaken).map((each) => each.input?.replaces));
+    const replaces = this.#listUnclaimed().find((each) => !replaced.has(each.number))?.number;
+    const isConstantPrompt = !digests.built && !digests.dates;
+    if (!isConstantPrompt || replaces !== undefined) {
+      place.input = { ...digests, token: Number(this.state.context.message.token), replaces };
+      await this.#saveStep(stepNameOf(place, "input"), place.input);
+    }
+    // This step makes the place exist for `#loadPlaces`, so it is saved last.
+    await this.#saveStep(place.number, place.prompt);
+  }
+
+  /** Rebuilds the recorded places from their steps, up to the first number that has none. */
+  async #loadPlaces(): Promise<void> {
+    const { path, replay } = this.state;
+    await replay.load();
+    for (let number = 0; ; number++) {
+      // The step that is named by a place's number holds its prompt.
+      const start = await this.#readStep<string>(number);
+      if (!start.value) return;
+      const place = this.#addPlace(start.value);
+      place.input = (await this.#readStep<Input>(stepNameOf(place, "input"))).value;
+      place.isWithdrawn = place.input?.replaces !== undefined && path.facts.isSameWorkConfirmed(place.input.token);
+
+      // Whether a loop has finished matters only for a sole loop, which has number 0.
+      if (number > 0) continue;
+      // After another effect, the handler has moved on, even if the loop has failed or has no record of its end.
+      const hasMovedOn = path.facts.hasEffectOutside(callId(place.key), start.savedMs);
+      place.isFinished = hasMovedOn || (await this.#readStep(stepNameOf(place, "end"))).savedMs > 0n;
+    }
+  }
+
+  async #readStep<T>(name: string | number): Promise<{ value?: T; savedMs: bigint }> {
+    const { result, savedMs = 0n } = await loadStep(this.state, this.#keyOf(name));
+    return { value: result && (readResult(result) as T), savedMs };
+  }
+
+  #saveStep(name: string | number, value: unknown): Promise<unknown> {
+    const description = describeCall(this.agent, undefined, "start");
+    const call = {
+      name: this.agent,
+      description,
+      decorated: true,
+      callee: { fn: Numbering },
+      work: () => value,
+    } as const;
+    return performStep(this.state, call, this.#keyOf(name));
+  }
+
+  #keyOf(name: string | number): string {
+    return runKey(this.state.context.message, `loop-${this.identity}-${name}`);
+  }
+}
+
+/**
+ * Names the step with a place's "input" or "end". That includes the prompt, because after a crash before the place is
+ * stored, another prompt can get its number.
+ */
+const stepNameOf = ({ number, prompt }: Place, name: string): string => `${number}-${name}-${prompt.slice(0, 8)}`;
+
+/** Returns whether a prompt differs from the recorded one only in times, or in the part that is code. */
+function hasSameInput({ input }: Place, { whole, built }: PromptDigests): boolean {
+  const differsOnlyInTimes = whole !== "" && whole === input?.whole;
+  const hasSameBuiltPart = built === (input?.built ?? "");
+  return differsOnlyInTimes || hasSameBuiltPart;
+}

@@ -1,0 +1,222 @@
+/** One metered request to a model. It reserves the highest cost first, and settles that however the request ends. */
+
+import { AMOUNT_MAX, type Amount, nothingOf } from "../../base/amounts.js";
+import { shorten } from "../../base/descriptions.js";
+import { InvalidArgument } from "../../base/errors.js";
+import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
+import type { MeteredRun } from "../../jobs/account.js";
+import { acquireLimit } from "../../jobs/limits.js";
+import type { CallLog, Entry } from "../../jobs/reporting/call-log.js";
+import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
+import { isOwnError, judgeBodyError } from "../providers/deferrals.js";
+import { fields } from "../providers/json.js";
+import { lastFailures } from "../providers/rejections.js";
+import { awaitUsage, countFinished } from "./background.js";
+import type { Try } from "./backoff.js";
+import { observeBody } from "./bodies.js";
+import type { Meter } from "./meter.js";
+import type { Pricing } from "./prices.js";
+import type { ModelRequest } from "./requests.js";
+import { ResponseReader } from "./responses.js";
+import { reportedCost } from "./usage.js";
+import { warnAboutWebSockets } from "./websockets.js";
+
+const LIMIT_WAIT_MS = 60_000;
+const NO_PRICE =
+  'If that names a deployment or a router, pass its model: meteredFetch({ models: { NAME: "gpt-4o" } }). ' +
+  "Otherwise, install or upgrade @pydantic/genai-prices, or pass meteredFetch({ price: { input, output } })";
+
+/** The destination of a request, and the prices there. */
+export interface Target {
+  readonly host: string;
+  readonly path: string;
+  /** The URL without its query, which can contain an API key. */
+  readonly endpoint: string;
+  readonly pricing: Pricing;
+}
+
+/** Call `reserve`, and then the one `end...` method that fits the outcome. */
+export class ModelCall {
+  readonly #report: CallReport;
+  #reserved: Partial<Amount> = {};
+
+  constructor(
+    private readonly run: MeteredRun,
+    private readonly meter: Meter,
+    private readonly target: Target,
+    private readonly request: ModelRequest,
+    private readonly callerSignal: AbortSignal | undefined,
+  ) {
+    this.#report = startReport(run.context.callLog, request.model);
+  }
+
+  /** Reserves the request's highest cost, and waits for the shared limit. After an error, nothing stays reserved. */
+  reserve(waitMs: number, limit: string | undefined): Promise<void> {
+    const { run, request, callerSignal } = this;
+    const { context, account } = run;
+    return context.callLog.inside(this.#report.entry, async () => {
+      const micros = this.meter.estimate(run, request, this.target.pricing);
+      this.#reserved = { micros, tokens: Math.min(request.input + request.output, AMOUNT_MAX) };
+      await context.callLog.waiting("budget", account.take(this.#reserved, waitMs, callerSignal));
+      try {
+        // These two checks follow `take`, because the account may only then know whether dollars are capped.
+        warnAboutWebSockets(run);
+        if (micros === undefined) this.#rejectOrWarnUnpriced();
+        if (limit) await this.#waitForLimit(limit);
+        callerSignal?.throwIfAborted();
+        context.throwIfEnded();
+      } catch (error) {
+        this.#freeReservation();
+        throw error;
+      }
+    });
+  }
+
+  #rejectOrWarnUnpriced(): void {
+    const { context, account } = this.run;
+    const unpriced = `the price of model ${JSON.stringify(this.request.model)} is unknown`;
+    if (account.capsDollars) {
+      const problem = `job ${context.message.job} has a cap in dollars, but ${unpriced}, so the request was not sent`;
+      throw new InvalidArgument(`${problem}. ${NO_PRICE}. For a model that costs nothing, both prices are 0`);
+    }
+    this.meter.warnOnce(this.run, `${unpriced}, so only its tokens and a reported charge count. ${NO_PRICE}`);
+  }
+
+  #waitForLimit(limit: string): Promise<unknown> {
+    const { context } = this.run;
+    // The wait must end before the run times out, because a timeout would use up an attempt.
+    const wait = Math.min(LIMIT_WAIT_MS, Math.max(context.remainingMs() / 2, 0));
+    const signal = this.callerSignal ? AbortSignal.any([this.callerSignal, context.signal]) : context.signal;
+    return acquireLimit(context.connection, limit, { tokens: this.request.typical, wait, signal });
+  }
+
+  #freeReservation(): void {
+    this.run.account.release(this.#reserved, nothingOf(this.#reserved));
+  }
+
+  /** Ends a call for which `reserve` has thrown. */
+  endUnreserved(error: unknown): void {
+    this.#report.end(error);
+    lastFailures.set(this.run.account, error);
+  }
+
+  /** Ends a call that is not sent because its model is backing off. Returns the 503 for the caller. */
+  endWithheld(thisTry: Try): Response {
+    this.#freeReservation();
+    this.#report.end("not sent, because the model has not answered recent requests");
+    const withheld = thisTry.withheldResponse();
+    lastFailures.set(this.run.account, withheld);
+    return withheld;
+  }
+
+  /** Ends a call for which `fetch` has thrown. It is free only if the error proves that it was not processed. */
+  endWithoutResponse(thisTry: Try, error: unknown): void {
+    const isFree = classifyError(error) === "notDone";
+    // SDKs abort a request at their timeout, so an abort is a timeout unless the run itself was stopped.
+    const causeIfAborted = this.run.context.signal.aborted ? "unsettled" : "timeout";
+    this.#settleFailure({ isFree, cause: causeOf(error, causeIfAborted) });
+    this.#noteError(thisTry, error);
+    this.#report.end(error);
+  }
+
+  endWithErrorStatus(thisTry: Try, { status, statusText, headers }: Response): void {
+    // A clear rejection and the provider's own 500 are not billed. After a gateway's error, the cost is unconfirmed.
+    const isProvidersError = isOwnError(status, headers);
+    const isRedirect = status < 400 && headers.has("location");
+    const isRejected = outcomeOfStatus(status) === "notDone";
+    this.#settleFailure({ isFree: isProvidersError || isRejected, cause: `http_${status}` });
+    if (isRejected) thisTry.skip();
+    else if (isRedirect) thisTry.succeed();
+    else thisTry.fail({ needsPause: !isProvidersError });
+    this.#report.end(`HTTP ${status} ${statusText}`.trim());
+  }
+
+  /** Returns a successful response for the caller. Its usage is in the body, so the call ends while that is read. */
+  endAfterBody(thisTry: Try, response: Response, { hidesUsage }: { hidesUsage: boolean }): Response {
+    const reader = new ResponseReader(this.request.choices, hidesUsage);
+    reader.reportedMicros = reportedCost({ cost: response.headers.get("x-litellm-response-cost") });
+    reader.onError = (error) =>
+      thisTry.noteBodyError({ error, url: this.target.endpoint, kind: judgeBodyError(error) });
+    // A background response keeps its reservation until some request fetches the finished response.
+    const settleBackground = (finished?: ResponseReader) => this.#settleUsage(finished ?? reader, "background");
+    reader.onBackground = (id) => awaitUsage(this.run, `${this.target.host} ${id}`, settleBackground);
+    return observeBody(response, reader, (hasBodyEnded, thrown) =>
+      this.#endBody(thisTry, reader, hasBodyEnded, thrown),
+    );
+  }
+
+  #endBody(thisTry: Try, reader: ResponseReader, hasBodyEnded: boolean, thrown: unknown): void {
+    const { host, endpoint } = this.target;
+    const error = thrown ?? describeFailedBody(reader, hasBodyEnded);
+    // An SDK aborts a stream that its caller stops reading. The model has still answered.
+    if (error === undefined || fields(thrown).name === "AbortError") thisTry.succeed();
+    else this.#noteError(thisTry, error);
+
+    if (reader.backgroundId) {
+      countFinished(`${host} ${reader.backgroundId}`, reader);
+    } else {
+      this.#settleUsage(reader, reader.hasError ? "error" : causeOf(error));
+      const lacksUsage = hasBodyEnded && !reader.answer;
+      if (lacksUsage) this.meter.warnOnce(this.run, `${endpoint} reported no usage, so its cost is unconfirmed`);
+    }
+    this.#report.end(error ?? (reader.status === "failed" ? "the response is an error" : undefined));
+  }
+
+  #settleUsage(reader: ResponseReader, causeIfUnconfirmed: string): void {
+    const { known, atLeast } = this.meter.measure(this.run, reader, this.target.pricing, this.request);
+    this.run.account.release(this.#reserved, known, atLeast, this.#report.entry, causeIfUnconfirmed);
+  }
+
+  /** Frees the reservation if the failure `isFree`. Otherwise all of it counts as unconfirmed, for this `cause`. */
+  #settleFailure({ isFree, cause }: { isFree: boolean; cause: string }): void {
+    const knownCost = isFree ? nothingOf(this.#reserved) : {};
+    this.run.account.release(this.#reserved, knownCost, {}, this.#report.entry, cause);
+  }
+
+  /** Remembers the run's latest failure, and counts it toward the model's backoff. */
+  #noteError(thisTry: Try, error: unknown): void {
+    lastFailures.set(this.run.account, error);
+    if (this.callerSignal?.aborted) thisTry.cancel();
+    else thisTry.fail({ needsPause: classifyError(error) !== "notDone" });
+  }
+}
+
+function describeFailedBody(reader: ResponseReader, hasBodyEnded: boolean): string | undefined {
+  if (reader.hasError) return "the response is an error";
+  if (hasBodyEnded && !reader.hasFullUsage && !reader.hasOutputEnded) return "the response was cut off";
+  return undefined;
+}
+
+/** Returns the code of `CostCause` for a request that ended without its usage. */
+function causeOf(error: unknown, ifAborted = "unsettled"): string {
+  if (error === undefined) return "no_usage";
+  const names = `${fields(error).name} ${fields(fields(error).cause).name}`;
+  if (names.includes("Timeout")) return "timeout";
+  return names.includes("Abort") ? ifAborted : "connection";
+}
+
+interface CallReport {
+  readonly entry: Entry;
+  end(error: unknown): void;
+}
+
+/**
+ * Reports a request as a call.
+ * Inside a loop's turn, it reuses the turn's entry, and leaves ending that to the turn.
+ */
+function startReport(callLog: CallLog, model: string): CallReport {
+  const turn = callLog.current;
+  const name = shorten(model || "model", 128);
+  if (turn.shown.kind === CallKind.MODEL) {
+    // After an earlier try, the detail already names a model, as in "turn 2, gpt-4o".
+    const turnLabel = turn.shown.detail?.split(",")[0];
+    turn.shown.detail = `${turnLabel}, ${name}`;
+    return { entry: turn, end() {} };
+  }
+  const entry = callLog.start({ kind: CallKind.MODEL, name });
+  const end = (error: unknown): void => {
+    if (error !== undefined) entry.fail(error);
+    entry.end();
+  };
+  return { entry, end };
+}
