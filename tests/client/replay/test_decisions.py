@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import re
 from pathlib import Path
@@ -14,6 +15,7 @@ from tenure._replay import decisions
 from tenure._replay.calls import Call
 from tenure._replay.decisions import Action, Decision
 from tenure._replay.facts import Facts, FailedCall, Lookup
+from tenure._replay.journal import releases
 from tenure._replay.journal.entries import Entry, Outcome, Owed, StoppedCall
 from tenure.v1 import dedup_pb2, job_pb2
 
@@ -22,9 +24,9 @@ Fields = dict[str, Any]
 TABLE = json.loads((Path(__file__).parents[3] / "clients/conformance/replay.json").read_text())
 
 
-def list_cases() -> list[Any]:
+def list_cases(part: str) -> list[Any]:
     found = []
-    for rule, cases in TABLE["rules"].items():
+    for rule, cases in TABLE[part].items():
         found += [
             pytest.param(each, id=f"{rule}: {each['case']}") for each in cases if each.get("only") != "typescript"
         ]
@@ -178,7 +180,7 @@ def describe(answer: Decision | str) -> str:
     return text
 
 
-@pytest.mark.parametrize("case", list_cases())
+@pytest.mark.parametrize("case", list_cases("rules"))
 def test_decision_matches_the_table(case: Fields) -> None:
     answers = ask(case)
     assert ", ".join(map(describe, answers)) == case["then"]
@@ -186,8 +188,30 @@ def test_decision_matches_the_table(case: Fields) -> None:
         assert case["why"] in answers[0].why
 
 
-def test_table_has_every_rule_of_the_header() -> None:
-    assert re.findall(r"^ *\* ([\w -]+)\.", decisions.__doc__ or "", re.MULTILINE) == list(TABLE["rules"])
+def build_ending_facts(kind: Any, case: Fields) -> Any:
+    calls = case["calls"]
+    facts: Fields = {}
+    for field in dataclasses.fields(kind):
+        name = re.sub("_(.)", lambda match: match[1].upper(), field.name)
+        members = frozenset(call for call in calls if name in calls[call])
+        facts[field.name] = name in case.get("given", ()) if field.type == "bool" else members
+    if kind is releases.FailureFacts:
+        failed = frozenset(call for call in calls if "notKept" not in calls[call])
+        facts.update(raised=frozenset(calls), failed=failed, like_raised=facts["like_raised"] or None)
+    return kind(**facts)
+
+
+@pytest.mark.parametrize("case", list_cases("endings"))
+def test_ending_matches_the_table(case: Fields) -> None:
+    failure = None if "hasReturned" in case.get("given", ()) else build_ending_facts(releases.FailureFacts, case)
+    ending = releases.decide_ending(build_ending_facts(releases.AttemptFacts, case), failure)
+    assert {owed.name: sorted(calls) for owed, calls in ending.releases.items() if calls} == case["releases"]
+    assert ending.counts is case["counts"]
+
+
+@pytest.mark.parametrize(("module", "part"), [(decisions, "rules"), (releases, "endings")])
+def test_table_has_every_rule_of_the_header(module: object, part: str) -> None:
+    assert re.findall(r"^ *\* ([\w -]+)\.", module.__doc__ or "", re.MULTILINE) == list(TABLE[part])
 
 
 def test_new_effects_check_each_earlier_one_once() -> None:

@@ -1,27 +1,15 @@
-"""Decides what the end of a handler means for the errors that it has caught, and whether its return is a success.
-
-A handler that catches a call's error may then start other effects. Later attempts get the same error *replayed*,
-so that they take the same branch. A replayed error never heals, so this file chooses the errors to *release*: the next
-attempt really tries those calls again. The calls that followed them are then *owed*, and it has to come back to them.
-
-Rules
-  * The error that ended an attempt is tried again, or the occurrence could never recover.
-  * So are all replayed errors, if the attempt made no progress and the handler failed or deferred by itself. That is
-    how a batch that collects its failures recovers. Such an attempt has tried nothing, so it does not count.
-  * A stop by Tenure and the uncaught error of a later call say nothing about the caught errors, which stay as they are.
-  * A handler that returns has succeeded, unless `decide_return` (_replay/decisions.py) holds it.
-"""
+"""Ends an attempt: gathers the facts for `decide_return` and `decide_ending`, and carries their decisions out."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
 
 from tenure import errors
 from tenure._replay import decisions
 from tenure._replay.calls import Call, call_id
 from tenure._replay.drivers import IN_LOOP
-from tenure._replay.journal.entries import Entry, Owed
+from tenure._replay.journal.entries import Entry
+from tenure._replay.journal.releases import AttemptFacts, FailureFacts, decide_ending
 from tenure._replay.records import hold_path
 from tenure._replay.replay import Replay
 from tenure._replay.tracebacks import identify_error
@@ -31,18 +19,6 @@ from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import job_pb2
 
 __all__ = ["check_success", "close_journal"]
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class _Failures:
-    """The failed calls of an attempt whose handler has raised, by the part that they played. The sets overlap."""
-
-    ending: set[Entry]  # their errors ended the handler, directly or as the cause of its own error
-    uncaught: set[Entry]  # no later call can have depended on their errors
-    replayed: set[Entry]  # their errors came from the journal
-    caught: set[Entry]  # replayed, and the handler continued without their results
-    new: set[Entry]  # they were really tried in this attempt
-    is_own_failure: bool  # True if the handler itself has failed or deferred, and not a call or Tenure
 
 
 async def check_success(run: ActiveRun) -> BaseException | None:
@@ -82,11 +58,11 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
     if not replay.is_on:
         return False
     with replay.lock:
-        is_uncounted = needs_rehearsal(run)
-        if error is not None and not is_uncounted:
-            is_uncounted = _release_errors(run, error)
-        _release_inside_doubts(run)
-        replay.journal.is_uncounted = is_uncounted
+        ending = decide_ending(_describe_attempt(run), None if error is None else _describe_failure(run, error))
+        for owed, released in ending.releases.items():
+            if released:
+                replay.journal.release(released, owed, run.path.with_other_arguments)
+        replay.journal.is_uncounted = not ending.counts
         # The next attempt reads the last page as this attempt's, so an existing journal always gets a new one.
         replay.journal.needs_saving |= replay.has_pages
         # After a success without any failed call, no later attempt needs the journal.
@@ -98,133 +74,63 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
     except errors.TenureError:
         return False  # The saved pages still cover every effect, as they do after a crash.
     # Without the saved journal, the next attempt would do the same again, so this one has to count.
-    return is_saved and is_uncounted
+    return is_saved and not ending.counts
 
 
-def _release_inside_doubts(run: ActiveRun) -> None:
-    """Release the errors replayed inside effects that are in doubt, because a person may retry those effects."""
+def _describe_attempt(run: ActiveRun) -> AttemptFacts[Entry]:
+    replay = run.replay
+    last_page = replay.journal.last_page
+    replayed = frozenset(replay.replayed)
     doubts = set(map(call_id, run.facts.doubts))
-    failed = [each for each in run.replay.replayed if each.has_failed]
-    failed_inside_doubts = {each for each in failed if doubts & _enclosing_calls(each)}
-    if failed_inside_doubts and not _has_progressed(run):
-        run.replay.journal.release(failed_inside_doubts - run.replay.overcome, Owed.CALL)
+    inside_doubts = frozenset(each for each in replayed if each.has_failed and doubts & _enclosing_calls(each))
+    return AttemptFacts(
+        needs_rehearsal=needs_rehearsal(run),
+        is_interrupted=not run.valid or bool(run.requests or run.stopping.stopped_before),
+        follows_uncounted=last_page.uncounted,
+        is_retried_by_operator=run.message.retries > 0,
+        has_retried=replay.has_retried,
+        has_new_effect=replay.has_new_effect,
+        has_new_checkpoint=run.checkpoint != run.message.checkpoint,
+        has_new_step=replay.has_new_step,
+        # An entry that this attempt has reached has this attempt's token.
+        has_skipped_call=any(each.token == last_page.token for each in replay.expected),
+        has_doubts=bool(doubts),
+        replayed=replayed,
+        outdated=frozenset(replay.outdated),
+        inside_doubts=inside_doubts - replay.overcome,
+    )
+
+
+def _describe_failure(run: ActiveRun, error: BaseException) -> FailureFacts[Entry]:
+    replay = run.replay
+    journal = replay.journal
+    functions = dict(replay.replayed)
+    raised = frozenset(each for entries in replay.raised.values() for each in entries)
+    failed = frozenset(each for each in raised.union(functions) if each.has_failed)
+    ending = _find_ending(replay, error)
+    uncaught = _list_uncaught(replay, ending)
+    enclosing = {call for each in functions for call in _enclosing_calls(each)}
+    raised_later = {functions[each] for each in ending - uncaught if each in functions}
+    unwrapped = map(run.extensions.unwrap, errors.flatten_group(error))
+    return FailureFacts(
+        is_deferral=run.is_deferred(error),
+        is_forced=run.root.rejection is not None or not isinstance(error, Exception),
+        is_tenure_error=any(isinstance(each, errors.TenureError) for each in unwrapped),
+        is_raised_again=_is_raised_again(replay, ending),
+        raised=raised,
+        failed=failed,
+        ending=frozenset(ending),
+        uncaught=frozenset(uncaught),
+        collectors=frozenset(each for each in raised if each.call in enclosing),
+        overcome=frozenset(journal.find_overcome()),
+        bare=frozenset(each for each in functions if each.bare),
+        without_fallback=failed.difference(journal.find_fallbacks(journal.list_own()).values()),
+        like_raised=frozenset(each for each in functions if functions[each] in raised_later) or None,
+    )
 
 
 def _enclosing_calls(entry: Entry) -> set[str]:
     return set(entry.inside.split("/"))
-
-
-def _release_errors(run: ActiveRun, error: BaseException) -> bool:
-    """Mark the failed calls that the next attempt tries again. Return True if this attempt does not count."""
-    replay = run.replay
-    journal = replay.journal
-    was_stopped_by_tenure = not run.valid or bool(run.requests) or run.stopping.stopped_before
-    if was_stopped_by_tenure:
-        return False
-    if replay.outdated:  # An operator has settled or retried these calls.
-        journal.release(replay.outdated, Owed.ARGUMENTS, run.path.with_other_arguments)
-        return True
-    failures = _classify_failures(run, error)
-    released = _choose_released(run, failures)
-    # The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
-    journal.release((each for each in failures.uncaught if each.has_failed), Owed.BESIDE)
-    journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
-    return _is_uncounted(run, error, failures, released)
-
-
-def _choose_released(run: ActiveRun, failures: _Failures) -> set[Entry]:
-    """Return the caught errors to try again."""
-    # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-    if _has_progressed(run):
-        return set()
-    replay = run.replay
-    caught = failures.caught
-    # The handler has continued after these errors, and has raised them at its end, as a batch does.
-    raised_later = caught & failures.ending
-    if not failures.is_own_failure:
-        return raised_later
-    if raised_later:  # The handler has shown which functions its failure is about.
-        functions = {replay.replayed[each] for each in raised_later}
-        return {each for each in caught if replay.replayed[each] in functions}
-    return _guess_causes(run, failures)
-
-
-def _guess_causes(run: ActiveRun, failures: _Failures) -> set[Entry]:
-    """Return the caught errors that may explain a handler's own failure, which refers to none of them."""
-    journal = run.replay.journal
-    caught = failures.caught
-    # Suspect the errors without a fallback first, because the handler has dealt with the others.
-    fallbacks = journal.find_fallbacks(journal.list_own())
-    without_fallback = (caught | failures.new) - set(fallbacks.values())
-    suspects = {each for each in without_fallback if each.has_failed}
-    if not suspects:
-        return caught
-    # The suspects may fail forever without being the cause, so an operator's retry releases all caught errors.
-    is_retried_by_operator = run.message.retries > 0
-    if is_retried_by_operator:
-        return caught
-    return caught & suspects
-
-
-def _is_uncounted(run: ActiveRun, error: BaseException, failures: _Failures, released: set[Entry]) -> bool:
-    """Return whether the attempt has failed for errors that it only replayed, and so uses up no attempt."""
-    follows_uncounted = run.replay.journal.last_page.uncounted
-    if follows_uncounted and failures.new:
-        return False  # Calls that keep failing must use up the attempts.
-    will_retry_replayed_errors = bool(released) or bool(failures.replayed & failures.ending)
-    if will_retry_replayed_errors:
-        return True
-    if follows_uncounted:
-        return False  # The last case below must not give two free attempts in a row.
-    return _is_partly_retried_batch(run, failures) and not run.is_deferred(error)
-
-
-def _is_partly_retried_batch(run: ActiveRun, failures: _Failures) -> bool:
-    """Return whether the handler itself has failed, after retrying some failed calls and only replaying others.
-
-    A batch first retries its last failures, because no effect has followed them.
-    """
-    return failures.is_own_failure and bool(failures.caught) and run.replay.has_retried
-
-
-def _classify_failures(run: ActiveRun, error: BaseException) -> _Failures:
-    """Sort the attempt's failed calls by their part in ``error``, which the handler has raised."""
-    replay = run.replay
-    ending = _find_ending(replay, error)
-    uncaught = _list_uncaught(replay, ending)
-    # A collector is a call that encloses replayed errors, such as a step that runs a batch. Its error only sums up
-    # those errors, so it counts as the handler's own failure, and not as a call's.
-    collectors = {call for each in replay.replayed for call in _enclosing_calls(each)}
-    raised = {each for entries in replay.raised.values() for each in entries}
-    new = {each for each in raised if each not in replay.replayed and each.call not in collectors}
-
-    # The failure is the handler's own unless a call's error, a doubt or a stop by Tenure explains it.
-    is_from_a_call = any(each.call not in collectors for each in ending & uncaught)
-    is_from_a_call |= _is_raised_again(replay, ending)
-    is_own_failure = not (is_from_a_call or run.facts.doubts or _is_stop(run, error, ending))
-    return _Failures(
-        ending=ending,
-        uncaught=uncaught,
-        replayed=set(replay.replayed),
-        caught=_list_caught(run, error, ending, uncaught),
-        new=new,
-        is_own_failure=is_own_failure,
-    )
-
-
-def _list_caught(run: ActiveRun, error: BaseException, ending: set[Entry], uncaught: set[Entry]) -> set[Entry]:
-    """Return the replayed errors that the handler has caught, except those that its own retry loop has overcome."""
-    replayed = set(run.replay.replayed) - uncaught
-    overcome = set(run.replay.journal.find_overcome()) - ending
-    caught = replayed - overcome
-    if caught:
-        return caught
-    is_retried_by_operator = run.message.retries > 0
-    if is_retried_by_operator and not run.is_deferred(error):
-        # If each item of a batch starts with the same step without arguments, the next item's success looks like a
-        # retry that has overcome the error. After an operator's retry, such errors count as caught after all.
-        return {each for each in replayed if each.bare}
-    return set()
 
 
 def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
@@ -291,26 +197,3 @@ def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
         if not is_in_except_block:
             return False
     return False
-
-
-def _is_stop(run: ActiveRun, error: BaseException, ending: set[Entry]) -> bool:
-    """Return whether Tenure has ended the attempt, and not the handler."""
-    if run.root.rejection is not None or not isinstance(error, Exception):
-        return True
-    # A call's own error is no stop, even if it is one of Tenure's exceptions.
-    if any(each.has_failed for each in ending):
-        return False
-    return any(isinstance(run.extensions.unwrap(each), errors.TenureError) for each in errors.flatten_group(error))
-
-
-def _has_progressed(run: ActiveRun) -> bool:
-    """Return whether the attempt has added an effect, a checkpoint or a step."""
-    replay = run.replay
-    if replay.has_new_effect or run.checkpoint != run.message.checkpoint:
-        return True
-    # A new step is no progress if a call of the previous attempt was skipped. It may be the same step, with arguments
-    # that differ in every attempt, such as a timestamp.
-    previous_token = replay.journal.last_page.token
-    # An entry that this attempt has reached has this attempt's token.
-    has_skipped_a_call = any(each.token == previous_token for each in replay.expected)
-    return replay.has_new_step and not has_skipped_a_call

@@ -18,7 +18,7 @@ Rules
   * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
     error is raised again. Nothing outside depends on any other error, so its call is tried again.
   * To *release* a bound error lets its call be tried again. The handler may then take another branch, so the calls that
-    followed the error are *owed*: the attempt has to come back to them. _runs/endings.py chooses what to release.
+    followed the error are *owed*: the attempt has to come back to them. releases.py chooses what to release.
   * A call *claims* the entry that was made at its place in its task (trails.py), so identical steps keep their results.
   * Each attempt records its own order. The entries that it has not reached yet stay behind those that it has.
 """

@@ -1,0 +1,124 @@
+/**
+ * Decides how an attempt ends: which failed calls the next one tries again, and whether this one counts.
+ *
+ * A handler that catches a call's error may then start other effects. Later attempts get the same error replayed, so
+ * that they take the same branch. A replayed error never heals, so this file chooses the errors to release (journal.ts).
+ * It has no lock, clock or I/O. endings.ts gathers the facts. clients/conformance/replay.json has cases of each rule.
+ *
+ * - Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a rehearsal,
+ *   which must meet them again. The attempt before a rehearsal does not count.
+ * - Settled error. The errors that an operator has settled or retried are released alone, and use up no attempt.
+ * - Uncaught error. The error that ended the attempt is released, or the occurrence could never recover.
+ * - Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
+ *   its failures recovers. Otherwise only those that it has raised after all are released.
+ * - Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
+ * - Overcome error. An error stays if the handler's own retry of the call has succeeded.
+ * - Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
+ * - Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
+ * - Free attempt. An attempt that fails for errors which it has only replayed does not count.
+ */
+
+import { Owed } from "./entries.js";
+
+/** Calls are only compared, so none of their state can affect the decision. */
+export type AttemptFacts<Call> = Readonly<{
+  needsRehearsal: boolean;
+  isInterrupted: boolean; // The run has ended early, or waits for an approval.
+  followsUncounted: boolean;
+  isRetriedByOperator: boolean;
+  hasRetried: boolean; // It has tried a failed call again.
+  hasNewEffect: boolean;
+  hasNewCheckpoint: boolean;
+  hasNewStep: boolean;
+  hasSkippedCall: boolean; // It has not reached a call of the previous attempt.
+  hasDoubts: boolean;
+  replayed: ReadonlySet<Call>; // Their errors came from the journal.
+  outdated: ReadonlySet<Call>; // Replayed, although an operator has settled or retried them.
+  insideDoubts: ReadonlySet<Call>; // Replayed inside an effect that is now in doubt, and not overcome.
+}>;
+
+/** The handler's error, and the calls by the part that they played in it. The sets overlap. */
+export type FailureFacts<Call> = Readonly<{
+  isDeferral: boolean;
+  isForced: boolean; // Tenure has rejected a call.
+  isTenureError: boolean;
+  isRaisedAgain: boolean; // It is a call's error, from a `catch` block that has made other calls.
+  raised: ReadonlySet<Call>; // All calls that have raised an error.
+  failed: ReadonlySet<Call>; // The journal keeps their errors.
+  ending: ReadonlySet<Call>; // Their errors are the handler's error, or its causes.
+  uncaught: ReadonlySet<Call>; // No later call can have depended on their errors.
+  collectors: ReadonlySet<Call>; // They enclose replayed errors, like a step that runs a batch.
+  overcome: ReadonlySet<Call>;
+  bare: ReadonlySet<Call>;
+  withoutFallback: ReadonlySet<Call>; // They have failed, and are known to have no fallback.
+  likeRaised: ReadonlySet<Call> | undefined; // If the handler has raised a caught error later: the errors of that kind.
+}>;
+
+interface Ending<Call> {
+  /** The calls to try again, by what is owed of the calls after them. */
+  releases: Map<Owed, Call[]>;
+  counts: boolean;
+}
+
+/** Decides how the attempt ends. There is no `failure` if its handler has returned. */
+export function decideEnding<Call>(attempt: AttemptFacts<Call>, failure?: FailureFacts<Call>): Ending<Call> {
+  let ending: Ending<Call>;
+  if (!failure || attempt.needsRehearsal || attempt.isInterrupted) {
+    ending = { releases: new Map(), counts: !attempt.needsRehearsal };
+  } else if (attempt.outdated.size) {
+    ending = { releases: new Map([[Owed.ARGUMENTS, [...attempt.outdated]]]), counts: false };
+  } else {
+    ending = decideFailure(attempt, failure);
+  }
+  const released = new Set([...ending.releases.values()].flat());
+  if (!hasProgressed(attempt)) ending.releases.set(Owed.CALL, except(attempt.insideDoubts, released));
+  return ending;
+}
+
+function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): Ending<Call> {
+  const caught = listCaught(attempt, failure);
+  const fresh = except(except(failure.raised, attempt.replayed), failure.collectors);
+  const isOwn = isOwnFailure(attempt, failure);
+  const suspects = among([...caught, ...fresh], failure.withoutFallback);
+  let released = caught;
+  if (hasProgressed(attempt)) released = [];
+  else if (!isOwn) released = among(caught, failure.ending);
+  else if (failure.likeRaised) released = among(caught, failure.likeRaised);
+  // The suspects may fail forever without being the cause, so an operator's retry releases the others too.
+  else if (suspects.length && !attempt.isRetriedByOperator) released = among(caught, failure.withoutFallback);
+
+  let isFree = released.length > 0 || among(attempt.replayed, failure.ending).length > 0;
+  // Calls that keep failing must use up the attempts.
+  if (attempt.followsUncounted) isFree &&= !fresh.length;
+  // A batch first retries its last failures, because no effect has followed them. The others still need a try.
+  else isFree ||= isOwn && caught.length > 0 && attempt.hasRetried && !failure.isDeferral;
+
+  // The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
+  const releases = new Map([[Owed.BESIDE, among(failure.uncaught, failure.failed)]]).set(Owed.ARGUMENTS, released);
+  return { releases, counts: !isFree };
+}
+
+/** Returns the replayed errors that the handler has caught, except those that its own retry loop has overcome. */
+function listCaught<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): Call[] {
+  const replayed = except(attempt.replayed, failure.uncaught);
+  const caught = replayed.filter((each) => !failure.overcome.has(each) || failure.ending.has(each));
+  // If each item of a batch starts with the same bare step, the next item's success only looks like a retry.
+  if (!caught.length && attempt.isRetriedByOperator && !failure.isDeferral) return among(replayed, failure.bare);
+  return caught;
+}
+
+function isOwnFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): boolean {
+  // A collector's error only sums up the errors inside it, so it counts as the handler's own.
+  const passedOn = except(among(failure.ending, failure.uncaught), failure.collectors);
+  // A call's own error is no stop, even if it is one of Tenure's errors.
+  const isStop = failure.isForced || (failure.isTenureError && !among(failure.ending, failure.failed).length);
+  return !(passedOn.length || failure.isRaisedAgain || isStop || attempt.hasDoubts);
+}
+
+function hasProgressed(attempt: AttemptFacts<unknown>): boolean {
+  // A new step may be the skipped one, with arguments that differ in every attempt, such as a timestamp.
+  return attempt.hasNewEffect || attempt.hasNewCheckpoint || (attempt.hasNewStep && !attempt.hasSkippedCall);
+}
+
+const among = <Call>(calls: Iterable<Call>, others: ReadonlySet<Call>) => [...calls].filter((it) => others.has(it));
+const except = <Call>(calls: Iterable<Call>, others: ReadonlySet<Call>) => [...calls].filter((it) => !others.has(it));
