@@ -3,6 +3,7 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 export { Agent, type AgentOptions, type HandlerOptions, type ServeOptions } from "./api/agent.js";
+export { effect, meteredFetch, patient, step } from "./api/decorators.js";
 export type { IdempotentOptions } from "./api/idempotent.js";
 export { logFields } from "./api/log-fields.js";
 export type { Handler, Run } from "./api/run.js";
@@ -11,7 +12,7 @@ export type { Duration } from "./base/durations.js";
 export * from "./base/errors.js";
 export type { Logger } from "./base/log.js";
 export { NotNow, type NotNowOptions, Permanent, Retry, type RetryOptions } from "./base/outcomes.js";
-export { type EffectOptions, effect, type KeyOptions, step } from "./durable/forms/decorators.js";
+export type { EffectOptions, KeyOptions } from "./durable/forms/decorators.js";
 export type { OnceOptions, StepOptions } from "./durable/forms/older-forms.js";
 export type { LeaderOptions } from "./election/leader-options.js";
 export type { Reservation, ReserveOptions } from "./jobs/account.js";
@@ -28,9 +29,8 @@ export type { CommandOptions, CommandResult } from "./jobs/commands/command.js";
 export type { JobOptions } from "./jobs/definitions/options.js";
 export type { LimitOptions, LimitSlot } from "./jobs/limits.js";
 export type { Schema } from "./jobs/schema.js";
-export { type MeteredFetchOptions, meteredFetch } from "./models/metering/fetch.js";
+export type { MeteredFetchOptions } from "./models/metering/fetch.js";
 export type { Price } from "./models/metering/prices.js";
-export { patient } from "./models/providers/deferrals.js";
 export type { TlsOptions } from "./session/connection/options.js";
 export type { Lease, LeaseOptions } from "./session/leases/leases.js";
 export type { LeaseInfo } from "./session/leases/observers.js";

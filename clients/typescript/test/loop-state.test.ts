@@ -5,6 +5,7 @@ import { setImmediate as turn } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { attachChanges, readChanges, readResult, storeResult } from "../src/base/codec/results.js";
+import { currentDurableRun } from "../src/durable/attachment.js";
 import { Agent, effect, NotDone, NotNow, type Run, step } from "../src/index.js";
 import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
@@ -247,7 +248,7 @@ describe("private and secret changes", () => {
     test(`${name} prevents a hand-over, and is named`, async () => {
       const { results, warnings } = await runAgain(async () => {
         await change(...changes)();
-        return currentRun.getStore()?.state.handOver.hasUnstoredChanges;
+        return currentDurableRun()?.state.handOver.hasUnstoredChanges;
       });
       assert.equal(results[0], true);
       assert.match(warnings, /tool00.*does not restore/);

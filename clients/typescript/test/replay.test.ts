@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
+import { currentDurableRun } from "../src/durable/attachment.js";
 import { effect, type Handler, NotDone, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { outcome, settle, start, startMailServer } from "./support/occurrences.js";
@@ -22,7 +23,7 @@ class Declined extends NotDone {
 
 /** Ends the first attempt with the uncaught error of a later call. */
 const failOnce = step("later", (run: Run) => assert.ok(run.attempt > 1));
-const replayOf = () => (currentRun.getStore() ?? assert.fail()).state.replay;
+const replayOf = () => (currentDurableRun() ?? assert.fail()).state.replay;
 
 async function mailer(t: TestContext, plan?: Parameters<typeof startMailServer>[1]) {
   const server = await startMailServer(t, plan);

@@ -4,13 +4,13 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type TestContext, test } from "node:test";
 import { create } from "@bufbuild/protobuf";
-import { wiring } from "../src/api/wiring.js";
+import { serveJobs } from "../src/api/wiring.js";
 import { now } from "../src/base/clock.js";
 import { DelaySource, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import { AttachedSchema, SwitchesChangedSchema } from "../src/base/generated/tenure/v1/session_pb.js";
 import { type Handler, Indefinite, InvalidArgument, NotNow, patient, RunEnded, Unavailable } from "../src/index.js";
-import { Worker } from "../src/jobs/worker.js";
 import type { Connection, Session, SessionEvent } from "../src/session/connection/types.js";
+import { Replica } from "../src/session/replica.js";
 import { eventually } from "./support/sidecar.js";
 
 const HOUR_MS = 3_600_000n;
@@ -47,10 +47,11 @@ async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
     unary,
     close: async () => {},
   };
-  const worker = new Worker(connection, new Map([["*", { handler }]]), 4, { info() {}, warn() {}, error() {} }, wiring);
-  const served = worker.serve(0);
+  const replica = new Replica(connection, { info() {}, warn() {}, error() {} });
+  serveJobs(replica, new Map([["*", { handler }]]), 4);
+  const served = replica.serve(0);
   t.after(() => {
-    worker.stop();
+    replica.stop();
     return served;
   });
   await eventually(() => listeners.size);

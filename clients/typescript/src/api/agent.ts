@@ -4,31 +4,28 @@ import { checkOptions, jobName, type OptionType } from "../base/arguments.js";
 import { type Duration, toMs } from "../base/durations.js";
 import { AgentClosed, InvalidArgument } from "../base/errors.js";
 import { type Logger, neverThrowing, standardError } from "../base/log.js";
-import { forgetDefinitions } from "../durable/path.js";
-import { type LeaderOptions, leaderName, toLeaderSettings } from "../election/leader-options.js";
-import { Leader, leadingIn } from "../election/leaders.js";
-import * as approvals from "../jobs/client/approvals.js";
-import * as calls from "../jobs/client/calls.js";
-import * as listing from "../jobs/client/listing.js";
-import { type ResultOptions, waitForResult } from "../jobs/client/results.js";
-import { currentRun } from "../jobs/current.js";
-import { toJobSpec } from "../jobs/definitions/definitions.js";
+import type { LeaderOptions } from "../election/leader-options.js";
+import type { Leader } from "../election/leaders.js";
+import type * as approvals from "../jobs/client/approvals.js";
+import type * as calls from "../jobs/client/calls.js";
+import type * as listing from "../jobs/client/listing.js";
+import type { ResultOptions } from "../jobs/client/results.js";
 import type { JobOptions } from "../jobs/definitions/options.js";
-import { acquireLimit, type LimitOptions, type LimitSlot } from "../jobs/limits.js";
-import { checkSchema, type Schema } from "../jobs/schema.js";
-import { currentTraceparent } from "../jobs/tracing.js";
-import { type Job, Worker } from "../jobs/worker.js";
+import type { LimitOptions, LimitSlot } from "../jobs/limits.js";
+import type { Schema } from "../jobs/schema.js";
+import type { Job } from "../jobs/worker.js";
 import { createConnection, type SidecarConnection } from "../session/connection/connection.js";
 import { CONNECTION_OPTIONS, type ConnectionOptions } from "../session/connection/options.js";
 import { acquireLease, type Lease, type LeaseOptions, stopLeases } from "../session/leases/leases.js";
 import { getLease, type LeaseInfo, observe } from "../session/leases/observers.js";
-import { startServing } from "../session/reloads.js";
+import { noteReload, startServing } from "../session/reloads.js";
+import { Replica } from "../session/replica.js";
 import { stopOnSignals } from "../session/signals.js";
 import { type Guard, type GuardOptions, openGuard } from "../session/switches.js";
 import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
 import { registered } from "./registry.js";
 import type { Handler } from "./run.js";
-import { wiring } from "./wiring.js";
+import { currentContext, election, jobs, serveJobs } from "./wiring.js";
 
 const SLOTS_MAX = 1_000;
 /** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
@@ -72,9 +69,9 @@ export class Agent implements AsyncDisposable {
   readonly #slots: number;
   readonly #jobs = new Map<string, Job>();
   readonly #leaders = new Map<string, Leader>();
-  #worker: Worker | undefined;
-  /** Settles when the worker has stopped. `#running` also includes the closing that follows. */
-  #workerStopped: Promise<unknown> | undefined;
+  #replica: Replica | undefined;
+  /** Settles when the replica has stopped. `#running` also includes the closing that follows. */
+  #replicaStopped: Promise<unknown> | undefined;
   #running: Promise<void> | undefined;
   #closing: Promise<void> | undefined;
 
@@ -113,18 +110,18 @@ export class Agent implements AsyncDisposable {
       throw new InvalidArgument(`the handler of ${label} is a generator, which would never run. Use an async function`);
     }
 
-    // Once a worker serves, a second registration is a hot reload. Before that, it is a mistake.
-    if (this.#jobs.has(name) && !this.#worker) throw new InvalidArgument(`${label} has a handler already`);
+    // Once the agent serves, a second registration is a hot reload. Before that, it is a mistake.
+    if (this.#jobs.has(name) && !this.#replica) throw new InvalidArgument(`${label} has a handler already`);
     const { schema, ...rest } = options as HandlerOptions<unknown>;
     const definition = Object.keys(rest).length ? (rest as JobOptions) : undefined;
-    checkSchema(schema);
-    if (definition) toJobSpec(name, definition); // Only validates. The worker deploys the definition.
+    jobs().checkSchema(schema);
+    if (definition) jobs().toJobSpec(name, definition); // Only validates. The worker deploys the definition.
 
     const isReload = this.#jobs.has(name);
-    if (isReload) forgetDefinitions();
+    if (isReload) noteReload();
     this.#jobs.set(name, { handler, schema, definition });
     registered.set(handler, { name, handler, schema, definition });
-    this.#worker?.wake();
+    if (this.#replica) serveJobs(this.#replica, this.#jobs, this.#slots);
     return handler;
   }
 
@@ -139,6 +136,7 @@ export class Agent implements AsyncDisposable {
   leader<F extends (lease: Lease) => unknown>(name: string, options: LeaderOptions, fn: F): F;
   leader<F extends (lease: Lease) => unknown>(name: string, second: LeaderOptions | F, third?: F): F {
     const [options, fn] = third === undefined ? [{}, second as F] : [second as LeaderOptions, third];
+    const { Leader, leaderName, toLeaderSettings } = election();
     const key = leaderName(name);
     const label = `leader ${JSON.stringify(key)}`;
     if (typeof fn !== "function") {
@@ -151,15 +149,15 @@ export class Agent implements AsyncDisposable {
     }
     const settings = toLeaderSettings(options);
 
-    // Once a worker serves, a second registration is a hot reload. Before that, it is a mistake.
+    // Once the agent serves, a second registration is a hot reload. Before that, it is a mistake.
     const known = this.#leaders.get(key);
-    if (known && !this.#worker) throw new InvalidArgument(`${label} has a function already`);
+    if (known && !this.#replica) throw new InvalidArgument(`${label} has a function already`);
     if (known) {
       known.replace(fn, settings);
     } else {
       const leader = new Leader(this.#connection, key, fn, settings, this.#log);
       this.#leaders.set(key, leader);
-      this.#worker?.addLeader(leader);
+      this.#replica?.addLeader(leader);
     }
     return fn;
   }
@@ -183,38 +181,39 @@ export class Agent implements AsyncDisposable {
     return this.#running;
   }
 
-  /** Runs a worker until it stops, and then closes the agent. One that a reload has replaced is only disconnected. */
+  /** Serves until the replica stops, and then closes the agent. One that a reload has replaced is only disconnected. */
   async #serve(
     finishMs: number | undefined,
     { signal, handleSignals = true, forceExit = true }: ServeOptions,
   ): Promise<void> {
-    const worker = new Worker(this.#connection, this.#jobs, this.#slots, this.#log, wiring);
-    this.#worker = worker;
+    const replica = new Replica(this.#connection, this.#log);
+    if (this.#jobs.size) serveJobs(replica, this.#jobs, this.#slots);
+    this.#replica = replica;
     const stop = (): void => {
-      worker.handOver();
-      worker.stop();
+      replica.handOver();
+      replica.stop();
     };
     if (signal?.aborted) stop();
     signal?.addEventListener("abort", stop);
-    const stopHandlingSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
+    const stopHandlingSignals = handleSignals ? stopOnSignals(replica, forceExit, this.#log) : undefined;
 
     // After a hot reload, the new agent finds this one by its identity, and calls `replace`.
     const { info, tenant, addresses } = this.#connection.settings;
     const replace = (): void => {
-      worker.replaced = true;
-      worker.stop();
+      replica.replaced = true;
+      replica.stop();
     };
     const identity = JSON.stringify([info.agent, tenant, addresses]);
     const stopServing = startServing({ identity, jobs: this.#jobs, leaders: this.#leaders, replace }, this.#log);
 
     try {
-      this.#workerStopped = worker.serve(finishMs);
-      for (const leader of this.#leaders.values()) worker.addLeader(leader);
-      await this.#workerStopped;
+      this.#replicaStopped = replica.serve(finishMs);
+      for (const leader of this.#leaders.values()) replica.addLeader(leader);
+      await this.#replicaStopped;
     } finally {
       signal?.removeEventListener("abort", stop);
       stopServing();
-      if (worker.replaced && !this.#closing) await this.#disconnect();
+      if (replica.replaced && !this.#closing) await this.#disconnect();
       else await this.#close();
       stopHandlingSignals?.();
     }
@@ -224,8 +223,8 @@ export class Agent implements AsyncDisposable {
   close(): Promise<void> {
     const closed = this.#close();
     // A handler or a leader must not wait for its own end.
-    const isInOwnHandler = currentRun.getStore()?.context.connection === this.#connection;
-    const isInOwnLeader = leadingIn.getStore() === this.#connection;
+    const isInOwnHandler = currentContext()?.connection === this.#connection;
+    const isInOwnLeader = election.loaded?.leadingIn.getStore() === this.#connection;
     return isInOwnHandler || isInOwnLeader ? Promise.resolve() : closed;
   }
 
@@ -260,7 +259,7 @@ export class Agent implements AsyncDisposable {
 
   /** Waits until a limit that all replicas share allows one request. */
   limit(name: string, options?: LimitOptions): Promise<LimitSlot> {
-    return acquireLimit(this.#connection, name, options);
+    return jobs().acquireLimit(this.#connection, name, options);
   }
 
   /** Wraps a function, so that it takes effect once per key on all replicas. Later calls get the stored result. */
@@ -273,12 +272,12 @@ export class Agent implements AsyncDisposable {
 
   /** Creates or replaces a job, and returns its revision. */
   applyJob(name: string, options: calls.ApplyOptions): Promise<number> {
-    return calls.applyJob(this.#connection, name, options, this.#log);
+    return jobs().applyJob(this.#connection, name, options, this.#log);
   }
 
   /** Makes a job due now. Its run belongs to the trace of the active span. */
   triggerJob(name: string, options?: calls.TriggerOptions): Promise<listing.Occurrence> {
-    return calls.triggerJob(this.#connection, this.#log, name, options, currentTraceparent());
+    return jobs().triggerJob(this.#connection, this.#log, name, options, jobs().currentTraceparent());
   }
 
   /**
@@ -287,37 +286,37 @@ export class Agent implements AsyncDisposable {
    * Other outcomes reject with `OccurrenceFailed`, `OccurrenceCancelled`, `Skipped`, `OccurrenceUnknown` or `ResultNotKept`.
    */
   waitForResult<T = unknown>(occurrence: listing.Occurrence | string, options?: ResultOptions): Promise<T> {
-    return waitForResult(this.#connection, occurrence, options) as Promise<T>;
+    return jobs().waitForResult(this.#connection, occurrence, options) as Promise<T>;
   }
 
   /** Continues an unsuccessful occurrence with its payload, checkpoint, steps and effects. A name means the latest. */
   retryJob(job: string | listing.Occurrence, options?: calls.RetryOptions): Promise<listing.Occurrence> {
-    return calls.retryJob(this.#connection, job, options);
+    return jobs().retryJob(this.#connection, job, options);
   }
 
   /** Deletes a job, cancels its pending occurrences and interrupts its runs. Its history is kept until it expires. */
   deleteJob(name: string, options?: calls.ChangeOptions): Promise<void> {
-    return calls.deleteJob(this.#connection, name, options);
+    return jobs().deleteJob(this.#connection, name, options);
   }
 
   /** Lists the jobs that match a pattern such as "digest-*". Use it with `for await`. */
   listJobs(pattern?: string, options?: { signal?: AbortSignal }): AsyncGenerator<listing.JobInfo, void> {
-    return listing.listJobs(this.#connection, pattern, options);
+    return jobs().listJobs(this.#connection, pattern, options);
   }
 
   /** Lists the occurrences of a job or a pattern. Use it with `for await`. */
   occurrences(job: string, filter?: listing.OccurrenceFilter): AsyncGenerator<listing.Occurrence, void> {
-    return listing.occurrences(this.#connection, job, filter);
+    return jobs().occurrences(this.#connection, job, filter);
   }
 
   /** Returns the open approval requests of the tenant or of one job, earliest deadline first. */
   listApprovals(job?: string, options?: { signal?: AbortSignal }): Promise<approvals.ApprovalRequest[]> {
-    return approvals.listApprovals(this.#connection, this.#log, job, options);
+    return jobs().listApprovals(this.#connection, this.#log, job, options);
   }
 
   /** Decides a request, or the one with this ID. It needs the operator role. Rejects with `NotFound` unless it is open. */
   decideApproval(request: approvals.ApprovalRequest | string, options: approvals.DecideOptions): Promise<void> {
-    return approvals.decideApproval(this.#connection, request, options);
+    return jobs().decideApproval(this.#connection, request, options);
   }
 
   /** Releases everything, but leaves the agent usable: a server can keep older copies of a module for other routes. */
@@ -331,12 +330,12 @@ export class Agent implements AsyncDisposable {
   /** Starts closing, once: ends the handlers and idempotent calls, then the leases, and last the connection. */
   #close(): Promise<void> {
     const isLeading = () => [...this.#leaders.values()].some((each) => each.working);
-    this.#closing ??= Promise.allSettled([this.#workerStopped, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
+    this.#closing ??= Promise.allSettled([this.#replicaStopped, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
       .then(() => stopLeases(this.#connection))
       // A leader that ignores its signal is still at work, so its lease is left to expire instead of being released.
       .then(() => this.#connection.close({ releases: !isLeading() }));
-    // This makes `#workerStopped` settle, which the chain above waits for.
-    this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
+    // This makes `#replicaStopped` settle, which the chain above waits for.
+    this.#replica?.abortAll(CLOSE_CLEAN_UP_MS);
     return this.#closing;
   }
 }

@@ -8,9 +8,9 @@ import { type Duration, toMs } from "../base/durations.js";
 import { AgentClosed, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../base/log.js";
-import { currentRun } from "../jobs/current.js";
 import type { Connection } from "../session/connection/types.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "../session/records/records.js";
+import { currentContext } from "./wiring.js";
 
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
 /** The longest wait that the cluster accepts in one request. */
@@ -77,7 +77,7 @@ export function idempotent<A extends unknown[], T>(
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
         const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt });
         // A handler may still make calls while the agent closes, because the worker waits for it.
-        const closed = closing.has(connection) && !currentRun.getStore();
+        const closed = closing.has(connection) && !currentContext();
         const work = () => fn.apply(this, args);
         const mayStart = !closed && session.remainingMs() > 0;
         if (mayStart) return track(connection, attempt.perform(work, policy));
@@ -96,9 +96,9 @@ export function idempotent<A extends unknown[], T>(
 
 /** Keeps a hand-over, a run's report and `close` from cutting off a call whose function has started. */
 function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
-  const { context: run, state } = currentRun.getStore() ?? {};
-  state?.handOver.unfinished.add(call);
-  void Promise.allSettled([call]).then(() => state?.handOver.unfinished.delete(call));
+  const run = currentContext();
+  run?.unfinished.add(call);
+  void Promise.allSettled([call]).then(() => run?.unfinished.delete(call));
   // A live run of this agent waits for the call itself. For any other caller, `finishCalls` does.
   if (run?.connection === connection && run.remainingMs() > 0) return run.track(call);
   const calls = running.get(connection) ?? new Set();

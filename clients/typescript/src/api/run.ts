@@ -5,13 +5,11 @@ import { runKey } from "../base/codec/keys.js";
 import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { InvalidArgument, RunEnded, SessionLost } from "../base/errors.js";
 import type { OnceOptions, StepOptions } from "../durable/forms/older-forms.js";
-import { runOnce, runStep } from "../durable/forms/older-forms.js";
-import type { RunState } from "../durable/state.js";
-import type { Account, Reservation, ReserveOptions } from "../jobs/account.js";
+import type * as DurableCalls from "../durable/index.js";
+import type { Reservation, ReserveOptions } from "../jobs/account.js";
 import type { Attempt } from "../jobs/attempt.js";
 import { type CommandOptions, type CommandResult, runCommand } from "../jobs/commands/command.js";
 import { IS_RUN } from "../jobs/marks.js";
-import type { Calls } from "../jobs/unawaited.js";
 
 /** Does the work of one run. Its result is stored: bytes, text or JSON of at most 900,000 bytes. */
 export type Handler<Payload = unknown> = (run: Run<Payload>) => unknown;
@@ -43,9 +41,7 @@ export class Run<Payload = unknown> {
    */
   readonly signal: AbortSignal;
   readonly #attempt: Attempt;
-  readonly #account: Account;
-  readonly #calls: Calls;
-  readonly #state: RunState;
+  readonly #loadDurable: () => typeof DurableCalls;
   #checkpoint: Uint8Array;
 
   static {
@@ -53,7 +49,7 @@ export class Run<Payload = unknown> {
   }
 
   /** Only the agent creates runs. In tests, use `runHandler` of "tenure/testing". */
-  constructor(attempt: Attempt, account: Account, state: RunState, payload: Payload) {
+  constructor(attempt: Attempt, payload: Payload, loadDurable: () => typeof DurableCalls) {
     const { message } = attempt;
     this.id = message.runId;
     this.tenant = message.tenant;
@@ -67,9 +63,7 @@ export class Run<Payload = unknown> {
     this.idempotencyKey = message.idempotencyKey;
     this.signal = attempt.cancellation;
     this.#attempt = attempt;
-    this.#account = account;
-    this.#calls = state.calls;
-    this.#state = state;
+    this.#loadDurable = loadDurable;
     this.#checkpoint = message.checkpoint;
   }
 
@@ -99,8 +93,9 @@ export class Run<Payload = unknown> {
    * The name and the input, or `key`, identify the step, so an identical call gets the first result. Prefer `step`.
    */
   step<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: StepOptions): Promise<T> {
-    const work = () => runStep(this.#state, name, input, fn, options);
-    return this.#calls.start(`run.step(${String(name)})`, work);
+    const { attach, runStep } = this.#loadDurable();
+    const work = () => runStep(attach(this.#attempt), name, input, fn, options);
+    return this.#attempt.calls.start(`run.step(${String(name)})`, work);
   }
 
   /**
@@ -110,13 +105,15 @@ export class Run<Payload = unknown> {
    * Prefer `effect`, which is also safe after an unknown error and a change of the code.
    */
   once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
-    const work = () => runOnce(this.#state, name, input, fn, options);
-    return this.#calls.start(`run.once(${String(name)})`, work);
+    const { attach, runOnce } = this.#loadDurable();
+    const work = () => runOnce(attach(this.#attempt), name, input, fn, options);
+    return this.#attempt.calls.start(`run.once(${String(name)})`, work);
   }
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */
   get lastCheckpoint(): unknown {
-    this.#state.facts.noteCheckpointLoaded();
+    this.#attempt.hasReadCheckpoint = true;
+    this.#attempt.durable?.noteCheckpointLoaded();
     return this.#checkpoint.length ? decodeValue(this.#checkpoint) : undefined;
   }
 
@@ -124,14 +121,14 @@ export class Run<Payload = unknown> {
   checkpoint(state: unknown): Promise<void> {
     const { session, label } = this.#attempt;
     const save = async (): Promise<void> => {
-      this.#state.throwIfStopped("run.checkpoint");
+      this.#attempt.durable?.throwIfStopped("run.checkpoint");
       const data = encodeValue(state, "state");
       if (data.length > VALUE_BYTES_MAX) {
         const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored`;
         throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });
       }
 
-      await this.#state.handOver.beforeSaving();
+      await this.#attempt.durable?.beforeCheckpoint();
       try {
         await session.call("checkpointRun", { runId: this.id, token: this.token, state: data });
       } catch (cause) {
@@ -140,11 +137,11 @@ export class Run<Payload = unknown> {
       }
 
       // Only a state that differs from the one that the attempt started with counts as progress.
-      this.#state.replay.hasNewCheckpoint = Buffer.compare(data, this.#attempt.message.checkpoint) !== 0;
+      this.#attempt.hasNewCheckpoint = Buffer.compare(data, this.#attempt.message.checkpoint) !== 0;
       this.#checkpoint = data;
-      this.#account.checkpointed();
+      this.#attempt.costs.checkpointed();
     };
-    return this.#calls.start("run.checkpoint", save, "checkpoint");
+    return this.#attempt.calls.start("run.checkpoint", save, "checkpoint");
   }
 
   /**
@@ -154,29 +151,30 @@ export class Run<Payload = unknown> {
    */
   command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
     // Stopping a command inside an effect would leave that effect in doubt, so it gets the signal that aborts later.
-    const isInsideEffect = this.#attempt.effects.encloses(this.#state.scope.inside);
-    const signal = isInsideEffect ? this.signal : this.#attempt.signal;
+    const signal = this.#attempt.durable?.isInsideEffect ? this.signal : this.#attempt.signal;
     const work = () =>
       runCommand(this.#attempt, signal, argv, options).catch((error) => {
+        if (!(error instanceof RunEnded)) throw error;
         // The attempt must fail after a stopped command, even if the handler catches this error.
-        if (error instanceof RunEnded) this.#state.reject(error, error);
+        if (this.#attempt.durable) this.#attempt.durable.reject(error);
+        else this.#attempt.commandError ??= error;
         throw error;
       });
-    return this.#calls.start("run.command", work, "command");
+    return this.#attempt.calls.start("run.command", work, "command");
   }
 
   /** Reserves the highest cost of one call from the job's budgets. Rejects with `OverBudget` if it does not fit. */
   reserve(options: ReserveOptions): Promise<Reservation> {
-    return this.#account.reserve(options);
+    return this.#attempt.costs.reserve(options);
   }
 
   /** Counts a cost that is known only after the call. This never waits, so it can exceed a budget. */
   spend(cost: Cost): void {
-    this.#account.spend(cost);
+    this.#attempt.costs.spend(cost);
   }
 
   /** The cost of this attempt so far, without open reservations. */
   get spent(): Required<Cost> {
-    return this.#account.spent;
+    return this.#attempt.costs.spent;
   }
 }

@@ -1,14 +1,53 @@
-/** Attaches the extensions and the public `Run` to the runs of a worker, which imports none of them. */
+/**
+ * Loads each part above the session when a program or an occurrence first needs it, and attaches it to the runs.
+ *
+ * A part is loaded whole, so a shutdown finds all that it needs to stop that part's work. The paths are literal, so
+ * that bundlers and file tracers find them.
+ */
 
-import { Account } from "../jobs/account.js";
-import type { Wiring } from "../jobs/execution.js";
-import { providerErrors } from "../models/providers/deferrals.js";
-import { Run } from "./run.js";
+import type { RunContext } from "../jobs/context.js";
+import type { Extensions } from "../jobs/execution.js";
+import type { Job } from "../jobs/worker.js";
+import type { Replica } from "../session/replica.js";
+export const election = part<typeof import("../election/index.js")>(() => require("../election/index.js"));
+export const jobs = part<typeof import("../jobs/index.js") & typeof import("./run.js")>(() => ({
+  ...require("../jobs/index.js"),
+  ...require("./run.js"),
+}));
+export const durable = part<typeof import("../durable/index.js")>(() => require("../durable/index.js"));
+export const providers = part<typeof import("../models/providers/deferrals.js")>(() =>
+  require("../models/providers/deferrals.js"),
+);
+export const metering = part<typeof import("../models/metering/fetch.js")>(() => {
+  providers();
+  return require("../models/metering/fetch.js");
+});
 
-export const wiring: Wiring = {
-  providers: providerErrors,
-  attach(attempt) {
-    const account = new Account(attempt);
-    return { costs: account, createRun: (state, payload) => new Run(attempt, account, state, payload) };
+const extensions: Extensions = {
+  attachDurable: (attempt) => durable().attach(attempt),
+  createRun: (attempt, payload) => new (jobs().Run)(attempt, payload, durable),
+  providers: {
+    // Only `meteredFetch` and `patient` make the errors that these two look for.
+    findOwnError: (error, costs) => providers.loaded?.providerErrors.findOwnError(error, costs),
+    isOutage: (error) => providers.loaded?.providerErrors.isOutage(error) ?? false,
+    deferralOf: (error) => (error.cause ? providers().deferralOf(error) : undefined),
   },
 };
+
+/** Lets a replica serve these jobs. Call it again after each change to them. */
+export function serveJobs(replica: Replica, served: ReadonlyMap<string, Job>, slots: number): void {
+  replica.worker ??= new (jobs().Worker)(replica, served, slots, extensions);
+  replica.wake();
+}
+
+/** Returns the run of the calling code. */
+export const currentContext = (): RunContext | undefined => jobs.loaded?.currentRun.getStore()?.context;
+
+function part<T>(load: () => T): { (): T; readonly loaded: T | undefined } {
+  function get(): T {
+    get.loaded ??= load();
+    return get.loaded;
+  }
+  get.loaded = undefined as T | undefined;
+  return get;
+}

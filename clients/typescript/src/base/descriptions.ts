@@ -1,5 +1,6 @@
 /** Short texts that describe steps, effects and their errors to operators. */
 
+import { inspect } from "node:util";
 import { escapeAscii, isPlainObject, typeName } from "./codec/json.js";
 import { isSecretName, MASK, maskPairs, maskText } from "./codec/secrets.js";
 
@@ -97,4 +98,17 @@ function toSafeText(value: unknown, shownLength: number): string {
   if (typeof value !== "string" && typeof value !== "bigint") return `<${typeName(value)}>`;
   // Mask more text than is shown, so that a secret which crosses the cut is still recognized.
   return maskText(String(value).slice(0, shownLength + ARGUMENTS_BYTES_MAX));
+}
+
+/** Returns one line for anything that can be thrown. */
+export function describe(error: unknown): string {
+  if (!(error instanceof Error)) return typeof error === "string" ? error : inspect(error, { depth: 2 });
+  const cause = error.cause instanceof Error ? ` (${error.cause.message})` : "";
+  return `${error.name}: ${error.message}${cause}`;
+}
+
+/** Returns an error with its stack for the log. Its text cannot start a line or control the terminal. */
+export function withStack(error: unknown): string {
+  const text = error instanceof Error && error.stack ? error.stack : describe(error);
+  return text.replace(/\p{Cc}/gu, (character) => (character === "\n" ? "\n  " : " "));
 }

@@ -12,9 +12,10 @@ import { isPlainObject, writeJson } from "../base/codec/json.js";
 import { callId, digest, identify } from "../base/codec/keys.js";
 import { quoted, shorten } from "../base/descriptions.js";
 import { ApprovalRejected, RunEnded } from "../base/errors.js";
-import type { ActionDecision, ActionRequest } from "../base/generated/tenure/v1/job_pb.js";
+import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
 import { WAITING } from "../base/suspensions.js";
 import type { RunContext } from "../jobs/context.js";
+import type { Action } from "../jobs/extensions.js";
 import { supports } from "../session/older-sidecars.js";
 import type { RequestLog } from "../session/records/observed-requests.js";
 import { decideApproval, decideBesideRequests, needsApproval } from "./decisions.js";
@@ -25,8 +26,6 @@ const REQUESTS_MAX = 1_000;
 const BYTES_MAX = 800_000;
 /** How often a person is asked about one call whose object keeps changing. */
 const CHANGES_MAX = 3;
-
-export type Action = Pick<ActionRequest, "key" | "function" | "arguments"> & { effect?: string; jobScope?: boolean };
 
 export interface Approval {
   isNeeded: () => unknown;

@@ -67,7 +67,7 @@ function describeAttempt(state: RunState): AttemptFacts<Entry> {
     isRetriedByOperator: context.message.retries > 0,
     hasRetried: replay.hasRetried,
     hasNewEffect: replay.hasNewEffect,
-    hasNewCheckpoint: replay.hasNewCheckpoint,
+    hasNewCheckpoint: context.hasNewCheckpoint,
     hasNewStep: replay.hasNewStep,
     // An entry that this attempt has reached has this attempt's token.
     hasSkippedCall: replay.expected.some((each) => each.token === lastPage?.token && !isNewWork(each)),

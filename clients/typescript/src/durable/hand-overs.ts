@@ -46,8 +46,6 @@ export class HandOver {
   isExpected = false;
   /** True if a step has changed its arguments, which a replay would not do. */
   hasUnstoredChanges = false;
-  /** The open recorded streams and idempotent calls. They may be waiting for the new work, and must not be cut off. */
-  readonly unfinished = new Set<object>();
   /** The name of the call before which the attempt has stopped. */
   stoppedBefore: string | undefined;
   #waiting: Waiting[] = [];
@@ -145,7 +143,7 @@ export class HandOver {
 
     // "stopped" is this process's own shutdown, after which the run can still be reported.
     const isStillOurs = context.valid || context.cause === "stopped";
-    const canStop = isStillOurs && this.#isPossible() && !this.unfinished.size;
+    const canStop = isStillOurs && this.#isPossible() && !context.unfinished.size;
     if (canStop && (await this.#commitStops())) {
       this.stoppedBefore = this.#waiting[0]?.description.name;
       context.abort(HANDED_OVER);

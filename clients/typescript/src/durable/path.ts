@@ -14,6 +14,7 @@ import { DedupService, type Record } from "../base/generated/tenure/v1/dedup_pb.
 import { OccurrenceOrigin } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
+import { reloadListeners } from "../session/reloads.js";
 import { decideEffect, decideLostTurn } from "./decisions.js";
 import { type EffectCall, Facts, mayHaveHappened, type Named } from "./facts.js";
 import { EffectScan } from "./read-ahead.js";
@@ -37,11 +38,11 @@ export function addDefinition(definition: string): void {
   newest.add(definition);
 }
 
-/** Forgets what older code has defined, because a reload may have renamed it. This can only cause more holds. */
-export function forgetDefinitions(): void {
+// Forgets what older code has defined, because a reload may have renamed it. This can only cause more holds.
+reloadListeners.add(() => {
   for (const each of definitions) if (!newest.has(each)) definitions.delete(each);
   forgetClasses();
-}
+});
 
 function isDefined(name: string, keyDefinition: string): boolean {
   const [source] = keyDefinition.split(".");

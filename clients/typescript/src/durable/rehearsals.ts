@@ -7,7 +7,7 @@
  */
 
 import { callId } from "../base/codec/keys.js";
-import type { Action } from "./approvals.js";
+import type { Action } from "../jobs/extensions.js";
 import type { RunState } from "./state.js";
 
 /** Returns the requests to file. If there are none, notes the withheld ones in the journal. */

@@ -27,7 +27,6 @@ export class Replay {
   handlerEnded = Number.POSITIVE_INFINITY;
   hasNewStep = false;
   hasNewEffect = false;
-  hasNewCheckpoint = false;
   hasRetried = false;
   whyUnreplayable = "";
   readonly #pages: JournalPages;

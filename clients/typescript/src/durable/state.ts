@@ -14,6 +14,7 @@ import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "
 import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { RunContext } from "../jobs/context.js";
+import type { CallObserver } from "../jobs/extensions.js";
 import type { Calls } from "../jobs/unawaited.js";
 import { Approvals } from "./approvals.js";
 import type { Call, Callee, OpenCall, RunUserCode } from "./calls.js";
@@ -47,16 +48,6 @@ export interface Scope {
 interface Failure {
   readonly error: unknown;
   readonly inside: readonly string[];
-}
-
-/** Follows the calls of an attempt, to learn which work the next one need not repeat. */
-export interface CallObserver {
-  /** Set when a call returns its stored result. */
-  hasReplayed: boolean;
-  /** Set when the function of a call starts. */
-  hasPerformed: boolean;
-  /** Encloses one try of the call with this key. */
-  saving<T>(key: string, work: () => Promise<T>): Promise<T>;
 }
 
 const scopes = new AsyncLocalStorage<Scope>();
@@ -100,11 +91,6 @@ export class RunState {
     this.stepScan = new StepScan(context);
     this.notices = new Notices(context);
     this.restorer = new Restorer(Number(context.message.token));
-  }
-
-  /** True if steps were replayed, and the function of no step or effect was called. */
-  get hasOnlyReplayed(): boolean {
-    return !this.observer.hasPerformed && this.storedSteps.size > 0;
   }
 
   get scope(): Scope {

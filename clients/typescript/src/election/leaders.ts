@@ -8,10 +8,10 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { now } from "../base/clock.js";
+import { describe, withStack } from "../base/descriptions.js";
 import { type LeaseLost, SwitchedOff } from "../base/errors.js";
 import { TermEnd } from "../base/generated/tenure/v1/election_pb.js";
 import { type Logger, warnOnce } from "../base/log.js";
-import { describe, withStack } from "../jobs/failures.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { Declaration, HeldLease, Lease } from "../session/leases/lease.js";
 import { acquireLease, isOutage } from "../session/leases/leases.js";
@@ -80,7 +80,7 @@ export class Leader {
         if (lease) delayMs = await this.#lead(session, lease, stop);
       } catch (error) {
         if (stop.aborted) break;
-        // The worker reports an outage, and the next campaign reports a switch.
+        // The replica reports an outage, and the next campaign reports a switch.
         if (!isOutage(error) && !(error instanceof SwitchedOff)) {
           delayMs = this.#streaks.backoffMs();
           this.#logOnce("warn", `${this.#label} cannot campaign, retrying: ${describe(error)}`);

@@ -25,8 +25,6 @@ import { BudgetService, type ExtendShareResponse } from "../base/generated/tenur
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
 import { isUnknownField, supports } from "../session/older-sidecars.js";
 import type { RunContext } from "./context.js";
-import type { CurrentRun } from "./current.js";
-import { currentRun } from "./current.js";
 import type { CostReport, Costs } from "./extensions.js";
 
 const CAUSES_MAX = 64;
@@ -55,37 +53,7 @@ export interface Reservation extends AsyncDisposable {
   doubt(): void;
 }
 
-/** An error inside a response with status 200. */
-export interface BodyError {
-  readonly error: Record<string, unknown>;
-  readonly url: string;
-  readonly kind: "temporary" | "rejection" | "unknown";
-  /** True once a later request of the run has been answered, as after a fallback. */
-  isOvertaken?: boolean;
-}
-
-/** The outcomes of one run's metered requests. */
-export class RunRequests {
-  answers = 0;
-  /** The requests whose last try has failed, and whether each is at fault. */
-  readonly failed = new Map<string, boolean>();
-  /** By request, for its last try. */
-  readonly bodyErrors = new Map<string, BodyError>();
-}
-
-export interface MeteredRun extends CurrentRun {
-  account: Account;
-}
-
-/** Returns the run of the calling code, with its account. */
-export function currentMeteredRun(): MeteredRun | undefined {
-  const run = currentRun.getStore();
-  if (!(run?.state.observer instanceof Account)) return undefined;
-  return { ...run, account: run.state.observer };
-}
-
 export class Account implements Costs {
-  readonly requests = new RunRequests();
   /** Whether a step or an effect has returned its stored result. */
   hasReplayed = false;
   /** Whether the function of a step or an effect has been called. */

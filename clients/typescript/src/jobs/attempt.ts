@@ -14,12 +14,14 @@ import type { Logger } from "../base/log.js";
 import { HANDED_OVER, WAITING } from "../base/suspensions.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import { supports } from "../session/older-sidecars.js";
+import { Account } from "./account.js";
 import type { RunContext } from "./context.js";
 import { currentRun } from "./current.js";
-import type { ProviderErrors } from "./extensions.js";
+import type { Durable, ProviderErrors } from "./extensions.js";
 import { isDeferred } from "./failures.js";
 import { OpenEffects } from "./open-effects.js";
 import { CallLog } from "./reporting/call-log.js";
+import { Calls } from "./unawaited.js";
 
 const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The sidecar interrupts a run that times out. If that message does not come, the run is aborted this much later. */
@@ -39,6 +41,14 @@ export class Attempt implements RunContext {
   /** Names the run in messages. */
   readonly label: string;
   readonly callLog: CallLog;
+  readonly calls: Calls = new Calls(this);
+  readonly costs: Account;
+  durable: Durable | undefined;
+  readonly unfinished = new Set<object>();
+  hasReadCheckpoint = false;
+  hasNewCheckpoint = false;
+  /** Fails a run that had no durable calls when one of its commands was stopped. */
+  commandError: RunEnded | undefined;
   readonly effects = new OpenEffects(() => this.#onEffectEnd());
   shouldHandOver = false;
   isOverdue = false;
@@ -76,6 +86,7 @@ export class Attempt implements RunContext {
     // Without cluster time, the run counts as expired until `confirm` has fetched its deadline.
     this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
     this.#setTimer(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));
+    this.costs = new Account(this);
   }
 
   /** True once the deadline or the grace period has passed. */

@@ -6,8 +6,10 @@ import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../base/log.js";
 import { persist } from "../session/connection/resending.js";
 import type { Connection, Session } from "../session/connection/types.js";
+import type { Costs, Durable, ProviderErrors } from "./extensions.js";
 import type { OpenEffects } from "./open-effects.js";
 import type { CallLog } from "./reporting/call-log.js";
+import type { Calls } from "./unawaited.js";
 
 export interface RunContext {
   readonly connection: Connection;
@@ -15,6 +17,16 @@ export interface RunContext {
   readonly message: RunMessage;
   readonly log: Logger;
   readonly callLog: CallLog;
+  readonly calls: Calls;
+  readonly costs: Costs;
+  readonly providers: ProviderErrors;
+  /** Set by the run's first step or effect, or before its handler if the occurrence has a recorded path. */
+  durable: Durable | undefined;
+  /** The open recorded streams and idempotent calls. They may be waiting for new work, and must not be cut off. */
+  readonly unfinished: Set<object>;
+  readonly hasReadCheckpoint: boolean;
+  readonly hasNewCheckpoint: boolean;
+  readonly interrupted: boolean;
   readonly effects: OpenEffects;
   readonly durations: EffectDurations;
   /** True if this replica is stopping, and the cluster would let another one continue the run. */

@@ -1,13 +1,11 @@
 /** The run that the calling code belongs to. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import type { RunState } from "../durable/state.js";
 import type { RunContext } from "./context.js";
 import type { Entry } from "./reporting/call-log.js";
 
 export interface CurrentRun {
   context: RunContext;
-  state: RunState;
   /** The innermost reported call. */
   entry?: Entry;
 }

@@ -8,21 +8,16 @@
 import { once } from "node:events";
 import { setImmediate as turn } from "node:timers/promises";
 import { decodeValue } from "../base/codec/values.js";
+import { describe } from "../base/descriptions.js";
 import { warnOnce } from "../base/log.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
-import type { Action } from "../durable/approvals.js";
-import { checkSuccess, closeJournal } from "../durable/endings.js";
-import { startTrail } from "../durable/journal/trails.js";
-import { chooseRequests, explainWithheld } from "../durable/rehearsals.js";
-import { RunState } from "../durable/state.js";
 import type { Attempt } from "./attempt.js";
 import { activeRuns, currentRun } from "./current.js";
-import type { Costs, ProviderErrors } from "./extensions.js";
-import { describe, unwrap } from "./failures.js";
+import type { ProviderErrors } from "./extensions.js";
+import { unwrap } from "./failures.js";
 import { Report } from "./reports.js";
 import { type Schema, validate } from "./schema.js";
 import { inSpan } from "./tracing.js";
-import { Calls } from "./unawaited.js";
 
 /** The time that a final outcome keeps for its report while it waits for steps and effects. */
 const REPORT_MS = 2_000;
@@ -33,28 +28,23 @@ export interface Served {
   readonly schema?: Schema<unknown> | undefined;
 }
 
-/** The parts of a run that higher layers supply. */
-export interface Wiring {
+/** The parts of a run that api/wiring.ts supplies. */
+export interface Extensions {
   readonly providers: ProviderErrors;
-  attach(attempt: Attempt): RunParts;
-}
-
-interface RunParts {
-  readonly costs: Costs;
+  /** Sets `attempt.durable`. */
+  attachDurable(attempt: Attempt): void;
   /** Returns the argument of the handler. */
-  createRun(state: RunState, payload: unknown): unknown;
+  createRun(attempt: Attempt, payload: unknown): unknown;
 }
 
 type Outcome = { value: unknown } | { error: unknown };
 
 /** Calls the handler and reports the outcome. Without `served`, it returns the run to the cluster. */
-export async function execute(attempt: Attempt, served: Served | undefined, wiring: Wiring): Promise<void> {
-  const parts = wiring.attach(attempt);
-  const { costs } = parts;
-  const report = new Report(attempt, costs);
-  const state = new RunState(attempt, new Calls(attempt), costs);
+export async function execute(attempt: Attempt, served: Served | undefined, extensions: Extensions): Promise<void> {
+  const { costs } = attempt;
+  const report = new Report(attempt);
   // There is no outcome if the handler was not called.
-  const outcome = served && (await callHandler(attempt, parts, state, served));
+  const outcome = served && (await callHandler(attempt, served, extensions));
   if (!outcome) costs.noteNotStarted();
   const failure = outcome && "error" in outcome ? outcome : undefined;
   if (failure && attempt.expired && !attempt.signal.aborted && !isChosen(failure.error)) {
@@ -62,51 +52,31 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
     await once(attempt.signal, "abort");
   }
 
-  const requests = attempt.interrupted ? [] : chooseRequests(state);
-  const closing = outcome ? closeJournal(state, failure, attempt.providers) : undefined;
+  const closing = attempt.durable?.close(failure);
   attempt.end(); // A task that the handler has left behind must not start a call during that save.
-  state.stepScan.close();
-  state.path.effectScan.close();
-  const isUncounted = await closing;
+  const suspension = await closing;
   if (failure) attempt.callLog.blame(failure.error, attempt.isSuspended);
 
-  // An approval request or a hand-over is reported whatever the handler made of its error, unless it was interrupted.
   if (attempt.lost) {
     attempt.log.warn(`${attempt.label} ${describeLostRun(outcome)}; it had already been lost: ${attempt.cause}`);
     void costs.settleLost();
   } else if (!outcome) {
     await report.notStarted(served !== undefined);
-  } else if (attempt.interrupted) {
-    await reportOutcome(report, outcome);
-  } else if (state.approvals.requests.size) {
-    await reportRequests(report, state, requests, { isUncounted });
-  } else if (state.handOver.stoppedBefore) {
-    await report.handedOver(`before ${state.handOver.stoppedBefore}`);
-  } else if (isUncounted) {
-    await report.replayed("replayed the errors that an earlier attempt had caught");
+  } else if (attempt.interrupted || !suspension) {
+    await ("value" in outcome ? report.success(outcome.value) : report.failure(outcome.error));
+  } else if (suspension.kind === "waiting") {
+    await report.waiting(suspension.requests);
   } else {
-    await reportOutcome(report, outcome);
+    await report[suspension.kind](suspension.text);
   }
   attempt.callLog.close();
 }
 
 /** Hands a run back without calling its handler. */
-export async function decline(attempt: Attempt, why: string, wiring: Wiring): Promise<void> {
-  const { costs } = wiring.attach(attempt);
-  costs.noteNotStarted();
-  await new Report(attempt, costs).declined(why);
+export async function decline(attempt: Attempt, why: string): Promise<void> {
+  attempt.costs.noteNotStarted();
+  await new Report(attempt).declined(why);
   attempt.callLog.close();
-}
-
-/** `requests` is empty if they are withheld until a replay has come to the same ones (rehearsals.ts). */
-function reportRequests(report: Report, state: RunState, requests: Action[], { isUncounted = false }): Promise<void> {
-  if (requests.length) return report.waiting(requests);
-  if (isUncounted) return report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
-  return report.withheld(explainWithheld(state));
-}
-
-function reportOutcome(report: Report, outcome: Outcome): Promise<void> {
-  return "value" in outcome ? report.success(outcome.value) : report.failure(outcome.error);
 }
 
 function describeLostRun(outcome: Outcome | undefined): string {
@@ -118,13 +88,8 @@ function describeLostRun(outcome: Outcome | undefined): string {
  * Calls the handler, waits for its calls, and returns its outcome. Returns undefined without calling it if the run is
  * no longer valid or the replica is stopping.
  */
-async function callHandler(
-  attempt: Attempt,
-  { costs, createRun }: RunParts,
-  state: RunState,
-  served: Served,
-): Promise<Outcome | undefined> {
-  const { message, log, label } = attempt;
+async function callHandler(attempt: Attempt, served: Served, extensions: Extensions): Promise<Outcome | undefined> {
+  const { message, log, label, costs } = attempt;
   let payload: unknown;
   try {
     payload = decodeValue(message.payload);
@@ -137,15 +102,17 @@ async function callHandler(
   await attempt.confirm();
   if (!attempt.valid || attempt.shouldHandOver || attempt.session.claim?.(message) === false) return undefined;
 
-  const run = createRun(state, payload);
-  const work = wrapHandler(attempt, state, () => served.handler(run as never));
+  // A recorded path is checked even if today's handler calls no effect.
+  if (message.hasPath) extensions.attachDurable(attempt);
+  const run = extensions.createRun(attempt, payload);
+  const work = wrapHandler(attempt, () => served.handler(run as never));
 
   attempt.working = true;
   activeRuns.add(attempt);
   const due = new Date(Number(message.dueWallMs));
   log.info(`${label} starts: attempt ${message.attempt}, due ${due.toISOString()}`);
   try {
-    const value = await currentRun.run({ context: attempt, state }, () => inSpan(attempt, costs, work));
+    const value = await currentRun.run({ context: attempt }, () => inSpan(attempt, work));
     return { value };
   } catch (error) {
     return { error };
@@ -156,32 +123,32 @@ async function callHandler(
 }
 
 /** Returns a function that runs the handler and waits for its open calls. It throws unless the attempt is a success. */
-function wrapHandler(attempt: Attempt, state: RunState, handler: () => unknown): () => Promise<unknown> {
-  const { calls } = state;
+function wrapHandler(attempt: Attempt, handler: () => unknown): () => Promise<unknown> {
+  const { calls } = attempt;
   return async () => {
     let value: unknown;
     try {
-      value = await startTrail(handler);
+      value = await handler();
     } catch (error) {
-      state.replay.handlerEnded = state.replay.journal.events;
+      attempt.durable?.noteHandlerThrew();
       // No attempt follows `Permanent`, so none can overlap the calls that are left running.
-      const canLeave = () => !attempt.interrupted && !calls.hasCommand && !state.approvals.requests.size;
+      const canLeave = () => !attempt.interrupted && !calls.hasCommand && !attempt.durable?.hasRequests;
       await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
-      warnIfPollingInStep(attempt, state, error);
+      warnIfPollingInStep(attempt, error);
       throw error;
     }
     calls.noteReturn();
     await waitForCalls(attempt, () => !calls.hasUnfinished);
-    checkUnawaited(attempt, calls);
-    state.throwIfRejected();
-    await checkSuccess(state);
+    checkUnawaited(attempt);
+    if (attempt.commandError) throw attempt.commandError;
+    await attempt.durable?.checkSuccess();
     return value;
   };
 }
 
 /** Warns if a handler defers after only replaying steps. It would get the same results and defer forever. */
-function warnIfPollingInStep({ message, log, label, providers }: Attempt, state: RunState, error: unknown): void {
-  if (!state.hasOnlyReplayed || state.replay.replayedErrors.size) return;
+function warnIfPollingInStep({ message, log, label, providers, durable }: Attempt, error: unknown): void {
+  if (!durable?.hasOnlyReplayed) return;
   const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);
   if (!unwrap(error, providers).every(isPoll)) return;
   const problem = `${label} has only replayed steps, and is deferred again`;
@@ -189,7 +156,7 @@ function warnIfPollingInStep({ message, log, label, providers }: Attempt, state:
 }
 
 /** Warns about the calls that the handler has not awaited. Throws the error of one, which a success would hide. */
-function checkUnawaited({ log, label }: Attempt, calls: Calls): void {
+function checkUnawaited({ log, label, calls }: Attempt): void {
   for (const { description, kind, state, error } of calls.unawaited) {
     const hasFailed = state === "failed";
     const failure = hasFailed ? `, which has failed: ${JSON.stringify(describe(error))}` : "";

@@ -1,9 +1,45 @@
-/** The interfaces through which a run uses costs and providers without knowing them. api/wiring.ts supplies them. */
+/** The interfaces between a run and the parts that attach to it: its costs, durable calls and providers' errors. */
 
 import type { Cost } from "../base/amounts.js";
-import type { Cost as CostMessage } from "../base/generated/tenure/v1/job_pb.js";
+import type { ActionRequest, Cost as CostMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { NotNow } from "../base/outcomes.js";
-import type { CallObserver } from "../durable/state.js";
+
+export type Action = Pick<ActionRequest, "key" | "function" | "arguments"> & { effect?: string; jobScope?: boolean };
+
+/** A report that replaces the handler's outcome, whatever the handler has made of its error. */
+export type Suspension =
+  { kind: "waiting"; requests: Action[] } | { kind: "withheld" | "replayed" | "handedOver"; text: string };
+
+/** The steps, effects and approvals of one run. */
+export interface Durable {
+  readonly hasRequests: boolean;
+  /** True if steps were replayed, and the handler has got no new result and no replayed error. */
+  readonly hasOnlyReplayed: boolean;
+  /** True if the calling code belongs to an open effect. */
+  readonly isInsideEffect: boolean;
+  noteCheckpointLoaded(): void;
+  noteHandlerThrew(): void;
+  /** Throws if no further effect may start. */
+  throwIfStopped(what: string): void;
+  /** Waits while the checkpoint would cover a call that may be handed over. */
+  beforeCheckpoint(): Promise<void>;
+  /** Makes the attempt and the enclosing calls fail, even if they catch this error. */
+  reject(error: unknown): void;
+  /** Throws unless the handler's return is a success. */
+  checkSuccess(): Promise<void>;
+  /** Saves what the next attempt needs. Call it while the run is still valid. */
+  close(failure: { error: unknown } | undefined): Promise<Suspension | undefined>;
+}
+
+/** Follows the calls of an attempt, to learn which work the next one need not repeat. */
+export interface CallObserver {
+  /** Set when a call returns its stored result. */
+  hasReplayed: boolean;
+  /** Set when the function of a call starts. */
+  hasPerformed: boolean;
+  /** Encloses one try of the call with this key. */
+  saving<T>(key: string, work: () => Promise<T>): Promise<T>;
+}
 
 /** The cost fields of a run's report. Both are missing if the handler has stated no cost. */
 export interface CostReport {

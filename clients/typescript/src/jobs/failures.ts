@@ -1,6 +1,5 @@
 /** Interprets what a handler throws. */
 
-import { inspect } from "node:util";
 import { LimitReached, OverBudget, RunEnded, TenureError } from "../base/errors.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
 import type { Costs, ProviderErrors } from "./extensions.js";
@@ -41,17 +40,4 @@ export function isDeferred(error: unknown, providers: ProviderErrors): boolean {
 export function isDeferral(error: unknown): boolean {
   if (error instanceof LimitReached) return error.reason === "LIMIT_REACHED" && error.retryDelayMs > 0;
   return error instanceof NotNow || error instanceof OverBudget;
-}
-
-/** Returns one line for anything that can be thrown. */
-export function describe(error: unknown): string {
-  if (!(error instanceof Error)) return typeof error === "string" ? error : inspect(error, { depth: 2 });
-  const cause = error.cause instanceof Error ? ` (${error.cause.message})` : "";
-  return `${error.name}: ${error.message}${cause}`;
-}
-
-/** Returns an error with its stack for the log. Its text cannot start a line or control the terminal. */
-export function withStack(error: unknown): string {
-  const text = error instanceof Error && error.stack ? error.stack : describe(error);
-  return text.replace(/\p{Cc}/gu, (character) => (character === "\n" ? "\n  " : " "));
 }

@@ -8,7 +8,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../base/clock.js";
 import { encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
-import { ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten } from "../base/descriptions.js";
+import { describe, ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten, withStack } from "../base/descriptions.js";
 import {
   ApprovalRejected,
   Indefinite,
@@ -21,11 +21,10 @@ import {
 } from "../base/errors.js";
 import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
-import type { Action } from "../durable/approvals.js";
 import { isUnknownField, supports, withoutDetails } from "../session/older-sidecars.js";
 import type { Attempt } from "./attempt.js";
-import type { CostReport, Costs } from "./extensions.js";
-import { describe, isDeferral, unwrap, withStack } from "./failures.js";
+import type { Action, CostReport } from "./extensions.js";
+import { isDeferral, unwrap } from "./failures.js";
 import { holdLimit } from "./limits.js";
 
 const RETRY_AFTER_MAX_MS = 86_400_000;
@@ -80,10 +79,7 @@ function findLargestNeed(errors: unknown[]): Failure["needed"] {
 }
 
 export class Report {
-  constructor(
-    private readonly attempt: Attempt,
-    private readonly costs: Costs,
-  ) {}
+  constructor(private readonly attempt: Attempt) {}
 
   /** Reports a success with its result, or with the reason why that cannot be stored. */
   async success(value: unknown): Promise<void> {
@@ -107,7 +103,7 @@ export class Report {
     const { attempt } = this;
     if (attempt.interrupted) return this.#acknowledge(describe(error));
 
-    const errors = unwrap(error, attempt.providers, this.costs);
+    const errors = unwrap(error, attempt.providers, this.attempt.costs);
     const workerStopped = isHandedBack(attempt, errors);
     const permanent = errors.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
     const delays = errors.filter((each) => each instanceof Retry || each instanceof NotNow);
@@ -230,7 +226,7 @@ export class Report {
     const { session, message, log, label, receivedAt } = this.attempt;
     let request: Fields = {
       ...fields,
-      ...this.costs.finish(name === "completeRun"),
+      ...this.attempt.costs.finish(name === "completeRun"),
       runId: message.runId,
       token: message.token,
     };
@@ -246,7 +242,7 @@ export class Report {
         if (error instanceof RunEnded || error instanceof SessionLost || session.signal.aborted) {
           // After a try with an unknown outcome, this very report may have ended the run.
           if (!mayHaveArrived) log.warn(`${label} ${how}, but was over before that was reported: ${describe(error)}`);
-          void this.costs.settleLost();
+          void this.attempt.costs.settleLost();
           return;
         }
         // `success` then reports again, without the result.

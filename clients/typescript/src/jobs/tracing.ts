@@ -1,11 +1,10 @@
 /** Runs each handler in a span, if the application has installed OpenTelemetry. */
 
+import { describe } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
 import { openTelemetry } from "../base/opentelemetry.js";
 import { Retry } from "../base/outcomes.js";
 import type { Attempt } from "./attempt.js";
-import type { Costs } from "./extensions.js";
-import { describe } from "./failures.js";
 
 /** Returns the W3C `traceparent` of the active span, or "" if there is none. */
 export function currentTraceparent(): string {
@@ -15,7 +14,7 @@ export function currentTraceparent(): string {
 }
 
 /** Calls `work` in a span below the one that triggered the run or that the sidecars export, or else in a new trace. */
-export function inSpan<T>(attempt: Attempt, costs: Costs, work: () => Promise<T>): Promise<T> {
+export function inSpan<T>(attempt: Attempt, work: () => Promise<T>): Promise<T> {
   const api = openTelemetry;
   if (!api) return work();
   const { message } = attempt;
@@ -40,7 +39,7 @@ export function inSpan<T>(attempt: Attempt, costs: Costs, work: () => Promise<T>
       }
       throw error;
     } finally {
-      const { usd, tokens } = costs.spent;
+      const { usd, tokens } = attempt.costs.spent;
       if (usd || tokens) span.setAttributes({ "tenure.cost.usd": usd, "tenure.cost.tokens": tokens });
       span.setAttribute("tenure.outcome", outcome).end();
     }

@@ -6,7 +6,6 @@
  */
 
 import type { Logger } from "../base/log.js";
-import { forgetDefinitions } from "../durable/path.js";
 
 /** Other copies and releases of this package read these fields, so they cannot change. */
 interface Serving {
@@ -20,6 +19,13 @@ interface Serving {
 
 const shared = globalThis as Record<symbol, Set<Serving> | undefined>;
 const KEY = Symbol.for("tenure.serving");
+
+/** Each forgets what older code has defined. */
+export const reloadListeners = new Set<() => void>();
+
+export function noteReload(): void {
+  for (const listener of reloadListeners) listener();
+}
 
 /** Records that an agent serves, and replaces earlier ones. Call the result when the agent has stopped. */
 export function startServing(agent: Serving, log: Logger): () => void {
@@ -36,7 +42,7 @@ export function startServing(agent: Serving, log: Logger): () => void {
     log.info(`${found}, and is replaced because NODE_ENV is "development"`);
     serving.delete(other);
     other.replace();
-    forgetDefinitions();
+    noteReload();
   }
   serving.add(agent);
   return () => serving.delete(agent);

@@ -1,7 +1,7 @@
 /** Runs the agents of a tree as a framework and its adapter would, on the real `Loop`. See chaos/handlers/agents.py. */
 
 import assert from "node:assert/strict";
-import { currentRun } from "../../src/jobs/current.js";
+import { currentDurableRun } from "../../src/durable/attachment.js";
 import { Loop } from "../../src/models/loops/loop.js";
 import { identifyData } from "../../src/models/loops/shared-data.js";
 import { isTold } from "../../src/models/loops/tools.js";
@@ -71,7 +71,7 @@ export class AgentRun {
   }
 
   #startLoop(value: string): Loop {
-    const run = currentRun.getStore() ?? assert.fail();
+    const run = currentDurableRun() ?? assert.fail();
     const hasKey = this.node.named_by === "key";
     const subject = hasKey
       ? [this.#site, value]

@@ -1,14 +1,14 @@
 /** An occurrence of a generated handler on the double, with the methods that chaos/handlers/on_call.py needs. */
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { wiring } from "../../src/api/wiring.js";
+import { serveJobs } from "../../src/api/wiring.js";
 import { RecordState } from "../../src/base/generated/tenure/v1/dedup_pb.js";
 import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../src/base/generated/tenure/v1/job_pb.js";
 import { History } from "../../src/integrations/testing/history.js";
 import { MemoryCluster } from "../../src/integrations/testing/memory.js";
 import { Store } from "../../src/integrations/testing/store.js";
-import { Worker } from "../../src/jobs/worker.js";
 import type { Session } from "../../src/session/connection/types.js";
+import { Replica } from "../../src/session/replica.js";
 import { Interpreter, TICK_MS } from "./interpreter.js";
 import { Process, Services } from "./services.js";
 import type { Case } from "./trees.js";
@@ -101,15 +101,16 @@ export class Occurrence {
       const outcome = history.endAttempt(end);
       this.#requests = outcome === "asked" && end.case === "failRun" ? end.value.actions : [];
       this.#isWithheld = end.case === "failRun" && end.value.error.startsWith("nobody was asked to approve");
-      if (end.case === "crash") worker.abortAll(0);
-      else worker.stop();
+      if (end.case === "crash") replica.abortAll(0);
+      else replica.stop();
     });
-    const process = new Process(this.#services, run.attempt, cluster.crash, () => worker.handOver());
+    const process = new Process(this.#services, run.attempt, cluster.crash, () => replica.handOver());
     const handler = () => new Interpreter(process).handle();
-    const worker = new Worker(connection, new Map([[run.job, { handler }]]), 1, silent, wiring);
+    const replica = new Replica(connection, silent);
+    serveJobs(replica, new Map([[run.job, { handler }]]), 1);
     this.#notices.clear();
     this.#intercept(await connection.session(), process);
-    await worker.serve(GRACE_MS);
+    await replica.serve(GRACE_MS);
     await connection.close();
   }
 

@@ -1,6 +1,5 @@
 /** `step` and `effect`, which wrap an ordinary function. See docs/reference/steps-and-effects.md. */
 
-import { Run } from "../../api/run.js";
 import { checkChoice, checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { checkFunction, checkInDoubt, checkName } from "../../base/checks.js";
 import { digestArguments, isSubject } from "../../base/codec/instances.js";
@@ -10,9 +9,10 @@ import { findSecretParameters, MASK } from "../../base/codec/secrets.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { TenureError } from "../../base/errors.js";
 import { warnOnce } from "../../base/log.js";
-import { activeRuns, currentRun } from "../../jobs/current.js";
-import { toolContexts } from "../../jobs/marks.js";
+import { activeRuns } from "../../jobs/current.js";
+import { isRun, toolContexts } from "../../jobs/marks.js";
 import { captureSite } from "../../jobs/reporting/stacks.js";
+import { currentDurableRun } from "../attachment.js";
 import type { Call } from "../calls.js";
 import { performEffect } from "../effects.js";
 import { addDefinition } from "../path.js";
@@ -57,16 +57,10 @@ export interface EffectOptions<A extends unknown[] = never, T = unknown, This = 
   scope?: "occurrence" | "job";
 }
 
-/**
- * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
- *
- * Every call counts, so the third identical call is a third step. If the handler catches an error and then starts an
- * effect, later attempts get that error too. Outside a run, it just calls `fn`.
- */
 export function step<A extends unknown[], T, This = unknown>(
   name: string,
   fn: (this: This, ...args: A) => T,
-  options: NoInference<KeyOptions<A, This>> = {},
+  options: KeyOptions<A, This>,
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "step", { key: "any" });
   return wrap(define("step", name, fn, options), (state, call, { key, values }) => {
@@ -77,15 +71,10 @@ export function step<A extends unknown[], T, This = unknown>(
   });
 }
 
-/**
- * Wraps a function that must happen once, such as a payment, across all attempts at an occurrence.
- *
- * If `fn` throws without proof that it has done nothing, the effect is in doubt. Outside a run, the call rejects.
- */
 export function effect<A extends unknown[], T, This = unknown>(
   name: string,
   fn: (this: This, ...args: A) => T,
-  options: NoInference<EffectOptions<A, Awaited<T>, This>> = {},
+  options: EffectOptions<A, Awaited<T>, This>,
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "effect", { key: "any", inDoubt: "any", approval: "any", scope: "string" });
   checkChoice(options.scope, "scope", ["occurrence", "job"]);
@@ -118,9 +107,6 @@ export function effect<A extends unknown[], T, This = unknown>(
   if (keySourceDigest) addDefinition(`${keySourceDigest}/${name}`);
   return wrapped;
 }
-
-/** Keeps the options from deciding the types of the function. `NoInfer` would need TypeScript 5.4. */
-type NoInference<T> = [T][T extends unknown ? 0 : never];
 
 interface Invocation<A, This> {
   self: This;
@@ -178,7 +164,7 @@ function wrap<A extends unknown[], T, This>(
   const { kind, name, fn } = definition;
   // This is not an async function, because that would hide whether the caller awaits the call.
   function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
-    const state = currentRun.getStore()?.state;
+    const state = currentDurableRun()?.state;
     if (!state) return callOutsideRun(definition, this, args);
     const start = async (): Promise<Awaited<T>> => {
       const invocation = identify(state, definition, this, args);
@@ -268,7 +254,7 @@ function readArguments(args: unknown[], secretPositions: Set<number>) {
 
 /** Returns the value that stands for an argument in the identity of a call. */
 function standIn(argument: unknown): unknown {
-  if (argument instanceof Run || argument instanceof AbortSignal) return RUN;
+  if (isRun(argument) || argument instanceof AbortSignal) return RUN;
   return toolContexts.has(argument as object) ? { $loop: toolContexts.get(argument as object) } : argument;
 }
 

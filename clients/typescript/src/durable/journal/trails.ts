@@ -18,11 +18,6 @@ const lastStarted = new AsyncLocalStorage<Trail | undefined>();
 /** Lasts until the queue of microtasks is empty. */
 let moment: { cause: Trail | undefined } | undefined;
 
-/** Calls a handler, which inherits no call and leaves none in the worker's context. */
-export function startTrail<T>(handler: () => T): T {
-  return lastStarted.run(undefined, handler);
-}
-
 /** The place of one call. Create it before the call's first `await`, while the caller's context is still current. */
 export class Trail {
   entry: Entry | undefined;

@@ -11,8 +11,9 @@ import { checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { digest } from "../../base/codec/keys.js";
 import { quoted } from "../../base/descriptions.js";
 import { get } from "../../base/properties.js";
+import { currentDurableRun, type DurableRun } from "../../durable/attachment.js";
 import { share } from "../../durable/changes/sharing.js";
-import { type CurrentRun, currentRun } from "../../jobs/current.js";
+import { currentRun } from "../../jobs/current.js";
 import { Loop } from "../../models/loops/loop.js";
 import { identifyData } from "../../models/loops/shared-data.js";
 import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
@@ -112,7 +113,7 @@ function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
 
 /** Calls the SDK through `start`, and ends the loop with that call. Outside a run, `start` gets no `adapt`. */
 function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unknown {
-  const run = currentRun.getStore();
+  const run = currentDurableRun();
   if (!run) return start();
   let loop: Loop | undefined;
   const result = start((settings, call = settings, constant = undefined) => {
@@ -147,7 +148,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
 }
 
 /** Creates a loop that is identified by its key, or else by its messages and the plain values of its contexts. */
-function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
+function startLoop(run: DurableRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
   const agent = name || call.id || "agent";
   const hasKey = key !== undefined;
   if (hasKey) {

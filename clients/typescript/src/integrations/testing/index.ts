@@ -6,7 +6,7 @@ import { create } from "@bufbuild/protobuf";
 import type { Agent } from "../../api/agent.js";
 import { registered } from "../../api/registry.js";
 import type { Handler } from "../../api/run.js";
-import { wiring } from "../../api/wiring.js";
+import { serveJobs } from "../../api/wiring.js";
 import { checkOptions } from "../../base/arguments.js";
 import { readJson } from "../../base/codec/json.js";
 import { decodeResult, decodeValue, encodeValue } from "../../base/codec/values.js";
@@ -18,7 +18,8 @@ import { triggerJob } from "../../jobs/client/calls.js";
 import { waitForResult } from "../../jobs/client/results.js";
 import { toJobSpec } from "../../jobs/definitions/definitions.js";
 import { checkSchema, type Schema } from "../../jobs/schema.js";
-import { type Job, Worker } from "../../jobs/worker.js";
+import type { Job } from "../../jobs/worker.js";
+import { Replica } from "../../session/replica.js";
 import { History } from "./history.js";
 import type { End, Outcome } from "./lifecycle.js";
 import { type Crashes, MemoryCluster } from "./memory.js";
@@ -270,11 +271,12 @@ async function serve(cluster: MemoryCluster, job: Job, log = silent): Promise<{ 
   const connection = cluster.connect(run, (how) => {
     end = how;
     outcome = cluster.history.endAttempt(how);
-    if (how.case === "crash") worker.abortAll(0);
-    else worker.stop();
+    if (how.case === "crash") replica.abortAll(0);
+    else replica.stop();
   });
-  const worker = new Worker(connection, new Map([[run.job, job]]), 1, log, wiring);
-  await worker.serve(TIMEOUT_MS);
+  const replica = new Replica(connection, log);
+  serveJobs(replica, new Map([[run.job, job]]), 1);
+  await replica.serve(TIMEOUT_MS);
   await connection.close();
   return { end, outcome: outcome ?? cluster.history.endAttempt(end) };
 }

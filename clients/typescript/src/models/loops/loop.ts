@@ -11,6 +11,7 @@
 import { digest, identify, runKey } from "../../base/codec/keys.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
+import type { DurableRun } from "../../durable/attachment.js";
 import { settleChanges } from "../../durable/call-changes.js";
 import type { Call } from "../../durable/calls.js";
 import type { FirstValues } from "../../durable/changes/restorer.js";
@@ -18,7 +19,7 @@ import { performEffect } from "../../durable/effects.js";
 import type { Entry } from "../../durable/journal/entries.js";
 import type { Scope } from "../../durable/state.js";
 import { performStep } from "../../durable/steps.js";
-import { type CurrentRun, currentRun } from "../../jobs/current.js";
+import { currentRun } from "../../jobs/current.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
 import { Numbering, type Place } from "./numbering.js";
 import { NO_PROMPT, type Prompt } from "./prompts.js";
@@ -49,7 +50,7 @@ export class Loop {
 
   /** Create this in the context from which the agent was started. `subject` tells its loops apart. */
   constructor(
-    private readonly run: CurrentRun,
+    private readonly run: DurableRun,
     private readonly agent: string,
     subject: unknown,
     private readonly hasKey: boolean,

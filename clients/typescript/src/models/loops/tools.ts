@@ -9,14 +9,14 @@ import { isPlainObject } from "../../base/codec/json.js";
 import { callId, runKey } from "../../base/codec/keys.js";
 import { hasQueryResult } from "../../base/codec/query-results.js";
 import { storeResult } from "../../base/codec/results.js";
-import { describeCall, errorText, quoted } from "../../base/descriptions.js";
+import { describe, describeCall, errorText, quoted } from "../../base/descriptions.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown, ResultNotKept, TenureError } from "../../base/errors.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
 import { performEffect } from "../../durable/effects.js";
 import type { RunState } from "../../durable/state.js";
 import { performStep } from "../../durable/steps.js";
-import { describe, unwrap } from "../../jobs/failures.js";
+import { unwrap } from "../../jobs/failures.js";
 import { providerErrors } from "../providers/deferrals.js";
 
 export interface ToolCall {

@@ -6,7 +6,7 @@
  */
 
 import { warnOnce } from "../../base/log.js";
-import type { MeteredRun } from "../../jobs/account.js";
+import type { MeteredRun } from "../current.js";
 import { fields } from "../providers/json.js";
 import { remember } from "../providers/recent.js";
 import type { ResponseReader } from "./responses.js";

@@ -14,9 +14,9 @@ import { now } from "../../base/clock.js";
 import { maskText } from "../../base/codec/secrets.js";
 import { TenureError } from "../../base/errors.js";
 import { warnOnce } from "../../base/log.js";
-import type { BodyError, MeteredRun, RunRequests } from "../../jobs/account.js";
 import type { RunContext } from "../../jobs/context.js";
 import { acquireLimit, holdLimit } from "../../jobs/limits.js";
+import type { BodyError, MeteredRun, RunRequests } from "../current.js";
 import { BACKOFF_HEADER, RETRY_WITHHELD, WITHHELD } from "../providers/deferrals.js";
 import { type Backoff, type Model, modelOf } from "../providers/outages.js";
 
@@ -39,9 +39,9 @@ export class Try {
   /** False if the request is withheld, or already has its outcome. */
   #isOpen: boolean;
 
-  constructor({ context, account }: MeteredRun, url: string, model: string, content: string | Buffer) {
+  constructor({ context, requests }: MeteredRun, url: string, model: string, content: string | Buffer) {
     this.#context = context;
-    this.#runRequests = account.requests;
+    this.#runRequests = requests;
     this.#limitName = limitName(url, model);
     this.#model = modelOf(context.connection, this.#limitName);
     this.#requestDigest = createHash("sha256")
@@ -50,8 +50,8 @@ export class Try {
       .digest("hex");
     this.#modelAnswersAtStart = this.#model.answers;
     this.#runAnswersAtStart = this.#runRequests.answers;
-    account.requests.bodyErrors.delete(this.#requestDigest);
-    this.#earlierErrors = [...account.requests.bodyErrors.values()];
+    requests.bodyErrors.delete(this.#requestDigest);
+    this.#earlierErrors = [...requests.bodyErrors.values()];
     const probed = this.#model.admit(this.#requestDigest, now());
     this.#isOpen = probed !== undefined;
     this.#probed = probed ?? [];

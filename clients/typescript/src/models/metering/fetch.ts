@@ -4,9 +4,8 @@ import { checkTokens } from "../../base/amounts.js";
 import { checkChoice, checkOptions, wrongValue } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
-import type { MeteredRun } from "../../jobs/account.js";
-import { currentMeteredRun } from "../../jobs/account.js";
 import { holdLimit } from "../../jobs/limits.js";
+import { currentMeteredRun, type MeteredRun } from "../current.js";
 import { deferralOf, LIMIT_HEADER } from "../providers/deferrals.js";
 import { failWithoutRetry, lastFailures } from "../providers/rejections.js";
 import { countFinished } from "./background.js";
@@ -52,7 +51,6 @@ export interface MeteredFetchOptions {
   fetch?: typeof fetch;
 }
 
-/** Returns a `fetch` for the OpenAI, Anthropic and AI SDKs. One serves all runs of a process. */
 export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   const sender = new MeteredSender(toSettings(options));
   watchWebSockets();

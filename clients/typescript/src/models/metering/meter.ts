@@ -6,7 +6,7 @@
 
 import { type Amount, roundUp } from "../../base/amounts.js";
 import { standardError } from "../../base/log.js";
-import type { MeteredRun } from "../../jobs/account.js";
+import type { MeteredRun } from "../current.js";
 import { entries, fields } from "../providers/json.js";
 import { remember } from "../providers/recent.js";
 import { isPlain, unpricedInResponse, unpricedWarning } from "./fees.js";

@@ -2,8 +2,7 @@
 
 import { subscribe } from "node:diagnostics_channel";
 import { warnOnce } from "../../base/log.js";
-import type { MeteredRun } from "../../jobs/account.js";
-import { currentMeteredRun } from "../../jobs/account.js";
+import { currentMeteredRun, type MeteredRun } from "../current.js";
 import { unpricedWarning } from "./fees.js";
 
 const MODEL_SOCKET = /\/(responses|realtime|live)(?=\/|$)|BidiGenerate/;

@@ -6,7 +6,7 @@
  * been answered. For an exception that carries or quotes the error, it stands after that too.
  */
 
-import { type BodyError, currentMeteredRun } from "../../jobs/account.js";
+import { type BodyError, currentMeteredRun } from "../current.js";
 import { fields } from "./json.js";
 import { causesOf } from "./rejections.js";
 
@@ -14,7 +14,7 @@ const QUOTE_LENGTH_MIN = 10;
 
 /** Returns the latest error that stands for an exception, unless one that stands for it is not temporary. */
 export function findTemporaryCause(thrown: unknown): BodyError | undefined {
-  const read = [...(currentMeteredRun()?.account.requests.bodyErrors.values() ?? [])];
+  const read = [...(currentMeteredRun()?.requests.bodyErrors.values() ?? [])];
   const chain = typeof thrown === "string" ? [thrown] : [...causesOf(thrown)];
   const standing = read.filter((each) => !each.isOvertaken || chain.some((cause) => isShownBy(each, cause)));
   return standing.every((each) => each.kind === "temporary") ? standing.at(-1) : undefined;

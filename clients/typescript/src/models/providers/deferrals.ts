@@ -9,8 +9,8 @@
 import { checkOptions, wrongValue } from "../../base/arguments.js";
 import { NotDone, TenureError } from "../../base/errors.js";
 import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
-import { type BodyError, currentMeteredRun } from "../../jobs/account.js";
 import type { Costs, Deferral, ProviderErrors } from "../../jobs/extensions.js";
+import { type BodyError, currentMeteredRun } from "../current.js";
 import { findTemporaryCause } from "./body-errors.js";
 import { fields, parse } from "./json.js";
 import { causesOf, rejectionIn } from "./rejections.js";
@@ -64,10 +64,9 @@ export function deferralOf(error: unknown): Deferral | undefined {
   }
 }
 
-/** Wraps a handler, so that a provider's throttling, overload or outage defers the run and uses up no attempt. */
 export function patient<A extends unknown[], R>(
   handler: (...args: A) => R,
-  options: { /** The shared limit to hold for the delay, or null to hold none. */ limit?: string | null } = {},
+  options: { limit?: string | null } = {},
 ): (...args: A) => Promise<Awaited<R>> {
   if (typeof handler !== "function") throw wrongValue("the argument of patient", "a function", handler);
   checkOptions(options, "patient", { limit: "any" });
@@ -126,9 +125,9 @@ export function judgeBodyError(error: object): BodyError["kind"] {
 
 /** Returns a deferral if a model is down, unless the run's own request is at fault. `deferral` is that of a 500. */
 function deferForOutage(cause: unknown, deferral: NotNow | undefined): NotNow | undefined {
-  const account = currentMeteredRun()?.account;
+  const { account, requests } = currentMeteredRun() ?? {};
   // One flag for each metered request whose last try has failed: whether it is at fault (outages.ts).
-  const failed = [...(account?.requests.failed.values() ?? [])];
+  const failed = [...(requests?.failed.values() ?? [])];
   const isRequestAtFault = failed.includes(true);
   if (isRequestAtFault) return undefined;
   const isMetered = failed.length > 0 || findBodyError(cause) !== undefined;

@@ -1,8 +1,8 @@
 /** Carries the reason why a metered request failed through the SDK that made the request. */
 
 import { TenureError } from "../../base/errors.js";
-import { currentMeteredRun } from "../../jobs/account.js";
 import type { Costs } from "../../jobs/extensions.js";
+import { currentMeteredRun } from "../current.js";
 import { fields } from "./json.js";
 
 const CAUSES_MAX = 20;

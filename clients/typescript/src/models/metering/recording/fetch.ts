@@ -1,7 +1,8 @@
 /** Records the requests of a metered `fetch`. A replay never comes to the meter, so it needs no budget and no shared limit. */
 
 import { TenureError } from "../../../base/errors.js";
-import { currentMeteredRun } from "../../../jobs/account.js";
+import { attach } from "../../../durable/attachment.js";
+import { currentMeteredRun } from "../../current.js";
 import { failWithoutRetry, lastFailures } from "../../providers/rejections.js";
 import { kindOf } from "../requests.js";
 import { withBody } from "../responses.js";
@@ -18,8 +19,9 @@ class RequestFailed extends Error {}
 /** Wraps `send`, so that each model request is a step, which the polls of a background response complete. */
 export function withRecording(send: typeof fetch): typeof fetch {
   return async function recording(input, init): Promise<Response> {
-    const run = currentMeteredRun();
-    if (!run) return send(input, init);
+    const metered = currentMeteredRun();
+    if (!metered) return send(input, init);
+    const run = { ...metered, state: attach(metered.context) };
     const original = typeof input === "object" && "url" in input ? input : undefined;
     const url = new URL(original?.url ?? String(input));
     const path = url.pathname.replace(/\/+$/, "");

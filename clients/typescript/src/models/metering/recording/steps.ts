@@ -15,13 +15,14 @@ import { callId, runKey } from "../../../base/codec/keys.js";
 import { quoted } from "../../../base/descriptions.js";
 import { RecordUnknown } from "../../../base/errors.js";
 import { CallKind, CallNotice } from "../../../base/generated/tenure/v1/job_pb.js";
+import type { DurableRun } from "../../../durable/attachment.js";
 import type { Call } from "../../../durable/calls.js";
 import { TakenNumbers } from "../../../durable/journal/taken-numbers.js";
 import type { RunState } from "../../../durable/state.js";
 import { loadStep, performInTurn, performStep } from "../../../durable/steps.js";
 import { Turn } from "../../../durable/turns.js";
-import type { MeteredRun } from "../../../jobs/account.js";
 import type { Entry } from "../../../jobs/reporting/call-log.js";
+import type { MeteredRun } from "../../current.js";
 import { fields, parse } from "../../providers/json.js";
 import type { Identity } from "./identity.js";
 import type { Stored } from "./tape.js";
@@ -48,7 +49,7 @@ class Memory {
 
 const memories = new WeakMap<RunState, Memory>();
 
-export function memoryOf({ state }: MeteredRun): Memory {
+export function memoryOf({ state }: DurableRun): Memory {
   const memory = memories.get(state) ?? new Memory();
   memories.set(state, memory);
   return memory;
@@ -66,7 +67,7 @@ export class RequestStep {
   #isReached = false;
 
   constructor(
-    readonly run: MeteredRun,
+    readonly run: DurableRun & MeteredRun,
     readonly identity: Identity,
   ) {
     this.memory = memoryOf(run);

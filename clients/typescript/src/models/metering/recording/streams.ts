@@ -8,9 +8,9 @@ import { bodyOf, type Stored, Tape } from "./tape.js";
 export function liveStream(step: RequestStep, response: Response): ReadableStream<Uint8Array> {
   const source = (response.body ?? new Blob([]).stream()).getReader();
   const tape = new Tape(response.headers, step.identity.choices);
-  const { path, handOver } = step.run.state;
+  const { path, context } = step.run.state;
   let isRecording = true;
-  handOver.unfinished.add(step);
+  context.unfinished.add(step);
 
   async function* record(): AsyncGenerator<Uint8Array> {
     while (!tape.isOver) {
@@ -30,7 +30,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
     if (tape.isSuccess) await step.endStream(tape.pack(step.times));
     else step.fail(tape.hasFailed ? "the response is an error" : "the response was cut off");
     step.shown.end();
-    handOver.unfinished.delete(step);
+    context.unfinished.delete(step);
     yield tape.withheld;
   }
 
@@ -40,7 +40,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
     } catch (error) {
       step.fail(error);
       source.cancel(error).catch(() => {});
-      handOver.unfinished.delete(step);
+      context.unfinished.delete(step);
       throw error;
     }
     // Whatever follows the last event is passed on without being recorded.

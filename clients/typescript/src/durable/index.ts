@@ -1,0 +1,5 @@
+/** The entry point of durable calls, for api/wiring.ts. */
+
+export { attach } from "./attachment.js";
+export { effect, step } from "./forms/decorators.js";
+export { runOnce, runStep } from "./forms/older-forms.js";

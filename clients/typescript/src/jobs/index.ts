@@ -1,0 +1,12 @@
+/** The entry point of jobs, for api/wiring.ts. */
+
+export { decideApproval, listApprovals } from "./client/approvals.js";
+export { applyJob, deleteJob, retryJob, triggerJob } from "./client/calls.js";
+export { listJobs, occurrences } from "./client/listing.js";
+export { waitForResult } from "./client/results.js";
+export { currentRun } from "./current.js";
+export { toJobSpec } from "./definitions/definitions.js";
+export { acquireLimit } from "./limits.js";
+export { checkSchema } from "./schema.js";
+export { currentTraceparent } from "./tracing.js";
+export { Worker } from "./worker.js";
