@@ -31,7 +31,7 @@ for (const [rule, cases] of Object.entries(RULES)) {
   for (const row of cases) {
     test(`${rule}: ${row.case}`, () => {
       const get = (_: unknown, name: string) => readFact(row, name);
-      const facts = new Proxy({} as AttemptFacts<string> & FailureFacts<string>, { get });
+      const facts = new Proxy({}, { get }) as AttemptFacts<string> & FailureFacts<string>;
       const { releases, counts } = decideEnding(facts, readFact(row, "hasReturned") ? undefined : facts);
       const named = [...releases].filter(([, calls]) => calls.length).map(([owed, calls]) => [Owed[owed], calls]);
       assert.deepEqual(Object.fromEntries(named), row.releases);
