@@ -9,9 +9,9 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
-from tenure._extensions.loops.loop import Framework, Loop
-from tenure._extensions.loops.tools import Kind, Told
-from tenure._replay.drivers import IN_LOOP, IN_THREAD, run_blocking
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, run_blocking
+from tenure._models.loops.loop import Framework, Loop
+from tenure._models.loops.tools import Kind, Told
 
 from chaos.handlers.events import ERRORS
 from chaos.handlers.services import Process, describe_error, read_answer

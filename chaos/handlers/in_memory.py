@@ -13,10 +13,10 @@ from contextlib import closing, suppress
 from typing import Any, cast
 
 from tenure._base.marks import Suspension
+from tenure._base.runtime.drivers import run_blocking
 from tenure._base.runtime.spawned import SpawnTracker
-from tenure._replay.drivers import run_blocking
-from tenure._runs.reports import Reports
-from tenure._runs.views import enter
+from tenure._jobs.reports import Reports
+from tenure._jobs.views import enter
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure.run import Run, SyncRun, state_of

@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from typing import Any
 
 import tenure
-from tenure._replay.drivers import run_blocking
+from tenure._base.runtime.drivers import run_blocking
 
 from chaos.handlers.agents import AgentRun, Body
 from chaos.handlers.events import EXPECTED_ERRORS

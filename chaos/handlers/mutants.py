@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from tenure._extensions.loops.numbering import Place
-from tenure._replay import approvals, decisions
-from tenure._replay.order import Order
-from tenure._replay.restoring.call_changes import CallChanges
-from tenure._replay.turns import Turn
+from tenure._durable import approvals, decisions
+from tenure._durable.order import Order
+from tenure._durable.restoring.call_changes import CallChanges
+from tenure._durable.turns import Turn
+from tenure._models.loops.numbering import Place
 
 
 def forget_caught_errors() -> AbstractContextManager[object]:

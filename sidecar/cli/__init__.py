@@ -66,7 +66,7 @@ def main() -> None:
         from sidecar.cli.app import run
 
     if command in PROGRAM_RUNNERS:
-        from tenure._extensions.commands.child import GuardedChild
+        from tenure._jobs.commands.child import GuardedChild
 
         from sidecar.cli.terminal.outlet import replace_standard_error
 

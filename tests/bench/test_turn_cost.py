@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 import tenure
 from tenure._base.runtime.mailbox import Mailbox
-from tenure._replay import call_log
-from tenure._replay.identity import arguments
+from tenure._durable.identity import arguments
+from tenure._jobs import call_log
 from tenure._session.connection.session import Session
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from bench.programs import loops
-from tests.client.replay.support import OPTIONS, triggered
+from tests.client.durable.support import OPTIONS, triggered
 from tests.client.sidecar_helpers import working
 from tests.support import sidecars
 

@@ -11,7 +11,7 @@ import pytest
 import tenure
 
 from sidecar.cli.app import run
-from tests.client.runs.test_tracing import uses_all
+from tests.client.jobs.test_tracing import uses_all
 from tests.duties.test_webhooks import Receiver
 from tests.duties.test_webhooks import serve as serve
 from tests.support import sidecars

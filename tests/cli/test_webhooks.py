@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from sidecar.cli.app import run
-from tests.client.runs.test_tracing import uses_all
+from tests.client.jobs.test_tracing import uses_all
 from tests.duties.test_webhooks import OLD, Receiver, Serve, answer_of
 from tests.duties.test_webhooks import serve as serve
 from tests.services.translate.test_webhooks import verified

@@ -13,6 +13,7 @@ import pytest
 import tenure
 from tenure._base.runtime import forks
 from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import Session
 from tenure.v1 import session_pb2
 
 from tests.client.double import Double, double
@@ -94,3 +95,11 @@ def connection(folder, clock):
     for task in list(made._background):
         if not task.get_loop().is_closed():
             task.get_loop().call_soon_threadsafe(task.cancel)
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    """Shorten the waits that last a TTL. The session keeps its real TTL, so that a busy machine cannot expire it."""
+    monkeypatch.setattr(Session, "ttl_s", 0.2)
+    for name in ("leaders.BACKOFF_S", "leaders.POLL_S", "terms.POLL_S", "terms.STANDBY_POLL_S"):
+        monkeypatch.setattr(f"tenure._election.{name}", 0.01)

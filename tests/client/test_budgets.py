@@ -14,7 +14,7 @@ import pytest
 import tenure
 from hypothesis import given, strategies
 from tenure import testing
-from tenure._extensions.metering.account import Account
+from tenure._jobs.account import Account
 from tenure.budgets import warn_unreadable
 from tenure.jobs import job_spec
 from tenure.usage import micros, read_usage

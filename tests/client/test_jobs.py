@@ -8,7 +8,7 @@ from typing import Any, cast
 import grpc
 import pytest
 import tenure
-from tenure._runs.undefined_jobs import unknown
+from tenure._jobs.undefined_jobs import unknown
 from tenure.jobs import JobOptions, job_spec
 from tenure.v1 import job_pb2
 
@@ -65,7 +65,7 @@ async def test_spelling_suggestion_is_omitted_when_job_name_exists(
     async def named(*_: object) -> list[str]:
         return ["letter", "litter"]
 
-    monkeypatch.setattr("tenure._runs.undefined_jobs._list_names", named)
+    monkeypatch.setattr("tenure._jobs.undefined_jobs._list_names", named)
     server.refuse = lambda _: refusal(grpc.StatusCode.NOT_FOUND, "JOB_NOT_FOUND")
     async with tenure.connect(server.address) as client:
         assert await unknown(client._connection, "letter") == ""

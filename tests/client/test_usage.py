@@ -17,7 +17,7 @@ import tenure
 from hypothesis import given, strategies
 from tenure import testing
 from tenure._base import notices
-from tenure._extensions.metering import prices
+from tenure._models.metering import prices
 from tenure.usage import highest_cost, max_cost, read_usage
 
 PRICE = tenure.Price(input=3, output=15, cache_read=0.3)

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 import tenure
 import tenure.testing
-from tenure._api.older_forms import once_effect, once_policy
-from tenure._base.codec import codec
-from tenure._base.library_errors.error_outcomes import NOT_DONE, outcome_of_status
 from tenure._base.serialization import JsonSerializer
-from tenure._replay.calls import current_call
-from tenure._replay.identity.arguments import step_identity
-from tenure._replay.state import RunState
-from tenure._replay.unawaited import Unawaited
+from tenure._durable.calls import current_call
+from tenure._durable.codec import codec
+from tenure._durable.forms.older_forms import once_effect, once_policy
+from tenure._durable.identity.arguments import step_identity
+from tenure._durable.library_errors.error_outcomes import NOT_DONE, outcome_of_status
+from tenure._durable.state import RunState
+from tenure._jobs.unawaited import Unawaited
 from tenure.fingerprint import fingerprint
 from tenure.run import encode_value
 from tenure.v1 import job_pb2

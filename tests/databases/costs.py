@@ -13,7 +13,7 @@ import redis
 import tenure
 from temporalio.client import Client
 from tenure import postgres, temporal, testing
-from tenure._replay.drivers import await_if_needed
+from tenure._base.runtime.drivers import await_if_needed
 from tenure.redis import Lock, once_sync, write_sync
 
 from tests.databases import servers

@@ -25,7 +25,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
 
-from tests.client.runs.test_tracing import uses_all
+from tests.client.jobs.test_tracing import uses_all
 from tests.client.sidecar_helpers import MANUAL, until_ended, until_served, working
 from tests.support.sidecars import one
 from tests.support.waiting import eventually

@@ -16,9 +16,10 @@ from typing import Any
 import pytest
 import tenure
 from tenure import testing
-from tenure._base.library_errors.error_outcomes import outcome_of, outcome_of_response
+from tenure._durable.library_errors.error_outcomes import outcome_of, outcome_of_response
 
-from tests.client.base.library_errors.test_error_outcomes import post
+from tests.client.durable.library_errors.test_error_outcomes import post
+from tests.client.durable.test_once_and_steps import triggered
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,
@@ -32,7 +33,6 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
-from tests.client.replay.test_once_and_steps import triggered
 
 
 def package(name: str) -> Any:

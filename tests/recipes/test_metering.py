@@ -19,7 +19,7 @@ import pytest
 import tenure
 from tenure import metering, testing
 from tenure._base import notices
-from tenure._extensions.metering import prices
+from tenure._models.metering import prices
 from tenure.run import state_of
 from tenure.usage import Cost
 

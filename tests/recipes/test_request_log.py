@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from tests.client.extensions.metering.test_request_log import SCRIPTS, cost_of_block
 from tests.client.failing_servers import Http, refusing, serving
+from tests.client.models.metering.test_request_log import SCRIPTS, cost_of_block
 from tests.recipes import test_error_outcomes as clients
 
 isolated = clients.isolated

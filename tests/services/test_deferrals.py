@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import tenure
-from tenure._extensions.providers.deferrals import delay_source
+from tenure._jobs.deferrals.deferrals import delay_source
 from tenure.providers import patient
 from tenure.v1 import job_pb2
 

@@ -8,8 +8,8 @@ import pytest
 from tenure.v1 import job_pb2
 
 from chaos.sim import releases
-from tests.client.replay.support import Mail, triggered
-from tests.client.runs.test_begun_effects import logs, replica
+from tests.client.durable.support import Mail, triggered
+from tests.client.jobs.test_begun_effects import logs, replica
 from tests.upgrade.cluster import NOW, SETTINGS, STOP_S, cluster
 from tests.upgrade.test_mixed_clients import start
 

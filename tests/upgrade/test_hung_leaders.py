@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from chaos.sim import releases
-from tests.client.runs.sick import check_hung_leader_is_replaced
+from tests.client.jobs.sick import check_hung_leader_is_replaced
 from tests.upgrade.cluster import cluster
 
 pytestmark = pytest.mark.process

@@ -20,7 +20,7 @@ from chaos.sim import releases
 from chaos.sim.releases import Release
 from sidecar.dev.processes import tie_to_parent
 from sidecar.text.redacted import HIDDEN
-from tests.client.runs.frozen import assert_lost_run_is_not_started
+from tests.client.jobs.frozen import assert_lost_run_is_not_started
 from tests.upgrade.cluster import NOW, Cluster, cluster, program_environment
 
 pytestmark = pytest.mark.process

@@ -21,9 +21,9 @@ from tenure import clock
 from tenure._base.runtime import forks, stalls
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import CallbackThread, Mailbox
-from tenure._replay import state as run_state
-from tenure._replay import steps
-from tenure._runs import worker
+from tenure._durable import state as run_state
+from tenure._durable import steps
+from tenure._jobs import worker
 from tenure._session.connection import addresses, connection, jitter
 from tenure._session.connection.session import Session
 from tenure._session.leases import leases

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tenure import clock
-from tenure._runs.leftovers import Leftovers
-from tenure._runs.worker import Worker as Client
+from tenure._jobs.leftovers import Leftovers
+from tenure._jobs.worker import Worker as Client
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.switch_cache import Switches
 from tenure._session.leases.state import LeaseState

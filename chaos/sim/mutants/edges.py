@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tenure._runs import deadlines
+from tenure._jobs import deadlines
 from tenure._session.leases.state import HELD, LeaseState
 from tenure.v1.session_pb2 import ConnectResponse, KeepAliveAck
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from msgspec.structs import replace
-from tenure._replay.drivers import Driver
-from tenure._replay.effects import Effect
-from tenure._replay.state import RunState
+from tenure._base.runtime.drivers import Driver
+from tenure._durable.effects import Effect
+from tenure._durable.state import RunState
 from tenure._session.records.attempts import AttemptState
 
 from chaos.sim.mutants.registry import Patches, register_mutant

@@ -6,9 +6,9 @@ import asyncio
 import math
 
 import tenure
-from tenure._runs import leaders
-from tenure._runs.handlers import CallerContext, Handler, HandlerCall
-from tenure._runs.terms import Term
+from tenure._election import leaders
+from tenure._election.terms import Term
+from tenure._jobs.handlers import CallerContext, Handler, HandlerCall
 from tenure._session.connection.switch_cache import Switches
 from tenure._session.leases.state import LeaseState
 

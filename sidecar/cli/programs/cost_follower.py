@@ -22,7 +22,7 @@ class CostFollower:
     """Follows the program's cost file for the duration of an ``async with`` block."""
 
     def __init__(self, run: tenure.Run, process: RunProcess) -> None:
-        from tenure._extensions.metering.account import account_of
+        from tenure._jobs.account import account_of
         from tenure.run import state_of
 
         self._account = account_of(state_of(run))

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
-from tenure._extensions.commands.child import GuardedChild, NotStarted
+from tenure._jobs.commands.child import GuardedChild, NotStarted
 
 from sidecar.cli.programs.cluster_wait import raise_if_not_ready
 from sidecar.cli.programs.lease_claim import LeaseClaim, parse_election, report_end

@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tenure._extensions.commands.child import GuardedChild
+from tenure._jobs.commands.child import GuardedChild
 
 from sidecar.cli.programs.cost_file import CostFile
 from sidecar.cli.terminal.outlet import NonBlockingOutput

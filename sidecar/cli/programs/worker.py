@@ -13,9 +13,9 @@ import logging
 import re
 from typing import TYPE_CHECKING, Annotated
 
-from tenure._extensions.commands.child import NotStarted
-from tenure._extensions.commands.guard import MARGIN_S
-from tenure._extensions.commands.run_deadline import OWN_GRACE_S, RunDeadline
+from tenure._jobs.commands.child import NotStarted
+from tenure._jobs.commands.guard import MARGIN_S
+from tenure._jobs.commands.run_deadline import OWN_GRACE_S, RunDeadline
 
 from sidecar.cli.programs.cluster_wait import wait_for_cluster
 from sidecar.cli.programs.cost_follower import CostFollower
@@ -108,7 +108,7 @@ async def worker(
     labels = dict(pair_of(each) for each in label or [])
     with Signals(STOP_SIGNALS) as signals:
         import tenure
-        from tenure._runs.undefined_jobs import unknown
+        from tenure._jobs.undefined_jobs import unknown
         from tenure.client import state_of
         from tenure.errors import TenureError
 

@@ -13,7 +13,7 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from sidecar.cli.app import run
 from sidecar.core.kernel.levels import LEVEL
-from tests.client.replay.conftest import mail, style  # noqa: F401
+from tests.client.durable.conftest import mail, style  # noqa: F401
 from tests.support import sidecars
 from tests.support.waiting import eventually
 

@@ -7,7 +7,7 @@ import pytest
 import requests
 import tenure
 
-from tests.client.replay.support import fail_first, triggered
+from tests.client.durable.support import fail_first, triggered
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

@@ -7,7 +7,7 @@ import tenure
 
 from sidecar.cli.terminal import prompts
 from tests.cli.jobs.test_explain import printed, requests_of
-from tests.client.replay.support import triggered
+from tests.client.durable.support import triggered
 
 pytestmark = pytest.mark.process
 

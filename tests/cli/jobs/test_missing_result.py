@@ -8,7 +8,7 @@ import tenure
 from tenure.v1 import job_pb2
 
 from sidecar.cli.jobs import review
-from tests.client.replay.support import Async, triggered
+from tests.client.durable.support import Async, triggered
 
 pytestmark = pytest.mark.process
 

@@ -8,8 +8,8 @@ import uuid
 import pytest
 import tenure
 
-from tests.client.extensions.loops.test_loop import Agent
-from tests.client.replay.support import OPTIONS, Async, serving, triggered
+from tests.client.durable.support import OPTIONS, Async, serving, triggered
+from tests.client.models.loops.test_loop import Agent
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

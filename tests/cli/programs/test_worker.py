@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tenure._extensions.commands import child, guard
+from tenure._jobs.commands import child, guard
 
 from sidecar.cli.app import run as run_here
 from sidecar.cli.programs.lock import lock as lock_command
@@ -26,7 +26,7 @@ from sidecar.cli.programs.worker import OWN_GRACE_S
 from sidecar.cli.programs.worker import worker as worker_command
 from sidecar.cli.terminal.signals import CLEANUP_S
 from tests.cli.containers import Container
-from tests.client.extensions.commands.test_child import NO_KILL
+from tests.client.jobs.commands.test_child import NO_KILL
 from tests.support import sidecars
 from tests.support.processes import alive
 from tests.support.waiting import wait_until
@@ -190,7 +190,7 @@ def powerless(tmp_path: Path) -> list[str]:
     """The command with guards that may not signal anybody, as when a program has started something with sudo."""
     script = tmp_path / "guard.py"
     script.write_text(NO_KILL.format(guarded=child.GUARD_SCRIPT))
-    imports = "from sidecar.cli import main; from tenure._extensions.commands import child"
+    imports = "from sidecar.cli import main; from tenure._jobs.commands import child"
     start = f"{imports}; child.GUARD_SCRIPT = {str(script)!r}; main()"
     return [sys.executable, "-c", start]
 

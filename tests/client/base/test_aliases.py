@@ -15,8 +15,8 @@ import pytest
 import tenure
 from tenure import testing
 from tenure._base.aliases import ALIASES
-from tenure._base.codec.loaded_classes import find_loaded, reference_to
 from tenure._base.stored_modules import CURRENT_MODULES
+from tenure._durable.codec.loaded_classes import find_loaded, reference_to
 
 from chaos.sim import releases
 from tests.client.base.released_names import list_public_names, read_names

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 import tenure
-from tenure._extensions.loops.loop import Framework, Loop
-from tenure._extensions.loops.tools import Kind
-from tenure._replay.drivers import IN_THREAD, run_blocking
+from tenure._base.runtime.drivers import IN_THREAD, run_blocking
+from tenure._models.loops.loop import Framework, Loop
+from tenure._models.loops.tools import Kind
 from tenure.testing import Exploration, explore
 
 ITEMS = ("tea", "milk")

@@ -8,7 +8,7 @@ import uuid
 import grpc
 import pytest
 import tenure
-from tenure._extensions.loops.tools import SETTLED
+from tenure._models.loops.tools import SETTLED
 from tenure.v1 import job_pb2, job_pb2_grpc, story_pb2, story_pb2_grpc
 
 from tests.recipes.loops.jobs import fail_first, triggered

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.client.extensions.loops.test_identity import list_keys, read_keys
+from tests.client.models.loops.test_identity import list_keys, read_keys
 from tests.recipes.loops.spec import AgentSpec
 
 pytestmark = pytest.mark.slow

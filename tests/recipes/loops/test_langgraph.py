@@ -25,7 +25,7 @@ from langgraph.store.base import BaseStore
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, StreamWriter
 from tenure import testing
-from tenure._extensions.loops.tools import Kind
+from tenure._models.loops.tools import Kind
 from tenure.frameworks.langchain import TenureMiddleware
 
 from tests.recipes.loops.jobs import fail_first, triggered
@@ -405,7 +405,7 @@ async def test_two_threads_never_share_an_effect(address):
 @pytest.mark.parametrize("decorate", [tenure.step, tenure.effect])
 async def test_record_with_generated_ids_is_found(address, monkeypatch, decorate):
     saved = HumanMessage("Hello", id=str(uuid.uuid4()))
-    monkeypatch.setattr("tenure._replay.definitions.stabilize", lambda value: value)
+    monkeypatch.setattr("tenure._durable.definitions.stabilize", lambda value: value)
 
     def work():
         draft = decorate(lambda message: uuid.uuid4().hex, name="draft")

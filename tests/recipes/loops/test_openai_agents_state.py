@@ -11,7 +11,7 @@ import tenure
 from agents import Agent, RunContextWrapper, function_tool
 from agents.testing import ModelStep, ScriptedModel, assistant_message
 from tenure import testing
-from tenure._extensions.loops.loop import Loop
+from tenure._models.loops.loop import Loop
 
 from tests.recipes.loops.jobs import fail_first
 from tests.recipes.loops.test_openai_agents import both_modes, call, run_agent, script

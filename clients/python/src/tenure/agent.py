@@ -29,7 +29,6 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure import durations, errors
 from tenure._api.agent_calls import AgentCalls
-from tenure._api.idempotent import Idempotency, decorate, decorate_sync
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
 from tenure._api.jobs.checks import election_spec
 from tenure._api.jobs.messages import ShortTraceback
@@ -37,9 +36,10 @@ from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime import forks
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.scopes import wait_uninterrupted
-from tenure._runs.handler_specs import remember_spec
-from tenure._runs.handlers import Handler, Handlers, job_name, returns_awaitable
-from tenure._runs.leaders import Leader, check_function, leader_name
+from tenure._durable.forms.idempotent import Idempotency, decorate, decorate_sync
+from tenure._election.leaders import Leader, check_function, leader_name
+from tenure._jobs.handler_specs import remember_spec
+from tenure._jobs.handlers import Handler, Handlers, job_name, returns_awaitable
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import REACHABLE_POLL_S, Connection, Options
 from tenure._session.leases.state import LeaseState

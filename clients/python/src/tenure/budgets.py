@@ -14,10 +14,10 @@ from types import TracebackType
 
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
-from tenure._extensions.metering.account import Account, account_of
-from tenure._extensions.metering.request_log import RequestLog, cause_of
-from tenure._replay.drivers import Driver
-from tenure._replay.state import RunState
+from tenure._base.runtime.drivers import Driver
+from tenure._durable.state import RunState
+from tenure._jobs.account import Account, account_of
+from tenure._models.metering.request_log import RequestLog, cause_of
 from tenure.durations import Seconds, seconds
 from tenure.usage import Dollars, Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 

@@ -17,17 +17,17 @@ import grpc.aio
 
 from tenure import durations, errors
 from tenure._api.client_state import ClientState
-from tenure._api.idempotent import Idempotency, decorate
 from tenure._api.jobs.approvals import ApprovalRequest, list_approvals
 from tenure._api.jobs.calls import JobCalls, resolve_actor
-from tenure._base.codec import codec
 from tenure._base.forwarding import forward_old_names
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks, loop
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.mailbox import for_callback
-from tenure._replay.records import admit_key
-from tenure._runs.handlers import job_name
+from tenure._durable.codec import codec
+from tenure._durable.forms.idempotent import Idempotency, decorate
+from tenure._durable.records import admit_key
+from tenure._jobs.handlers import job_name
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import CALL_MAX, Connection, Options
 from tenure._session.connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing

@@ -1,4 +1,4 @@
-"""Idempotency keys: an attempt at a key, and the states of a key. _replay/ has the protocol behind them."""
+"""Idempotency keys: an attempt at a key, and the states of a key. _durable/ has the protocol behind them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The decorators that make a handler safe to run again: `step` and `effect`. _replay/ has their engine."""
+"""The decorators that make a handler safe to run again: `step` and `effect`. _durable/ has their engine."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
 from tenure import errors
-from tenure._api.older_forms import once_effect, once_policy
-from tenure._api.older_messages import choose_effect, choose_step
 from tenure._base.forwarding import forward_old_names
-from tenure._base.lazy_values import NotLoadable
 from tenure._base.notices import warn_once
-from tenure._replay.approvals import Approval
-from tenure._replay.calls import Call, call_id, current_call
-from tenure._replay.definitions import Caller, Definition, Identity, Key
-from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._replay.effects import FINGERPRINT_DIGITS, Effect, bind
-from tenure._replay.idempotency import InDoubt, effect_options, owner_loss_of
-from tenure._replay.identity.arguments import captured_by
-from tenure._replay.identity.message_ids import MessageIds
-from tenure._replay.journal.sites import Site, find_site
-from tenure._replay.journal.trails import find_trail
-from tenure._replay.state import RunState, has_active_runs
-from tenure._replay.steps import Step
-from tenure._replay.turns import Turn
-from tenure._replay.unawaited import as_coroutine_function
-from tenure._runs.views import find_run
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._durable.approvals import Approval
+from tenure._durable.calls import Call, call_id, current_call
+from tenure._durable.databases.lazy_values import NotLoadable
+from tenure._durable.definitions import Caller, Definition, Identity, Key
+from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
+from tenure._durable.forms.older_forms import once_effect, once_policy
+from tenure._durable.forms.older_messages import choose_effect, choose_step
+from tenure._durable.idempotency import InDoubt, effect_options, owner_loss_of
+from tenure._durable.identity.arguments import captured_by
+from tenure._durable.identity.message_ids import MessageIds
+from tenure._durable.journal.sites import Site, find_site
+from tenure._durable.journal.trails import find_trail
+from tenure._durable.state import RunState, has_active_runs
+from tenure._durable.steps import Step
+from tenure._durable.turns import Turn
+from tenure._jobs.unawaited import as_coroutine_function
+from tenure._jobs.views import find_run
 from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.run import current

@@ -15,15 +15,15 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
-from tenure._base.library_errors.provider_errors import mark_left_limit
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import IOThread
 from tenure._base.text import shorten
-from tenure._extensions.metering.not_now import not_now
-from tenure._extensions.providers.deferrals import belongs_to_block
-from tenure._replay.call_log import Entry
-from tenure._runs.handler_errors import Retry
-from tenure._runs.views import current_run
+from tenure._jobs.call_log import Entry
+from tenure._jobs.deferrals.deferrals import belongs_to_block
+from tenure._jobs.handler_errors import Retry
+from tenure._jobs.library_errors.provider_errors import mark_left_limit
+from tenure._jobs.views import current_run
+from tenure._models.metering.not_now import not_now
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
 from tenure.durations import Seconds, milliseconds, seconds

@@ -20,10 +20,10 @@ from typing import Any, TypeVar, overload
 
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
-from tenure._base.library_errors.provider_errors import has_left_limit, retry_after
-from tenure._extensions.metering.not_now import not_now
-from tenure._runs.handler_errors import check_limit, verdict_of
-from tenure._runs.handlers import is_async
+from tenure._jobs.handler_errors import check_limit, verdict_of
+from tenure._jobs.handlers import is_async
+from tenure._jobs.library_errors.provider_errors import has_left_limit, retry_after
+from tenure._models.metering.not_now import not_now
 from tenure.run import Retry
 
 __all__ = ["not_now", "patient", "retry_after"]

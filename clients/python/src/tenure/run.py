@@ -1,6 +1,6 @@
 """The object that a job handler receives: one attempt at one occurrence of a job.
 
-* A handler may act only while ``valid`` is true. ``valid`` becomes false at the run's deadline (_runs/deadlines.py
+* A handler may act only while ``valid`` is true. ``valid`` becomes false at the run's deadline (_jobs/deadlines.py
   has the rules) or at the session's ``safe_until``. It also becomes false when the cluster interrupts, kills or ends
   the run, or when the switch state is unknown. It never becomes true again. The handler is then cancelled once, and has
   ``remaining()`` seconds to clean up.
@@ -19,25 +19,25 @@ from subprocess import CompletedProcess
 from typing import Any, TypeVar, overload
 
 from tenure import durations, errors
-from tenure._api.older_forms import bind_arguments, once_effect, once_policy, run_step
 from tenure._api.wiring import create_run
 from tenure._base.forwarding import forward_old_names
 from tenure._base.marks import HandedOver
 from tenure._base.notices import warn_once
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import encode_value
-from tenure._extensions.commands.command import Command, StrPath
-from tenure._extensions.metering.account import account_of
-from tenure._replay.calls import Call
-from tenure._replay.definitions import Caller
-from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._replay.effects import Effect
-from tenure._replay.idempotency import InDoubt
-from tenure._replay.identity.arguments import captured_by
-from tenure._replay.unawaited import CHECKPOINT_CALL, as_coroutine_function
-from tenure._runs import views
-from tenure._runs.handler_errors import NotNow, Permanent, Retry
-from tenure._runs.views import state_of as state_of
+from tenure._durable.calls import Call
+from tenure._durable.definitions import Caller
+from tenure._durable.effects import Effect
+from tenure._durable.forms.older_forms import bind_arguments, once_effect, once_policy, run_step
+from tenure._durable.idempotency import InDoubt
+from tenure._durable.identity.arguments import captured_by
+from tenure._jobs import views
+from tenure._jobs.account import account_of
+from tenure._jobs.commands.command import Command, StrPath
+from tenure._jobs.handler_errors import NotNow, Permanent, Retry
+from tenure._jobs.unawaited import CHECKPOINT_CALL, as_coroutine_function
+from tenure._jobs.views import state_of as state_of
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import CHECKPOINT, Session
 from tenure.budgets import Reservation, amounts, warn_unreadable

@@ -18,14 +18,14 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from tenure import durations, errors
-from tenure._api.idempotent import Idempotency, decorate_sync
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime import forks
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import for_callback
-from tenure._runs.handlers import is_async
+from tenure._durable.forms.idempotent import Idempotency, decorate_sync
+from tenure._jobs.handlers import is_async
 from tenure._session.connection.session import LeaseEvent
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.records import begin_in_thread

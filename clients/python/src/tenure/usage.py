@@ -12,8 +12,8 @@ from tenure import errors
 from tenure._base.amounts import AMOUNT_MAX
 from tenure._base.forwarding import forward_old_names
 from tenure._base.notices import warn_once
-from tenure._extensions.metering import prices
-from tenure._extensions.metering.formats import Call, UnreadableUsage, read_calls
+from tenure._models.metering import prices
+from tenure._models.metering.formats import Call, UnreadableUsage, read_calls
 
 __all__ = [
     "AMOUNT_MAX",

@@ -43,7 +43,7 @@ def test_only_one_package_patches_the_host_process() -> None:
     inside = set(Path(host_process.__file__).parent.glob("*.py"))
     assert found & inside
     assert [path.name for path in found - inside] == ["guard.py"]  # the guard is a program with its own process
-    guard = ast.parse((Path(host_process.__file__).parents[3] / "_extensions/commands/guard.py").read_text())
+    guard = ast.parse((Path(host_process.__file__).parents[3] / "_jobs/commands/guard.py").read_text())
     functions = [each for each in ast.walk(guard) if isinstance(each, ast.FunctionDef)]
     assert {each.name for each in functions if intrusive.search(ast.unparse(each))} == {"adopt_orphans", "fork_program"}
 

@@ -142,7 +142,7 @@ async def test_stuck_process_is_forced_to_exit(server: Double, kind: str) -> Non
 
 IMPATIENT = """
 import sys, threading, tenure
-from tenure._runs import worker
+from tenure._jobs import worker
 worker.CANCEL_TIMEOUT_S = 0
 
 with tenure.connect_sync(sys.argv[1]) as client:

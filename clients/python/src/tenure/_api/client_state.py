@@ -12,8 +12,8 @@ from datetime import timedelta
 from tenure import durations, errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
-from tenure._runs.every_replica import EveryReplica
-from tenure._runs.worker import Worker
+from tenure._jobs.every_replica import EveryReplica
+from tenure._jobs.worker import Worker
 from tenure._session.connection.connection import CALL_MAX, Connection
 from tenure._session.leases.candidacy import Candidacy
 from tenure._session.leases.leases import Leases

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tenure._extensions.commands.command import stop_commands
-from tenure._extensions.loops.sharing import note_older_objects
-from tenure._extensions.metering.account import Account
-from tenure._extensions.metering.limit_holds import hold_limits
-from tenure._extensions.providers.deferrals import delay_source
-from tenure._extensions.providers.wrapped_errors import unwrap
-from tenure._runs.active_run import ActiveRun, Extensions
+from tenure._jobs.account import Account
+from tenure._jobs.active_run import ActiveRun, Extensions
+from tenure._jobs.commands.command import stop_commands
+from tenure._jobs.deferrals.deferrals import delay_source
+from tenure._jobs.deferrals.limit_holds import hold_limits
+from tenure._jobs.deferrals.wrapped_errors import unwrap
+from tenure._models.loops.sharing import note_older_objects
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import Session
 from tenure.v1 import job_pb2

@@ -1,1 +1,1 @@
-"""The lowest layer: stored values, the host process, and small helpers. It knows no sidecar."""
+"""The lowest layer: errors, the host process, and small helpers. It knows no sidecar."""

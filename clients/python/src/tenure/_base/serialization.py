@@ -20,7 +20,7 @@ from typing import (
 )
 
 from tenure import errors
-from tenure._base.codec import codec
+from tenure._durable.codec import codec
 from tenure._stored_response import summarize_response
 
 __all__ = ["JsonSerializer", "ResultSerializer", "Serializer", "encode_value", "serializer_for", "type_hints", "yields"]

@@ -11,7 +11,7 @@ CURRENT_MODULES = {
     "tenure._effects.doubts": "tenure._session.records.doubts",  # EffectInDoubt
     "tenure._effects.serialization": "tenure._base.serialization",  # JsonSerializer
     "tenure._jobs.approvals": "tenure._api.jobs.approvals",  # ApprovalRequest
-    "tenure._providers.errors": "tenure._base.library_errors.provider_errors",  # the verdict inside a NotNow
-    "tenure._providers.names": "tenure._base.library_errors.provider_names",  # the provider inside that verdict
+    "tenure._providers.errors": "tenure._jobs.library_errors.provider_errors",  # the verdict inside a NotNow
+    "tenure._providers.names": "tenure._jobs.library_errors.provider_names",  # the provider inside that verdict
 }
 STORED_MODULES = {current: stored for stored, current in CURRENT_MODULES.items()}

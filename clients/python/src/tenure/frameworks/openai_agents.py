@@ -18,10 +18,10 @@ from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
 from tenure import errors
-from tenure._extensions.loops.loop import Framework, Loop
-from tenure._extensions.loops.tools import Kind, Told, kind_of, reraise
-from tenure._replay.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
-from tenure._replay.identity.plain_values import plain_values
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
+from tenure._durable.identity.plain_values import plain_values
+from tenure._models.loops.loop import Framework, Loop
+from tenure._models.loops.tools import Kind, Told, kind_of, reraise
 
 try:
     import agents

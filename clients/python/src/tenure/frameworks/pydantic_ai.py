@@ -24,13 +24,13 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.runtime.django_connections import manage_anyio_thread
-from tenure._extensions.loops.loop import Framework, Loop
-from tenure._extensions.loops.prompts import Prompt
-from tenure._extensions.loops.tools import Kind, Told, find_stop, kind_of, reraise
-from tenure._replay.call_log import current_entry
-from tenure._replay.drivers import IN_LOOP
-from tenure._replay.identity.plain_values import plain_values
-from tenure._runs.views import find_run
+from tenure._base.runtime.drivers import IN_LOOP
+from tenure._durable.identity.plain_values import plain_values
+from tenure._jobs.call_log import current_entry
+from tenure._jobs.views import find_run
+from tenure._models.loops.loop import Framework, Loop
+from tenure._models.loops.prompts import Prompt
+from tenure._models.loops.tools import Kind, Told, find_stop, kind_of, reraise
 
 try:
     import pydantic_ai as ai

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from tenure import errors
 from tenure._base.raised import first_error
-from tenure._replay.drivers import await_if_needed
+from tenure._base.runtime.drivers import await_if_needed
 
 __all__ = ["Database", "sqlstate_of"]
 

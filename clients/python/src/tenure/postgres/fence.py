@@ -13,9 +13,9 @@ from typing import Any, TypeVar, cast
 
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
+from tenure._base.runtime.drivers import await_if_needed
 from tenure._base.serialization import serializer_for
 from tenure._fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
-from tenure._replay.drivers import await_if_needed
 from tenure._session.records.older_formats import warn_of_old_schema
 from tenure.clock import now
 from tenure.postgres.drivers import Database, sqlstate_of

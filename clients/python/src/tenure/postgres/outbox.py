@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tenure import errors
+from tenure._base.runtime.drivers import await_if_needed
 from tenure._fencing import Right, raise_if_over, run_without_loop
-from tenure._replay.drivers import await_if_needed
 from tenure.postgres.drivers import Database, sqlstate_of
 from tenure.postgres.fence import NO_FUNCTION, SERIALIZATION_FAILURE, fenced_transaction
 from tenure.run import Retry

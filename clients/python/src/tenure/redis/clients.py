@@ -8,7 +8,7 @@ from typing import Any
 import redis.asyncio
 
 from tenure._base.forwarding import forward_old_names
-from tenure._replay.drivers import await_if_needed
+from tenure._base.runtime.drivers import await_if_needed
 
 __all__ = ["is_cluster", "require_client", "script", "text"]
 

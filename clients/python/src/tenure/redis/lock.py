@@ -20,8 +20,8 @@ from typing import Any, ClassVar, Generic, Self, TypeVar, cast
 from redis.exceptions import LockError, LockNotOwnedError, RedisError
 
 from tenure import errors
+from tenure._base.runtime.drivers import await_if_needed
 from tenure._fencing import run_without_loop
-from tenure._replay.drivers import await_if_needed
 from tenure.agent import Agent, borrow_client
 from tenure.client import Client
 from tenure.durations import seconds

@@ -19,9 +19,9 @@ from tenure._api.jobs.calls import FINISH_TIMEOUT
 from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
-from tenure._extensions.providers.outages import forget_models
-from tenure._runs.handler_specs import specs_of
-from tenure._runs.handlers import check_handler, is_async, returns_awaitable
+from tenure._jobs.handler_specs import specs_of
+from tenure._jobs.handlers import check_handler, is_async, returns_awaitable
+from tenure._models.providers.outages import forget_models
 from tenure.client import Client, connect, state_of
 from tenure.durations import Seconds, seconds
 from tenure.jobs import job_spec, wall_ms

@@ -28,11 +28,11 @@ from tenure._api.jobs.listing import (
 from tenure._api.jobs.messages import MISSING_JOB, ShortTraceback, log_warning_once
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base.serialization import encode_value
-from tenure._runs.begun_effects import DefaultTimeout
-from tenure._runs.handler_specs import remember_spec
-from tenure._runs.handlers import job_name
-from tenure._runs.tracing import current_traceparent
-from tenure._runs.worker import Worker
+from tenure._jobs.begun_effects import DefaultTimeout
+from tenure._jobs.handler_specs import remember_spec
+from tenure._jobs.handlers import job_name
+from tenure._jobs.tracing import current_traceparent
+from tenure._jobs.worker import Worker
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary

@@ -12,7 +12,7 @@ from typing import Any
 import grpc.aio
 
 from tenure import errors
-from tenure._runs.handlers import job_name
+from tenure._jobs.handlers import job_name
 from tenure._session.connection.connection import Connection
 from tenure.jobs import OccurrenceInfo, occurrence_info
 from tenure.v1 import job_pb2, job_pb2_grpc

@@ -122,7 +122,7 @@ class Connection:
     """A client's connection to its sidecar. The module docstring lists the rules."""
 
     # How long a new effect waits for earlier ones to be reached while nothing moves: in a handler that has no other
-    # task or thread, and in any other (_replay/path.py). The test doubles shorten these times.
+    # task or thread, and in any other (_durable/path.py). The test doubles shorten these times.
     replay_quiet_s = (1.0, 15.0)
 
     def __init__(self, options: Options, opened_in: asyncio.AbstractEventLoop | None = None) -> None:

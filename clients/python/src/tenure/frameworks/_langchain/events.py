@@ -22,14 +22,14 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from langgraph.pregel import Pregel
 
 from tenure import errors
-from tenure._base.library_errors.error_outcomes import IN_DOUBT, outcome_of
 from tenure._base.raised import first_error
-from tenure._extensions.loops.loop import Loop
-from tenure._extensions.loops.tools import find_stop, may_repeat
-from tenure._extensions.providers.rejections import add_base
-from tenure._replay.calls import current_call
-from tenure._replay.drivers import IN_THREAD, call_either, run_blocking
-from tenure._runs.views import find_run
+from tenure._base.runtime.drivers import IN_THREAD, call_either, run_blocking
+from tenure._durable.calls import current_call
+from tenure._durable.library_errors.error_outcomes import IN_DOUBT, outcome_of
+from tenure._jobs.library_errors.rejections import add_base
+from tenure._jobs.views import find_run
+from tenure._models.loops.loop import Loop
+from tenure._models.loops.tools import find_stop, may_repeat
 
 __all__ = ["Answer", "Chain", "Watch", "find_graph", "is_delegated", "let_stop_pass"]
 

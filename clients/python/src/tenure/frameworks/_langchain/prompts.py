@@ -7,10 +7,10 @@ from typing import Any
 
 from langgraph.config import get_config
 
-from tenure._extensions.loops.loop import Loop
-from tenure._extensions.loops.prompts import Prompt
-from tenure._replay.drivers import Driver
-from tenure._replay.identity.graph_arguments import has_throwaway_thread
+from tenure._base.runtime.drivers import Driver
+from tenure._durable.identity.graph_arguments import has_throwaway_thread
+from tenure._models.loops.loop import Loop
+from tenure._models.loops.prompts import Prompt
 
 __all__ = ["describe_prompt"]
 

@@ -6,8 +6,8 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from tenure._extensions.loops.loop import Loop
-from tenure._extensions.loops.prompts import Prompt
+from tenure._models.loops.loop import Loop
+from tenure._models.loops.prompts import Prompt
 
 __all__ = ["list_contents", "preview_prompt", "read_prompt"]
 

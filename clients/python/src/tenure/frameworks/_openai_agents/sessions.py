@@ -17,10 +17,10 @@ from typing import Any
 import agents
 
 from tenure import errors
-from tenure._extensions.loops.loop import Loop
-from tenure._extensions.loops.prompts import Prompt
-from tenure._extensions.loops.tools import Kind, reraise
-from tenure._replay.drivers import IN_LOOP
+from tenure._base.runtime.drivers import IN_LOOP
+from tenure._models.loops.loop import Loop
+from tenure._models.loops.prompts import Prompt
+from tenure._models.loops.tools import Kind, reraise
 
 __all__ = ["RecordedSession"]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pydantic_ai as ai
 
-from tenure._extensions.loops.prompts import Prompt
+from tenure._models.loops.prompts import Prompt
 
 __all__ = ["list_contents", "read_prompt"]
 

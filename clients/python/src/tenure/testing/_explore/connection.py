@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from tenure import clock
 from tenure._base.runtime import forks
-from tenure._replay.calls import current_call
+from tenure._durable.calls import current_call
 from tenure._session.connection.session import Kind
 from tenure.testing._explore.scenario import CallId, Crash, Finding, PathHold, Scenario, shorten
 from tenure.testing._fake.checks import Rejected

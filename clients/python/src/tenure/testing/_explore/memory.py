@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from types import CodeType, FrameType
 from typing import Literal, NamedTuple
 
-from tenure._replay.calls import current_call
+from tenure._durable.calls import current_call
 from tenure.run import current
 from tenure.testing._explore.tripwire import is_user_file
 from tenure.testing._explore.variables import Snapshot, Variable, list_variables

@@ -21,12 +21,12 @@ from tenure import errors
 from tenure._base.marks import HandedOver
 from tenure._base.runtime.django_connections import ConnectionScope, share_transactions
 from tenure._base.runtime.spawned import SpawnTracker
-from tenure._extensions.loops.sharing import note_older_objects
-from tenure._replay.definitions import Caller
-from tenure._replay.state import RunState
-from tenure._runs.handlers import is_async
-from tenure._runs.reports import Reports
-from tenure._runs.views import enter, make_asynchronous
+from tenure._durable.definitions import Caller
+from tenure._durable.state import RunState
+from tenure._jobs.handlers import is_async
+from tenure._jobs.reports import Reports
+from tenure._jobs.views import enter, make_asynchronous
+from tenure._models.loops.sharing import note_older_objects
 from tenure._session.connection import causes
 from tenure.run import Run, SyncRun, current, state_of
 from tenure.testing._explore import wall_clock

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from http.client import IncompleteRead
 from typing import Any, Literal, NamedTuple, get_args
 
-from tenure._replay.calls import current_call
+from tenure._durable.calls import current_call
 from tenure._stored_response import ErrorResponse, StoredResponse
 from tenure.run import NotNow
 from tenure.testing._explore.result import ProblemKind

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from tenure._runs.handlers import check_handler
+from tenure._jobs.handlers import check_handler
 from tenure._session.connection.connection import Connection
 from tenure.jobs import wall_ms
 from tenure.testing._explore import wall_clock

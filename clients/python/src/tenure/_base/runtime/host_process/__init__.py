@@ -19,5 +19,5 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time. For work in a
   daemon thread, it uses threading's private exit hook, to shut down before the standard executors close.
 
-``_extensions/commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
+``_jobs/commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
 """

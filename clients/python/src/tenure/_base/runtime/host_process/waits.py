@@ -15,7 +15,7 @@ from tenure._base.runtime.host_process.techniques import enabled
 
 __all__ = ["ThreadState", "is_loop_at_rest", "thread_states", "waits_for_tasks"]
 
-_OWN_WAITS = "tenure._replay.drivers"
+_OWN_WAITS = "tenure._base.runtime.drivers"
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
 
 

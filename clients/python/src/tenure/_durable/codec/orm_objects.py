@@ -1,0 +1,43 @@
+"""Recognizes the database objects that cannot be stored, by their classes, and says what to return instead."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tenure._durable.codec.loaded_classes import derives
+from tenure._durable.codec.object_state import has, is_model
+
+__all__ = ["RETURN_KEYS", "find_orm_obstacle", "is_promise", "is_query"]
+
+RETURN_KEYS = "Return primary keys, and load the objects where you use them"
+_QUERIES = (
+    ("django.db.models.query", "QuerySet"),
+    ("django.db.models.query", "RawQuerySet"),
+    ("django.db.models.manager", "BaseManager"),
+    ("sqlalchemy.orm.query", "Query"),
+    ("sqlalchemy.engine.result", "ResultInternal"),
+)
+
+
+def is_query(cls: type) -> bool:
+    return any(derives(cls, *each) for each in _QUERIES)
+
+
+def is_promise(cls: type) -> bool:
+    """Recognize the values of Django's ``lazy``. Their function is hidden in a class whose name they all share."""
+    return derives(cls, "django.utils.functional", "Promise") and cls.__name__ == "__proxy__"
+
+
+def find_orm_obstacle(value: Any, cls: type) -> str | None:
+    """Return why a query, a lazy text or a SQLAlchemy model cannot be stored, or None for any other value."""
+    if is_promise(cls):
+        return "is lazy, so its value depends on when it is read. Convert it first, for example with str()"
+    if is_query(cls):
+        return "is a query or a cursor. Return primary keys or plain rows, in a list"
+    is_mapped = has(cls, "_sa_class_manager")
+    if is_mapped and is_model(cls):
+        # SQLModel's objects are stored like other pydantic models, where defaults would replace unloaded columns.
+        is_mapped = not vars(value).keys() >= getattr(cls, "model_fields", {}).keys()
+    if is_mapped or derives(cls, "sqlalchemy.orm.state", "InstanceState"):
+        return f"belongs to a database session. {RETURN_KEYS}"
+    return None

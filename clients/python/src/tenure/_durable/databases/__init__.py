@@ -1,0 +1,1 @@
+"""Inspects the rows and transactions of database libraries, without sending a query."""

@@ -1,0 +1,475 @@
+"""The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
+
+Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its return
+is a success. It has no lock, clock or I/O. The driver (turns.py, steps.py, effects.py, approvals.py and path.py)
+gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule, by its name.
+These rules meet requirement 17 of docs/reference/protocol.md.
+
+Steps
+  * Stored step. A step with a usable result is replayed, or it would be paid for again and might answer otherwise.
+    Any other step runs. If it had finished before, that is a *loss*: the handler may now get another answer.
+
+Errors. The journal keeps a caught error only if an effect, a request for approval or a hand-over has followed it.
+  * Caught error. Such an error is raised again, or the call could succeed after its fallback has happened. If it
+    cannot be rebuilt, the occurrence is held until an operator allows another try.
+  * Outdated error. An error that an operator has settled or retried is raised once more, in an attempt that is
+    stopped and does not count. Without that, nobody would know which calls the next attempt owes.
+
+Effects
+  * Recorded effect. An effect that is done, failed, running or in doubt gets the answer of its record, or it would
+    happen twice. One without a record, or whose record allows another try, is *new*.
+  * Recorded path. A new effect starts only when the attempt has *reached* every earlier effect that may have
+    happened, because it could be one of them in another form. It waits for other tasks to reach them, and is then
+    held. This covers all effects of an occurrence, once one of them is decorated.
+  * Reaching. A call reaches its own effect, a replayed call everything inside it, and loading the checkpoint
+    everything that finished before it. Otherwise code that is rightly skipped would cause a hold.
+  * Keys. An effect with a key need not be reached, and may be called with other arguments, so a work list can
+    shrink. That ends if its function is gone or its key is defined otherwise: the same work might have another key.
+  * Loss. The effects after a loss must be reached with their recorded arguments, before a new effect and before a
+    success, whatever their keys. Otherwise one occurrence would act on two different answers. A recorded model
+    request that the attempt has not made counts as a loss.
+  * Swapped steps. A key does not excuse other arguments once a step may have got the result of another, identical
+    call. The handler would continue one item with the answer for another.
+  * Owed effects. When a caught error is tried again, the effects that followed it are *owed*. New effects do not wait
+    for them, or a batch could never recover. A success needs them, or a fallback could go unnoticed.
+  * Another try. An effect that may be tried again after a doubt does not wait for the effects of the attempts that
+    have passed it, and no effect waits for those inside it. They come later, so it would always be held.
+  * One hold. An attempt records one hold, so a person answers one question. It *stands for* the most similar effect
+    that was not reached. Settled as completed, it is that effect. Settled for a retry, it may start, but excuses no
+    other call. Only an operator who accepts the new path *clears* the earlier effects.
+  * Doubt. An attempt is *stopped* if it meets the doubt of an earlier attempt, or seems to retry its own in another
+    form. No new effect starts then, because it may be a fallback for work that has happened.
+    An open hold of the whole path stops every later attempt from its start.
+  * Lookup. Before another try, a lookup's result is the effect's result, and "not found" lets it run. An answer that
+    could mean either is held, because a wrong guess would repeat or lose the effect.
+  * Approval. A verdict covers exactly the arguments that the approver saw. After a person's verdict, other arguments
+    always ask, or a smaller amount would get around it. No new effect starts while a request is open, because it
+    might rest on the missing result.
+  * Lost turn. A model turn without a stored response is held if effects followed it, because the model may choose
+    the same work in another form.
+
+Success. A handler that returns has not succeeded if one of its calls was held, stopped or left waiting, and the cluster
+holds any occurrence with an effect in doubt. A return is also held by the rules Loss and Owed effects, and by these:
+  * Half-done item. It has skipped both an effect and the call before which an earlier attempt was handed over. A live
+    work list may have dropped an item between its two effects.
+  * Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tenure._durable.facts import EffectCall, Facts, FailedCall, Lookup, Named, enclosing_ids, may_have_happened, show
+from tenure._durable.journal.entries import Entry, Outcome, Owed, StoppedCall
+from tenure.v1.dedup_pb2 import RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
+from tenure.v1.job_pb2 import ActionDecision
+
+AFTER_LOSS = "a step has lost its result"
+AFTER_REQUEST = "a recorded model request has changed or was not made"
+AFTER_SWAP = "a step has got the result of another, identical call"
+AFTER_RETRY = "a call whose error the handler had caught was tried again"
+
+
+class Action(StrEnum):
+    REPLAY = "replay"  # The call gets its recorded result or error, and its function does not run.
+    RUN = "run"  # This decision has nothing against calling the function.
+    WAIT = "wait"  # for other tasks, for a cancellation or for an approver
+    HOLD = "hold"  # The call raises, and the occurrence needs a person.
+    STOP = "stop"  # The call raises, and the attempt cannot succeed. There is no new question for a person.
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    action: Action
+    why: str = ""  # for people
+    about: Record | None = None  # the earlier effect that a hold stands for
+    holds_path: bool = False  # True if a hold asks whether to accept a new path, and not about one effect
+    is_loss: bool = False  # True if a step runs although it had finished
+
+
+_REPLAY = Decision(Action.REPLAY)
+_RUN = Decision(Action.RUN)
+_WAIT = Decision(Action.WAIT)
+
+# ---- a call that failed in an earlier attempt. Steps and effects both start here -------------------------------------
+
+
+def is_still_in_doubt(facts: Facts, entry: Entry, key: str) -> bool:
+    """Return whether an effect's failure has left it in doubt, and nobody has settled that doubt yet.
+
+    Such a call asks its record instead of replaying its error, so that the cluster learns that this run has met it.
+    """
+    record = facts.effects.get(key)
+    return entry.doubt and record is not None and record.state in (RECORD_STATE_IN_PROGRESS, RECORD_STATE_UNKNOWN)
+
+
+def decide_failed_call(facts: Facts, entry: Entry, call: FailedCall) -> Decision:
+    """Decide whether a call that is not still in doubt raises its recorded error again."""
+    if must_try_again(facts, entry, call):
+        return _RUN
+    if entry.outcome == Outcome.CANCELLED:
+        return _WAIT  # The handler's own timeout is expected to cancel it again. If not, it runs.
+    # The error cannot be raised, and running the call could add its work to that of its fallback (Caught error).
+    if not call.is_rebuilt:
+        return Decision(Action.HOLD, holds_path=True)
+    follows_retried_call = entry.owed >= Owed.CALL
+    if call.is_rejection and follows_retried_call:
+        return _RUN  # That retry may have changed the arguments. If not, the verdict still rejects the call.
+    return _REPLAY
+
+
+def must_try_again(facts: Facts, entry: Entry, call: FailedCall) -> bool:
+    """Return whether a failed call runs again, because its recorded error cannot or must not be raised."""
+    outdated = is_outdated(facts, entry, is_overcome=call.is_overcome)
+    if outdated and call.is_in_effect:
+        return True  # Raising it would stop the attempt, and leave the enclosing effect in doubt.
+    # An operator has allowed another try, or an earlier attempt has already made one that succeeded.
+    is_allowed = outdated or facts.is_cleared(entry.failed_token) or call.has_later_result
+    cannot_be_raised = entry.outcome == Outcome.ERROR and not call.is_rebuilt
+    return cannot_be_raised and is_allowed
+
+
+def is_outdated(facts: Facts, entry: Entry, *, is_overcome: bool) -> bool:
+    """Return whether an operator's action has made a recorded error obsolete (Outdated error)."""
+    if entry.doubt:
+        return True  # The doubt has been settled. `is_still_in_doubt` handles a doubt that is still open.
+    # The occurrence has succeeded despite the error, and an operator has then retried it.
+    was_retried = entry.failed_token <= facts.run.succeeded_token
+    # If the handler's own retry loop has overcome the error, nothing is left to try again.
+    return was_retried and not is_overcome
+
+
+# ---- a step ----------------------------------------------------------------------------------------------------------
+
+
+def decide_step(*, was_saved: bool, is_usable: bool) -> Decision:
+    """Decide whether a step runs. A saved result is not usable if it is evicted, dropped, too large or unreadable."""
+    if is_usable:
+        return _REPLAY
+    return Decision(Action.RUN, is_loss=True) if was_saved else _RUN
+
+
+# ---- an effect, in the order in which the driver asks ----------------------------------------------------------------
+
+
+def has_other_arguments(facts: Facts, call: EffectCall) -> bool:
+    """Return whether the effect may have happened under this key, but with different arguments."""
+    record = facts.effects.get(call.key)
+    if record is None or not may_have_happened(record):
+        return False
+    recorded = record.placement.arguments
+    if not recorded or not call.arguments:
+        return False  # Older records and the older forms have no digests.
+    return recorded != call.arguments
+
+
+def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps: bool) -> Decision:
+    """Decide whether its key excuses a call that has other arguments than its record."""
+    record = facts.effects[call.key]
+    has_accepted_new_path = facts.is_cleared(record.run_token)
+    if has_accepted_new_path:
+        return _REPLAY
+    if _follows_loss(facts, record):
+        cause = _explain_loss(facts, record)
+    elif has_swapped_steps:
+        cause = AFTER_SWAP
+    elif facts.owes(record) == Owed.ARGUMENTS:
+        cause = AFTER_RETRY
+    else:
+        return _REPLAY
+    why = f"{cause}, and the effect {show(call)} is now called with other arguments than when it happened"
+    return Decision(Action.HOLD, why, holds_path=True)
+
+
+def may_repeat_doubt(facts: Facts, call: EffectCall) -> bool:
+    """Return whether a new effect may be the handler's retry of an effect that this attempt has left in doubt."""
+    if not facts.doubts:
+        return False
+    if call.key_definition:
+        return False  # With ``key=``, a retry would have the same key, so a new effect is other work.
+    if not call.arguments:
+        return False  # The older forms have no digests of their arguments to compare.
+    own_arguments = set(call.arguments.split(".")[:-1])  # The last digest is that of ``self``.
+    for doubt in list(facts.doubts.values()):
+        shares_argument = not own_arguments.isdisjoint(doubt.arguments.split("."))
+        # A repeated step may have produced wholly new arguments for the same work, such as another draft.
+        if doubt.name == call.name and (shares_argument or facts.has_repeated_step_since_doubt):
+            return True
+    return False
+
+
+def decide_after_stop(facts: Facts, *, is_in_effect: bool) -> Decision:
+    """Decide whether a stop covers a new call. An effect that has begun may finish, or it would be left in doubt."""
+    is_stopped = bool(facts.why_no_effects)
+    if is_stopped and not is_in_effect:
+        return Decision(Action.STOP, facts.why_no_effects)
+    return _RUN
+
+
+def needs_approval(key: str, verdicts: Iterable[ActionDecision], *, is_required: bool) -> bool:
+    """Return whether an effect needs a verdict. ``is_required`` is the answer of its own ``approval`` option."""
+    if is_required:
+        return True
+    # Once a person has decided about this effect, other arguments need a verdict too (Approval).
+    return any(each.effect == key and is_from_a_person(each) for each in verdicts)
+
+
+def is_from_a_person(verdict: ActionDecision) -> bool:
+    """Return False for a request that has only expired."""
+    return verdict.approved or bool(verdict.actor)
+
+
+def decide_approval(verdict: ActionDecision | None, *, is_needed: bool) -> Decision:
+    """Decide by the verdict about exactly this call. A rejection is replayed even if no approval is needed any more."""
+    if verdict is None:
+        return _WAIT if is_needed else _RUN
+    return _RUN if verdict.approved else _REPLAY
+
+
+def decide_beside_requests(*, has_requests: bool, is_in_effect: bool) -> Decision:
+    """Decide whether a new call waits for other calls' approvals. A call inside a running effect does not wait."""
+    return _WAIT if has_requests and not is_in_effect else _RUN
+
+
+def decide_effect(facts: Facts, call: EffectCall, *, may_wait: bool) -> Decision:
+    """Decide by the recorded path. ``may_wait`` is False once no other task is expected to reach anything."""
+    if facts.has_answer(call.key):
+        return _REPLAY
+    if not facts.has_path or not facts.effects:
+        return _RUN
+    unreached = _iterate_unreached(facts, call)
+    first = next(unreached, None)
+    if first is None:
+        return _RUN
+    # An attempt records only one hold (One hold).
+    if facts.hold:
+        return Decision(Action.STOP, f"{show(call)} did not start either: {facts.hold}")
+    if may_wait:
+        return _WAIT
+    return _hold_new_effect(facts, call, [first, *unreached])
+
+
+def is_earlier_doubt(facts: Facts, call: EffectCall) -> bool:
+    """Return whether a record that answers "in doubt" stops the attempt."""
+    if facts.run.restored:
+        return False  # Each new effect is put in doubt anyway, and a person can settle them together.
+    if not call.decorated:
+        return False
+    is_doubt_of_this_attempt = call.key in facts.doubts
+    return not is_doubt_of_this_attempt
+
+
+def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: int) -> Decision:
+    """Decide by the answer of an effect's ``in_doubt`` function whether it is tried again (Lookup)."""
+    if answer is Lookup.NOT_FOUND:
+        return _RUN
+    if answer is Lookup.FOUND:
+        return _REPLAY
+    # The answer is unclear, so a person has to decide, unless one has already done so.
+    record = facts.effects.get(call.key)
+    is_last_try_settled = record is not None and record.resolved and record.attempt == try_number - 1
+    if is_last_try_settled:
+        return _RUN  # Otherwise the same answer would hold the effect again after every decision.
+    return Decision(Action.HOLD)
+
+
+# ---- a model turn, and the handler's return --------------------------------------------------------------------------
+
+
+def decide_lost_turn(facts: Facts, turn: Named, loop_id: str, lost_ms: int) -> Decision:
+    """Decide whether a turn without a stored response asks the model. ``lost_ms`` is when it was saved, or 0."""
+    earlier_hold = facts.effects.get(turn.key)
+    if earlier_hold is not None and earlier_hold.state != RECORD_STATE_UNKNOWN:
+        return _RUN  # An operator has settled it.
+    was_saved = lost_ms > 0
+    for record in facts.list_possible():
+        # An effect may rest on the lost response if it is inside the loop, or has begun after the response was saved.
+        has_begun_later = was_saved and record.begun_ms >= lost_ms
+        has_followed = loop_id in enclosing_ids(record) or has_begun_later
+        if has_followed and not _is_reached(facts, record):
+            why = (
+                f"{show(turn)} has no stored response, and this attempt has not reached the effect {show(record)}. The "
+                "model was not asked, because it may choose the same work in another form. Accept the new path to ask "
+                "it"
+            )
+            return Decision(Action.HOLD, why, record)
+    return _RUN
+
+
+def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decision]:
+    """Return the holds for a handler that has returned. Without any, the attempt may succeed."""
+    skipped = list_skipped(facts)
+
+    # The rules Owed effects and Loss.
+    for record in skipped:
+        if facts.owes(record) >= Owed.CALL:
+            return [_hold_missing(record, AFTER_RETRY)]
+        if _follows_loss(facts, record):
+            return [_hold_missing(record, _explain_loss(facts, record))]
+
+    # The rule Half-done item. The last effect before the hand-over is the likeliest to belong to that item.
+    for hand_over in hand_overs:
+        before = [each for each in skipped if each.run_token <= hand_over.token]
+        if before:
+            return [_hold_half_done(before[-1], hand_over)]
+
+    # The rule Abandoned try. A record with a fingerprint cannot be held, because the hold's request has no fingerprint.
+    abandoned = [each for each in skipped if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
+    return [_hold_abandoned(each) for each in abandoned]
+
+
+def list_skipped(facts: Facts) -> list[Record]:
+    """Return the decorated effects that may have happened, and that the attempt has not reached."""
+    return [each for each in facts.list_possible() if each.placement.decorated and not _is_reached(facts, each)]
+
+
+# ---- which earlier effects a new one waits for -----------------------------------------------------------------------
+
+
+def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
+    """Yield the earlier effects that the attempt must still reach before ``call`` may start."""
+    blockers = _list_blockers(facts, call)
+    call_id = facts.id_of(call.key)
+    last_try = facts.effects.get(call.key)
+    for record in blockers:
+        if last_try is not None and _is_after_try(facts, record, last_try):
+            continue
+        # An effect inside this call can be reached only after the call has started.
+        if call_id not in enclosing_ids(record) and not _is_reached(facts, record):
+            yield record
+
+
+def _list_blockers(facts: Facts, call: EffectCall) -> deque[Record]:
+    """Return the cached list of the earlier effects that no rule excuses for ``call``. Some may be reached already."""
+    # `_is_excused` reads only these three fields, so calls that agree in them share one list.
+    kind = (call.name, call.key_definition, call.is_retry)
+    blockers = facts.blockers.get(kind)
+    if blockers is None:
+        blockers = deque(each for each in facts.list_possible() if not _is_excused(facts, each, call))
+        facts.blockers[kind] = blockers
+    # An effect stays reached, so the cache can drop it for good.
+    while blockers and _is_reached(facts, blockers[0]):
+        blockers.popleft()
+    return blockers
+
+
+def _is_reached(facts: Facts, record: Record) -> bool:
+    """Return whether the attempt has called an effect, replayed a call around it, or loaded a later checkpoint."""
+    if record.key in facts.reached:
+        return True
+    # The enclosing call has since succeeded without this effect, so replaying that call does not reach it.
+    if facts.left_out and facts.id_of(record.key) in facts.left_out:
+        return False
+    is_inside_replayed_call = not facts.replayed.isdisjoint(enclosing_ids(record))
+    if is_inside_replayed_call:
+        return True
+    has_ended = record.state != RECORD_STATE_IN_PROGRESS
+    return facts.has_loaded_checkpoint and has_ended and record.ended_revision <= facts.run.checkpoint_revision
+
+
+def _is_excused(facts: Facts, record: Record, call: EffectCall) -> bool:
+    """Return whether ``call`` may start although ``record`` is not reached (Owed effects, Keys)."""
+    # No new effect waits for one that followed a retried error (CALL). The retried task also does not wait for the
+    # effects that other tasks made in parallel to its error (BESIDE).
+    owed_min = Owed.BESIDE if call.is_retry else Owed.CALL
+    is_owed = facts.owes(record) >= owed_min
+    if is_owed and not _follows_loss(facts, record):
+        return True
+    return _is_known_by_key(facts, record, call)
+
+
+def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
+    """Return whether the present code would give the record's work the same key, so that it cannot be repeated."""
+    if not facts.has_decorated_call:
+        return False
+    # After a loss, the same work may get another key (Loss). A record with ``after_loss`` needs no check here, because
+    # it has no key definition, and so fails the last test.
+    if record.begun_ms >= facts.lost_step_ms or facts.follows_unreached_request(record):
+        return False
+    definition = record.placement.key_definition
+    is_key_redefined = record.name == call.name and definition != call.key_definition
+    if is_key_redefined:
+        return False
+    return facts.is_defined(record.name, definition)
+
+
+def _is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
+    """Return whether an effect that is tried again need not wait for ``record``, which may come later in the handler.
+
+    ``last_try`` is the record of the effect that is tried again.
+    """
+    was_tried = not last_try.placement.stands_for  # A hold has a record, but has never started.
+    # An attempt may have continued past a try with an unknown outcome, and made later effects (Another try). That
+    # covers all attempts up to that of the last try, or none if the try was clearly rejected.
+    passed_token = 0 if last_try.rejected else last_try.run_token
+    if record.run_token <= passed_token:
+        # After a loss, the effects before this one have to show that the handler still has the same answers.
+        has_ended = record.ended_ms > 0
+        came_first = was_tried and has_ended and record.ended_ms <= last_try.begun_ms
+        must_be_reached_first = came_first and _follows_loss(facts, record)
+        if not must_be_reached_first:
+            return True
+    # Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
+    return was_tried and not facts.tried_again.isdisjoint(enclosing_ids(record))
+
+
+def _follows_loss(facts: Facts, record: Record) -> bool:
+    """Return whether an effect came after a lost step, or after a model request that this attempt has not made."""
+    follows_lost_step = record.placement.after_loss or record.begun_ms >= facts.lost_step_ms
+    return follows_lost_step or facts.follows_unreached_request(record)
+
+
+# ---- holds, and their explanations -----------------------------------------------------------------------------------
+
+
+def _hold_new_effect(facts: Facts, call: EffectCall, unreached: list[Record]) -> Decision:
+    closest = max(unreached, key=lambda each: _likeness(call, each))
+    missing = "the earlier effect" if len(unreached) == 1 else f"{len(unreached)} earlier effects, such as"
+    why = (
+        f"this attempt has not reached {missing} {show(closest)}, so {show(call)} did not start. "
+        f"It may be the same work in another form{_explain_replaced_loop(facts, closest)}"
+    )
+    return Decision(Action.HOLD, why, closest)
+
+
+def _likeness(call: EffectCall, record: Record) -> tuple[bool, int]:
+    """Rank a record by its name first, and then by the number of equal arguments."""
+    pairs = zip(call.arguments.split("."), record.placement.arguments.split("."), strict=False)
+    equal_arguments = sum(own == recorded for own, recorded in pairs)
+    return call.name == record.name, equal_arguments
+
+
+def _hold_missing(record: Record, cause: str) -> Decision:
+    why = f"{cause}, and the handler has returned without reaching the earlier effect {show(record)}"
+    return Decision(Action.HOLD, why, record, holds_path=True)
+
+
+def _hold_half_done(record: Record, hand_over: StoppedCall) -> Decision:
+    why = (
+        f"an earlier attempt was handed over before {hand_over.call}, and the handler has returned without reaching "
+        f"that call or the earlier effect {show(record)}. That item may be half done. Make the work list a step"
+    )
+    return Decision(Action.HOLD, why, record, holds_path=True)
+
+
+def _hold_abandoned(record: Record) -> Decision:
+    problem = f"the last try of {show(record)} has an unknown outcome"
+    return Decision(Action.HOLD, f"{problem}, and the handler has returned without calling it again", record)
+
+
+def _explain_loss(facts: Facts, record: Record) -> str:
+    return AFTER_REQUEST if facts.follows_unreached_request(record) else AFTER_LOSS
+
+
+def _explain_replaced_loop(facts: Facts, record: Record) -> str:
+    """Return advice to append to a hold if an agent loop has started again since ``record``, or else ""."""
+    for token, agent in list(facts.replaced_loops.items()):
+        if record.run_token < token:
+            return (
+                f". The agent {agent!r} has another prompt than was recorded, so its loop has started again. If it is "
+                "the same work, settle this as completed, which continues the recorded loop. Pass key= to its adapter"
+            )
+    return ""

@@ -1,0 +1,407 @@
+"""A function that has `tenure.step` or `tenure.effect`: its name, and what identifies each of its calls.
+
+A call's *identity* selects its record: its ``key=``, or else its arguments. Its `Caller` has what else the call depends
+on, to detect two different calls with one identity. To *stabilize* a value is to replace the parts that differ in every
+attempt.
+"""
+
+from __future__ import annotations
+
+import copy
+import dis
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from enum import Enum
+from types import CodeType
+from typing import Any
+from uuid import UUID
+
+from tenure import errors
+from tenure._base.serialization import yields
+from tenure._durable.calls import current_call
+from tenure._durable.changes.rows import find_session
+from tenure._durable.databases.lazy_values import is_proxy
+from tenure._durable.identity.arguments import (
+    NAME_BYTES_MAX,
+    captured_by,
+    comparable_fields,
+    digest,
+    fields_of,
+    summarize,
+)
+from tenure._durable.identity.expired_rows import would_only_reload_keys
+from tenure._durable.identity.graph_arguments import describe_objects, list_threads, stabilize
+from tenure._durable.identity.hashing import EMPTY_HASH, Conversations, Hash, start_step_hash
+from tenure._durable.identity.instances import plain_data, public_attributes
+from tenure._durable.identity.tool_contexts import identify_context, is_context, list_agent_runs
+
+__all__ = ["Caller", "Definition", "Key", "is_current"]
+
+Key = str | Sequence[str] | Callable[..., object] | None
+
+DIGESTS_MAX = 8
+DIGEST_DIGITS = 12
+COMPARED_DEPTH_MAX = 3
+
+# The latest effects with a key, by name and then by their place in the source.
+_keyed: dict[str, dict[tuple[str, str], Definition]] = {}
+
+
+def is_current(name: str, key_definition: str) -> bool:
+    """Return whether this process has an effect of this name that derives its key as a record's did."""
+    recorded_source = key_definition.partition(".")[0]
+    return any(each.key_source == recorded_source for each in list(_keyed.get(name, {}).values()))
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The facts that can distinguish two calls of one attempt that have the same identity."""
+
+    function: object
+    captured: Sequence[object] = ()
+    instance: object = None
+    arguments: object = None
+
+    def difference(self, other: Caller, *, is_step: bool = False) -> str:
+        """Return why the two must not share a record, and the remedy. Return "" if they may."""
+        if not _is_same(self.function, other.function):
+            return "two functions would share one record. Give each of them its own name="
+        # Calls of a step are numbered, so its function may depend on variables that change between them.
+        may_vary = is_step and self.function is other.function
+        if not may_vary and not _all_same(self.captured, other.captured):
+            return "its function uses other variables than before, but the call is the same. Pass them as arguments"
+        if not _is_same(self.instance, other.instance):
+            return "two objects would share one record. Pass key=lambda self, ...: with what distinguishes them"
+        if self.arguments != other.arguments:
+            return "its record was used with other arguments or attributes. Pass a key= that distinguishes the calls"
+        return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    which: object  # the key's value, or else the comparable arguments
+    hash: Hash  # of ``which``
+    detail: str
+    caller: Caller
+
+    @property
+    def digest(self) -> str:
+        return self.hash.digest()
+
+
+class Definition:
+    def __init__(self, function: Callable[..., Any], kind: str, name: str | None, key: Key) -> None:
+        if not callable(function) or isinstance(function, type):
+            raise errors.UnsupportedType(
+                f"tenure.{kind} decorates a function, not {function!r}. For a name, pass name="
+            )
+        self._inner = inner = inspect.unwrap(function)
+        qualified = getattr(function, "__qualname__", "")
+        self.name = qualified.rpartition("<locals>.")[2] if name is None else name
+        if not isinstance(self.name, str) or not 0 < len(self.name.encode()) <= NAME_BYTES_MAX:
+            message = f"{function!r} needs a name of 1 to {NAME_BYTES_MAX} bytes. Pass name= to tenure.{kind}"
+            raise errors.InvalidArgument(message, facts={"field": "name"})
+        if yields(function) or yields(inner):
+            message = f"{self.name} yields, so calling it does no work that could be recorded. Return a list instead"
+            raise errors.UnsupportedType(message)
+
+        self.function = function
+        self._kind = kind
+        *enclosing_names, _ = qualified.split(".")
+        self._class_name = enclosing_names[-1] if enclosing_names else None
+        self._signature = inspect.signature(function)
+        self._stabilize: Callable[[Any], Any] = stabilize
+        self._key = [key] if isinstance(key, str) else key
+        if self._key is not None and not callable(self._key):
+            self._check_names(self._key)
+        # A replay checks here whether the code still defines a recorded effect's key in the same way.
+        if kind == "effect" and key is not None:
+            _keyed.setdefault(self.name, {})[getattr(function, "__module__", ""), qualified] = self
+
+    def _check_names(self, names: Sequence[str]) -> None:
+        known = list(self._signature.parameters)
+        has_names = isinstance(names, list | tuple) and len(names) > 0
+        if not has_names or any(each not in known for each in names):
+            message = f"key must be a function, or name parameters of {self.name} ({', '.join(known)}), not {names!r}"
+            raise errors.InvalidArgument(message, facts={"field": "key"})
+
+    @property
+    def has_key(self) -> bool:
+        return self._key is not None
+
+    def has_expired_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Return whether computing the key again would start a query, only to get the same primary keys."""
+        return would_only_reload_keys(self._key, [*args, *kwargs.values()])
+
+    def with_generated_ids(self) -> Definition:
+        """Return a copy that keeps the generated IDs of messages in a call's identity, as an older release did."""
+        other = copy.copy(self)
+        other._stabilize = lambda value: value
+        return other
+
+    @functools.cached_property
+    def key_source(self) -> str:
+        """A hash of the key's parameter names, or of its function's code."""
+        return digest(_describe_code(self._key, set()) if callable(self._key) else self._key)[:16]
+
+    def key_definition(self, value: object) -> str:
+        """Identify how a key was derived. A field that a deploy adds to the key's value changes the definition too."""
+        parts = value if isinstance(value, list | tuple) else [value]
+        field_names = []
+        for part in parts:
+            fields = _named_parts(part)
+            if fields is not None:
+                field_names.append(sorted(map(str, fields)))
+        if not field_names:
+            return self.key_source
+        return f"{self.key_source}.{digest(field_names)[:8]}"
+
+    def _bind(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, reads_contexts: bool = True
+    ) -> tuple[inspect.BoundArguments, dict[str, Any], Any]:
+        """Return all arguments, those other than ``self``, and ``self``.
+
+        Parts that differ in every attempt, such as a framework's context or a generated ID, get stable stand-ins.
+        """
+        bound = self._bind_to_signature(args, kwargs)
+        bound.apply_defaults()
+
+        # Inside an agent loop, a framework passes its own context object, which differs in every attempt.
+        parent = current_call.get()
+        for name, value in bound.arguments.items():
+            if parent is not None and issubclass(type(value), parent.loop.contexts):
+                bound.arguments[name] = parent.loop.stand_in
+            elif is_context(value):
+                is_key = isinstance(self._key, list | tuple) and name in self._key
+                bound.arguments[name] = identify_context(value) if reads_contexts or is_key else None
+        without_self = {name: each for name, each in bound.arguments.items() if name != "self"}
+        bound.arguments.update(self._stabilize(without_self))
+
+        named = dict(bound.arguments)
+        takes_self = next(iter(named), "") == "self"
+        instance = named.pop("self") if takes_self else getattr(self.function, "__self__", None)
+        return bound, named, instance
+
+    def _bind_to_signature(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+        """Match the arguments to the function's parameters, or else to those of another decorator's wrapper."""
+        try:
+            return self._signature.bind(*args, **kwargs)
+        except TypeError:
+            has_other_decorator = self._inner is not self.function
+            if not has_other_decorator:
+                raise
+            if self._key is not None and not callable(self._key):
+                raise  # ``key=`` names parameters of the function, which the wrapper may not have.
+            # The other decorator may supply the missing arguments, such as a database session.
+            return inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
+
+    def list_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[dict[str, object], object]:
+        """Return a call's arguments by name, and its ``self`` or None."""
+        _, named, instance = self._bind(args, kwargs)
+        return named, instance
+
+    def digest_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, may_load: bool = False) -> str:
+        """Return `Placement.arguments`: a digest of each of the first arguments, and one of ``self`` and the rest."""
+        bound, named, instance = self._bind(args, kwargs, reads_contexts=may_load or not self.has_key)
+        values = _list_values(bound.signature, named)
+        hashes = [_digest_loosely(each, COMPARED_DEPTH_MAX, may_load=may_load) for each in values]
+        self_data = comparable_fields(instance, may_load=may_load) or _naming_attributes(instance)
+        rest = digest([hashes[DIGESTS_MAX:], self_data], may_load=may_load)
+        return ".".join(each[:DIGEST_DIGITS] for each in (*hashes[:DIGESTS_MAX], rest))
+
+    def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any], earlier: Conversations) -> Identity:
+        """Identify a call. Raises TypeError if the function does not take the arguments."""
+        bound, named, instance = self._bind(args, kwargs, reads_contexts=not self.has_key)
+        values = _list_values(bound.signature, named)
+        # ``which`` selects the record. ``arguments`` only detects a different call that would share it (`Caller`).
+        if self._key is None:
+            fields = self._stabilize(comparable_fields(instance))
+            which: object = self._list_identifying(instance, fields, values)
+            shown: object = fields | named
+            arguments = _list_distinguishing(instance, fields, values)
+            if self._kind == "effect":
+                # The identity omits a generated LangGraph thread ID, but two such threads must not share an effect.
+                arguments += list_threads([*args, *kwargs.values()])
+                # Nor must two runs of an agent whose contexts look alike. With an adapter, their loops differ.
+                parent = current_call.get()
+                if parent is None or parent.loop.stand_in is None:
+                    arguments += list_agent_runs([*args, *kwargs.values()])
+        else:
+            which = self._evaluate_key(bound, args, kwargs)
+            shown = which
+            arguments = _digest_each(values) if self._kind == "effect" else []
+        try:
+            hashed = earlier.hash(self._start_hash(), which)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise errors.UnsupportedType(self._explain_unidentified(error), facts={"field": "key"}) from None
+        detail = summarize(None, key=shown) if isinstance(shown, str) else summarize(shown)
+
+        # Calls of a step with the same key may share its result, so only their functions are compared.
+        if self.has_key and self._kind == "step":
+            return Identity(which, hashed, detail, Caller(self._inner))
+        return Identity(which, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+
+    def _start_hash(self) -> Hash:
+        if self._kind == "effect":
+            return EMPTY_HASH
+        return start_step_hash(self.name, "key" if self.has_key else "arguments")
+
+    def _evaluate_key(self, bound: inspect.BoundArguments, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+        """Return the value of ``key=`` for one call. Raises InvalidArgument if that value is None."""
+        assert self._key is not None
+        if callable(self._key):
+            value = self._stabilize(self._key(*args, **kwargs))
+        else:
+            chosen = [bound.arguments[name] for name in self._key]
+            value = chosen[0] if len(chosen) == 1 else chosen
+        if value is None:
+            message = f"the key of {self._kind} {self.name!r} is None in this call. Pass a key= that has a value"
+            raise errors.InvalidArgument(message, facts={"field": "key"})
+        return value
+
+    def _explain_unidentified(self, error: Exception) -> str:
+        if self.has_key:
+            return f"the key of {self._kind} {self.name!r} cannot identify it ({error}). Return plain data that does"
+        return f"the arguments of {self._kind} {self.name!r} cannot identify it ({error}). Pass key= that does"
+
+    def _list_identifying(self, instance: object, fields: Mapping[str, object], values: list[object]) -> list[object]:
+        """Return the parts that identify a call without a key: its object's subclass and fields, and its arguments."""
+        parts: list[object] = []
+        # An inherited method has the same name in all subclasses, so add the subclass to tell their calls apart.
+        is_subclass = instance is not None and type(instance).__name__ != self._class_name
+        if is_subclass and not inspect.ismodule(instance):  # The ``__self__`` of a built-in function is its module.
+            parts.append(type(instance).__name__)
+        if fields:
+            parts.append(fields)
+        parts += describe_objects(values) if self._kind == "step" else values
+        return parts
+
+    def _captured(self) -> list[object]:
+        return captured_by(self._inner, self._assigned)
+
+    @functools.cached_property
+    def _assigned(self) -> frozenset[str]:
+        """The variables of enclosing functions that the function assigns itself, such as a counter of its calls."""
+        code = getattr(self._inner, "__code__", None)
+        if code is None or not code.co_freevars:
+            return frozenset()
+        return frozenset(each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF")
+
+
+def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list[object]:
+    """Return the arguments in order, without trailing defaults, so that a new optional parameter is harmless."""
+    values: list[object] = []
+    length = 0  # up to the last argument that differs from its default
+    for name, value in named.items():
+        parameter = signature.parameters[name]
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        values += value if parameter.kind is parameter.VAR_POSITIONAL else [value]
+        is_given = bool(value) if is_variadic else not _is_default(value, parameter.default)
+        if is_given:
+            length = len(values)
+    return values[:length]
+
+
+def _list_distinguishing(instance: object, fields: Mapping[str, object], values: list[object]) -> list[str]:
+    """Return what can still tell apart two calls without a key that have the same identity."""
+    if not values and not fields:
+        # The call has no identifying data at all, so only the attributes of its object can differ.
+        attributes = getattr(instance, "__dict__", {})
+        return _digest_each(list(attributes.values()))
+    # Models and enums are hashed without their classes, so two classes with equal data would share a record.
+    return [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
+
+
+def _naming_attributes(instance: object) -> dict[str, object]:
+    """Return the texts, numbers and IDs among an object's public attributes.
+
+    Other attributes, such as times and collections, are left out because they change between attempts.
+    """
+    attributes = [(name, each) for name, each in public_attributes(instance).items() if not is_proxy(each)]
+    return plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
+
+
+def _is_default(value: object, default: object) -> bool:
+    if value is default:
+        return True
+    return type(value) is type(default) and _is_same(value, default)
+
+
+def _named_parts(value: object) -> Mapping[Any, object] | None:
+    return value if isinstance(value, Mapping) else fields_of(value)
+
+
+def _digest_each(values: list[object]) -> list[str]:
+    """Hash the arguments of a call with a key. One that cannot be compared, such as a client, counts by its class."""
+    hashes = [type(value).__name__ for value in values]
+    for at, value in enumerate(values):
+        with suppress(TypeError, ValueError, RecursionError):
+            hashes[at] = digest(value, may_load=False)
+    return hashes
+
+
+def _digest_loosely(value: object, depth: int, *, may_load: bool) -> str:
+    """Hash the parts of a value that can be compared. A client or a lock among them counts by its class."""
+    with suppress(TypeError, ValueError, RecursionError):
+        return digest(value, may_load=may_load)
+    if not depth:
+        return digest(type(value).__name__)
+    # A session has a serial number, which differs in every attempt.
+    if not may_load and (is_proxy(value) or find_session(value) is not None):
+        return digest([type(value).__name__, []])
+    parts = dict(enumerate(value)) if isinstance(value, list | tuple) else _named_parts(value)
+    # An object that declares no fields counts by its public attributes, one level deep.
+    if parts is None:
+        parts = {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+        depth = 1
+    hashes = [_digest_loosely(each, depth - 1, may_load=may_load) for each in list(parts.values())]
+    return digest([type(value).__name__, hashes])
+
+
+def _describe_code(value: object, seen: set[CodeType], scope: Mapping[str, object] | None = None) -> object:
+    """Describe a function by its code, and by the global functions and constants that it uses, but not by its lines."""
+    if inspect.isfunction(value):
+        return [_describe_code(value.__code__, seen, value.__globals__), _describe_code(value.__defaults__, seen)]
+    if isinstance(value, CodeType) and value not in seen and scope is not None:
+        seen.add(value)
+        # A function of another module is left out, so that upgrading a library changes nothing.
+        used = [scope.get(name) for name in value.co_names]
+        used = [each for each in used if getattr(each, "__globals__", scope) is scope]
+        return [
+            value.co_code,
+            value.co_names,
+            [_describe_code(each, seen, scope) for each in (*value.co_consts, *used)],
+        ]
+    if isinstance(value, tuple):
+        return [_describe_code(each, seen, scope) for each in value]
+    if isinstance(value, functools.partial):
+        return _describe_code((value.func, value.args, tuple(value.keywords.items())), seen)
+    # An ``itemgetter`` or ``attrgetter`` has no code, but its repr shows what it selects.
+    if type(value).__module__ == "operator":
+        return repr(value)
+    return value if isinstance(value, str | int) else getattr(value, "__qualname__", None)
+
+
+def _all_same(before: Sequence[object], now: Sequence[object]) -> bool:
+    return len(before) == len(now) and all(map(_is_same, before, now))
+
+
+def _is_same(before: Any, now: Any) -> bool:
+    """Return whether two objects are interchangeable: the same one, equal, or of one class with equal attributes."""
+    if before is now:
+        return True
+    if isinstance(before, functools.partial) and isinstance(now, functools.partial):
+        return _is_same(before.func, now.func)
+    # A nested function is a new object whenever its ``def`` runs, so its code is compared.
+    if inspect.isroutine(before):
+        return bool(getattr(before, "__code__", before) == getattr(now, "__code__", now))
+    try:
+        if before == now:
+            return True
+        return type(before) is type(now) and vars(before) == vars(now)
+    except Exception:  # noqa: BLE001  an object may lack attributes, and its comparison may raise anything
+        return False

@@ -1,0 +1,540 @@
+"""The protocol of an effect: an action that happens once across all attempts at an occurrence.
+
+Terms
+  * The *record* is the effect's state in the cluster. To *begin* it returns its known outcome, or else starts a *try*.
+    An `Attempt` or `AttemptState` is one such try, and not an attempt at the occurrence.
+  * The *admission* says which record to begin, and whether that is only to hold the occurrence for review (path.py).
+  * A *lookup* is the user's ``in_doubt`` function, which finds out whether an earlier try has happened.
+  * A *request* is a request for approval. The *turn* takes the call through the journal (turns.py).
+
+Rules
+  * An effect starts only if decisions.py lets it, and only if the run is still valid at the last moment.
+  * Its record is committed as running before its function starts, so a crash after that leaves it in doubt.
+  * A completed effect is recorded with its result, which every later call receives.
+  * An effect that is known not to have happened can be tried again. error_policy.py decides what proves that.
+  * Any other effect is in doubt. By default it is not repeated until someone records its real outcome.
+  * A lookup is called before each try that may not be the first, which includes every try after a restore.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import shlex
+from collections.abc import Callable, Sized
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from typing import Any
+
+from tenure import errors
+from tenure._base.notices import warn_once
+from tenure._base.raised import first_error
+from tenure._base.runtime.drivers import Driver
+from tenure._base.text import shorten
+from tenure._durable import decisions
+from tenure._durable.approvals import Approval
+from tenure._durable.calls import Call, call_id, current_call
+from tenure._durable.changes.stored import detach
+from tenure._durable.databases.transactions import has_open_transaction
+from tenure._durable.decisions import Action
+from tenure._durable.definitions import Caller
+from tenure._durable.facts import Lookup
+from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
+from tenure._durable.idempotency import EffectOptions, keep, perform
+from tenure._durable.identity.arguments import NAME_BYTES_MAX
+from tenure._durable.records import hold_path, report_never_started
+from tenure._durable.restoring.call_arguments import CallArguments
+from tenure._durable.state import RunState
+from tenure._durable.turns import Turn
+from tenure._session.older_sidecars import Feature
+from tenure._session.records import records
+from tenure._session.records.attempts import AttemptState, current_owner
+from tenure._session.records.records import Admission
+from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
+from tenure.v1 import dedup_pb2, job_pb2
+
+__all__ = ["FINGERPRINT_DIGITS", "Effect", "bind"]
+
+# The number of hex digits of the fingerprint in an effect's key. It only has to be unique within one occurrence.
+FINGERPRINT_DIGITS = 24
+
+
+class Effect:
+    """One call of an effect. ``function`` and ``lookup`` are bound to its arguments."""
+
+    def __init__(
+        self,
+        run: RunState,
+        call: Call,
+        caller: Caller,
+        options: EffectOptions,
+        function: Callable[[], Any],
+        lookup: Callable[[], Any] | None,
+        approval: Approval | None = None,
+    ) -> None:
+        self._state = run
+        self._call = call
+        self._caller = caller
+        self._options = options
+        self._function = function
+        self._lookup = lookup
+        self._approval = approval
+        self._recorded_arguments = ""  # With job scope, they can be those of another occurrence.
+        self._was_settled = False
+        self.arguments: object = None  # for the report of a failure
+        # Returns the digests of the arguments as older releases stored them, for which it may load rows.
+        self.digest_loaded_arguments: Callable[[], str] = lambda: call.arguments
+
+    async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
+        """Return the stored result, or perform the effect and record its outcome. ``check`` can stop its start."""
+        state = self._state
+        call = self._call
+        if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
+            message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
+            raise state.reject(errors.InvalidArgument(message))
+        try:
+            with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
+                is_decorated = bool(call.arguments)  # Only a call of `tenure.effect` has digests of its arguments.
+                self._turn = await Turn(state, call.key, is_decorated=is_decorated).enter(driver)
+                try:
+                    return await self._turn.run(driver, call, lambda: self._finish(driver, check))
+                except errors.AwaitingApproval:
+                    # Keep the errors that led here, so that the attempt after the verdict takes the same branch.
+                    self._turn.bind_earlier_errors()
+                    # Let the run's other calls finish first, because this exception may cancel them.
+                    await state.path.wind_down(driver, call, state.time_left)
+                    state.has_raised_wait = True
+                    raise
+        finally:
+            # If the run must stop, withhold the outcome until its other begun effects have ended.
+            await wait_for_cancellation(state, driver, call)
+
+    async def _finish(self, driver: Driver, check: Callable[[], None]) -> Any:
+        """Get the effect's outcome, and note what it means for the attempt's other calls."""
+        state = self._state
+        call = self._call
+        try:
+            value = await self._replay_or_perform(driver, check)
+        except errors.ApprovalRejected as error:
+            # Have the journal keep a person's rejection as the call's error, because the handler may now start a
+            # fallback. That is needless in a stopped attempt, which starts no further effect.
+            is_from_a_person = bool(error.actor)
+            if is_from_a_person and not state.facts.why_no_effects:
+                call.own_error = error
+            raise
+        finally:
+            if call.is_in_doubt:
+                state.facts.doubts[call.key] = call
+        state.facts.finished_effects.add(call.key)
+        state.replay.has_new_effect |= call.has_begun
+        self._turn.bind_earlier_errors()
+        return value
+
+    async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+        """Make the checks that can reject, stop or hold the call. Then replay its record, or start the effect."""
+        state = self._state
+        call = self._call
+        if self._approval is not None:
+            self._approval.check_not_rejected()
+        await self._compare_arguments(driver)
+        if call.has_job_scope:
+            elsewhere = await self._find_in_job(driver)
+            if elsewhere is not None:
+                return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
+
+        self._check_not_stopped()
+        await self._check_may_start(driver)
+        # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
+        may_wait = self._approval is not None or bool(state.requests)
+        if may_wait and await state.path.is_new(driver, call):
+            await self._check_approval(driver, is_after_request=True)
+        # Read this now: a request for approval that another call makes from here on does not stop this effect.
+        is_after_request = bool(state.requests)
+
+        admission = await state.admit(driver, call)
+        begun = await self._begin_in_order(driver, admission)
+        if not isinstance(begun, Attempt):
+            return self._replay(await self._load_changes(driver, begun), admission)
+        return await self._start(driver, state_of(begun), check, is_after_request)
+
+    async def _begin_in_order(self, driver: Driver, admission: Admission) -> BeginResult:
+        """Begin the record, or get its answer, without overtaking the calls that an earlier attempt finished first."""
+        state = self._state
+        earlier = state.facts.effects.get(admission.key)
+        is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
+        may_run_function = not state.facts.has_answer(admission.key)
+        if may_run_function:
+            await self._turn.wait_for_state(driver, self._call)
+            await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
+        # A stored result may belong ahead of the outcomes that already wait, so they wait for this read.
+        with state.replay.order.loading() if is_stored else nullcontext():
+            begun: BeginResult | None = await self._read_completed(driver, admission)
+            if begun is None:
+                begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
+        if earlier is not None and is_stored:
+            self._turn.note_stored(earlier.ended_ms, earlier.ended_revision)
+        return begun
+
+    async def _read_completed(self, driver: Driver, admission: Admission) -> Completed | None:
+        """Return an earlier attempt's result without a commit, or None if the record has to be begun."""
+        state = self._state
+        record = state.facts.effects.get(admission.key)
+        if record is None or not state.effect_scan.covers(admission.key):
+            return None
+        if self._call.has_job_scope and not record.placement.job_scope:
+            return None  # The code has changed, and beginning the record gives it job scope.
+        result = await state.effect_scan.get(driver, admission.key, state.ask_in_time)
+        if result is None:
+            return None
+        self._note_record(record)
+        return Completed(admission.key, record.attempt, result, record.expires_ms)
+
+    async def _start(
+        self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_after_request: bool
+    ) -> Any:
+        """Register the effect as running, so that a shutdown waits for it, and perform it."""
+        state = self._state
+        call = self._call
+        attempt.owner = current_owner()
+        state.callers[call.key] = self._caller
+        state.observer.note_performed()
+        try:
+            with state.stopping.performing(call, attempt.owner, is_repeatable=self._options.owner_loss == "retry"):
+                return await self._perform(driver, attempt, check, is_after_request)
+        finally:
+            if attempt.why_not_kept:
+                state.replay.note_unreplayable(f"the result of {call} is not kept ({attempt.why_not_kept})")
+
+    async def _perform(
+        self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_after_request: bool
+    ) -> Any:
+        """Finish a begun record: store the result that a lookup finds, or else call the function."""
+        state = self._state
+        call = self._call
+        changes = self._turn.changes
+        may_attach = call.watch is not None or call.decorated
+        options = replace(self._options, attach_changes=changes.attach_to) if may_attach else self._options
+
+        found = await self._look_up(driver, attempt)
+        if found is not None:
+            self._note_found_by_lookup()
+            return await keep(driver, options, attempt, found)
+        try:
+            # Time has passed since the earlier checks, in which the arguments or the run's state may have changed.
+            await self._check_approval(driver, is_after_request)
+            check()
+            self._check_tools_are_running()
+            state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
+        except BaseException:
+            # The function has not started, so the record is freed instead of being left in doubt.
+            state.connection.io_thread.post(attempt.give_up)
+            raise
+
+        if state.message.attempt > 1:
+            self._warn_if_unchecked(attempt)
+        call.has_begun = True
+        # Take a snapshot of the arguments, because a replay would lack any change that the function makes to them.
+        given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
+        changes.arguments = given
+        self._is_in_transaction()  # This starts to count the writes of the sessions that the function can reach.
+        value = await perform(driver, options, attempt, changes.watch(self._function), call)
+        if given is not None:
+            given.warn_if_changed()
+        self._warn_if_in_transaction()
+        return value
+
+    def _is_in_transaction(self) -> bool:
+        return has_open_transaction([self.arguments, *(each.value for each in self._call.loop.roots)])
+
+    def _warn_if_in_transaction(self) -> None:
+        if self._is_in_transaction():
+            stopping = self._state.stopping
+            call = self._call
+            is_first = not stopping.has_used_transaction
+            stopping.has_used_transaction = True
+            notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
+            self._state.calls.show_notice(notice, call.name, call.detail, call.key, is_spared=is_first)
+            warn_once(
+                "the effect %s has ended inside an open database transaction. A deploy, an approval or a crash can "
+                "roll that back, and no replay repeats what the effect has written. Begin and commit the transaction "
+                "inside one effect",
+                self._call.name,
+            )
+
+    def _note_found_by_lookup(self) -> None:
+        changes = self._turn.changes
+        # The earlier try has not stored its changes to a loop's state. Only the lookup can have made them again.
+        if not changes.has_changes:
+            changes.note_unknown()
+        self._state.facts.note_replay(self._call.key)
+        self._state.replay.has_new_effect = True
+
+    def _warn_if_unchecked(self, attempt: AttemptState) -> None:
+        """Warn if a later attempt starts a new effect that no recorded path protects."""
+        is_first_try = attempt.number == 1
+        if is_first_try and not self._state.facts.has_path:
+            warn_once(
+                "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
+                "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
+            )
+
+    def _check_tools_are_running(self) -> None:
+        """Raise if the model was told that an enclosing tool has failed. The model may repeat that tool's work."""
+        call = self._call
+        for tool in call.with_parents():
+            if tool.is_abandoned:
+                raise errors.InvalidArgument(f"{call.name} has not started, because the tool {tool} has already failed")
+
+    async def _load_changes(self, driver: Driver, begun: Known) -> Known:
+        """Prepare to restore the effect's changes to its loop's state. Return the outcome without those changes."""
+        if not isinstance(begun, Completed):
+            return begun
+        result, stored = detach(begun.result)
+        # An operator has supplied the result, so nobody has recorded what the function changed.
+        if stored is None and self._was_settled:
+            self._turn.changes.note_unknown()
+        await self._turn.changes.load_or_hold(driver, stored)
+        return replace(begun, result=result)
+
+    async def _compare_arguments(self, driver: Driver) -> None:
+        """If the record has other arguments than the call, hold the occurrence or show a notice."""
+        state = self._state
+        call = self._call
+        if not decisions.has_other_arguments(state.facts, call):
+            return
+        record = state.facts.effects.get(call.key)
+        if record is not None and self._has_arguments(record.placement.arguments):
+            call.arguments = record.placement.arguments
+            return
+        decision = decisions.decide_other_arguments(state.facts, call, has_swapped_steps=state.path.has_swapped_steps)
+        if decision.action is Action.HOLD:
+            raise await hold_path(state, driver, call, decision.why)
+        state.path.with_other_arguments.add(call_id(call.key))
+        state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+
+    def _has_arguments(self, recorded: str) -> bool:
+        with suppress(Exception):  # Loading can fail in any way.
+            return recorded in ("", self._call.arguments) or recorded == self.digest_loaded_arguments()
+        return False
+
+    async def _find_in_job(self, driver: Driver) -> Known | None:
+        """Return the outcome of this effect in another occurrence of the job, or None.
+
+        Beginning the record would find that outcome too. This earlier check only avoids a needless approval or hold.
+        """
+        state = self._state
+        # Only an occurrence with earlier effects can be held.
+        may_need_a_person = self._approval is not None or state.message.has_effects
+        if not may_need_a_person or not await state.path.is_new(driver, self._call):
+            return None
+        admission = Admission(self._call.key, state.path.place(self._call))
+        try:
+            found = await driver.io(state.connection.io_thread, lambda: self._begin(admission, peek=True))
+        except errors.TenureError as error:
+            if error.reason != "RECORD_NOT_FOUND":
+                raise
+            return None
+        assert not isinstance(found, Attempt)
+        return found
+
+    async def _check_may_start(self, driver: Driver) -> None:
+        if not self._state.facts.has_outcome(self._call.key):
+            self._state.stopping.note_next_effect(self._call)
+            await check_may_start(self._state, driver, self._call, self._turn)
+
+    def _check_not_stopped(self) -> None:
+        """Keep a new effect from starting if the handler may have taken a doubt for a failure."""
+        state = self._state
+        call = self._call
+        if state.facts.has_outcome(call.key):
+            return
+        if decisions.may_repeat_doubt(state.facts, call):
+            state.stop_effects(f"a call of {call.name} is in doubt, and without key= the next may be the same work")
+        state.check_not_stopped(call)
+
+    async def _check_approval(self, driver: Driver, is_after_request: bool) -> None:
+        """Raise unless the call has the approval that it needs.
+
+        With ``is_after_request``, it also has to wait while other calls' requests for approval are open.
+        """
+        if self._approval is not None:
+            await self._approval.check(driver)
+        if is_after_request:
+            self._state.check_not_waiting(self._call)
+
+    async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
+        """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
+        state = self._state
+        name = ""
+        detail = ""
+        if Feature.EFFECT_NAMES.is_in(state.message):
+            name = shorten(self._call.name, NAME_BYTES_MAX)
+            detail = self._call.detail
+        reports_late = Feature.LATE_OUTCOMES.is_in(state.message)
+        # A hold and an effect after a restore are in doubt although they have not started.
+        would_start = not (peek or admission.hold or state.message.restored)
+        # If the session is lost before the response, a later one frees the record, which would otherwise be in doubt.
+        on_unanswered = functools.partial(report_never_started, state) if reports_late and would_start else None
+
+        beginning = records.begin_record(
+            state.connection,
+            admission.key,
+            on_owner_loss=self._options.owner_loss,
+            wait=state.remaining(),
+            name=name,
+            detail=detail,
+            admission=admission,
+            peek=peek,
+            on_record=self._note_record,
+            session=state.session,
+            on_unanswered=on_unanswered,
+            reports_late=reports_late,
+        )
+        try:
+            begun = await beginning
+        # The run ends with its session, so the handler gets RunEnded.
+        except errors.SessionLost:
+            state.raise_if_cancelled()
+            raise
+        except errors.TenureError as error:
+            if error.reason == "EFFECT_CLAIMED":
+                # Another occurrence has claimed the effect. Count that as the call's own error, so that the handler
+                # may catch it, skip the item and still succeed.
+                self._call.own_error = error
+                state.facts.note_not_begun(self._call.key)
+            raise
+        if isinstance(begun, Attempt):
+            self._register(state_of(begun))
+        return begun
+
+    def _register(self, attempt: AttemptState) -> None:
+        """Make a try one of the run's open effects, until the cluster has its outcome."""
+        state = self._state
+        attempt.persistent = True
+        state.last_tries[attempt.key] = attempt.number
+        if state.message.restored and self._options.owner_loss == "retry":
+            attempt.may_repeat = True  # A restore may have erased the record of an earlier try.
+        # Forget the run's other tries that have left ``connection.attempts``, because their outcomes are reported.
+        reported = [each for each in list(state.open_effects) if each not in state.connection.attempts]
+        state.open_effects.difference_update(reported)
+        state.open_effects.add(attempt)
+
+    def _note_record(self, record: dedup_pb2.Record) -> None:
+        self._recorded_arguments = record.placement.arguments
+        self._was_settled = record.resolved
+
+    async def _look_up(self, driver: Driver, attempt: AttemptState) -> Any:
+        """Return the result of an earlier try, or None if the effect has not happened."""
+        if self._lookup is None or not attempt.may_repeat:
+            return None
+        # Run the lookup inside a call with a new key. Otherwise its steps would replay the previous lookup's answers.
+        token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
+        found, self._call.own_error, cancelled = await driver.call(self._turn.changes.watch(self._lookup))
+        current_call.reset(token)
+        failure = first_error(cancelled, self._call.own_error)
+        if failure is not None:
+            # The record stays open for another try, which starts with the lookup again.
+            text = "nobody could find out whether it has happened"
+            await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
+            raise failure
+
+        answer = _classify_lookup(found, self._call)
+        action = decisions.decide_lookup(self._state.facts, self._call, answer, attempt.number).action
+        if action is Action.HOLD:
+            raise await self._hold_unclear_lookup(driver, attempt, found)
+        # The earlier tries are now accounted for, so a rejection of this one proves that nothing has happened.
+        attempt.may_repeat = False
+        return found if action is Action.REPLAY else None
+
+    async def _hold_unclear_lookup(self, driver: Driver, attempt: AttemptState, found: object) -> errors.RecordUnknown:
+        """Hold the occurrence, and return the error for the handler."""
+        why = (
+            f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
+            "happened. Return its result, or None if it has not happened"
+        )
+        await driver.finish(self._state.connection.io_thread, lambda: attempt.hold(why))
+        self._state.stop_effects(why)
+        return errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
+
+    def _replay(self, begun: Known, admission: Admission) -> Any:
+        """Return the recorded result, or raise the recorded failure or doubt."""
+        state = self._state
+        call = self._call
+        state.facts.note_replay(call.key)
+        has_happened = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
+        if has_happened:
+            self._compare_with_first_call()
+            if self._was_settled and call.parent is not None:
+                call.parent.has_settled_effect = True
+        state.observer.note_replayed()
+        try:
+            state.calls.current().mark_reused()
+            return self._options.replay(begun)
+        except errors.RecordUnknown as error:
+            # The handler may catch this error, and start a fallback for work that has happened.
+            if decisions.is_earlier_doubt(state.facts, call):
+                state.stop_effects(f"the effect {call} is in doubt")
+            raise self._explain_doubt(error, admission) from None
+
+    def _compare_with_first_call(self) -> None:
+        """Report a replay that shares its record with another call, of this attempt or of another occurrence."""
+        state = self._state
+        call = self._call
+        is_repeat = call.key in state.callers
+        first_caller = state.callers.setdefault(call.key, self._caller)
+        difference = first_caller.difference(self._caller)
+        if difference:
+            if call.decorated:
+                message = f"effect {call} was not called, because {difference}"
+                raise state.reject(errors.InvalidArgument(message, facts={"field": "key"}))
+            warn_once(
+                "different calls of the effect %r share one record, so only the first one was made. @tenure.effect "
+                "distinguishes them, or raises an error",
+                call.name,
+            )
+
+        # With job scope, the record may come from another occurrence, which `_compare_arguments` does not see.
+        if call.has_job_scope and not self._has_arguments(self._recorded_arguments):
+            state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+        # This attempt has called a decorated effect twice with one identity, and it has happened only once.
+        if call.arguments and is_repeat:
+            state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
+
+    def _explain_doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
+        """Return the error with a message that says how to settle the hold or the doubt."""
+        if admission.hold:
+            job = shlex.quote(f"{self._state.message.tenant}/{self._state.message.job}")
+            message = f"{admission.hold}. `tenure explain {job}` shows how to settle that"
+            return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
+        resolve = (
+            f"tenure dedup resolve {shlex.quote(admission.key)} --attempt {error.facts.get('attempt', '1')} "
+            f"--tenant {shlex.quote(self._state.message.tenant)} --reason checked --as"
+        )
+        which = f" ({self._call.detail})" if self._call.detail else ""
+        message = (
+            f"{self._call.name} is in doubt{which}: an earlier try failed without a clear rejection, was interrupted "
+            "or was lost in a restore, so it may have happened. It is not repeated until an operator or a program has "
+            f"checked that and settled the doubt. If it happened, run `{resolve} completed --result ''` with its "
+            f"result as JSON, or the handler receives None. If not, run `{resolve} retry`"
+        )
+        return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
+
+
+def _classify_lookup(found: object, call: Call) -> Lookup:
+    if found is None:
+        return Lookup.NOT_FOUND
+    if not call.decorated:
+        return Lookup.FOUND  # The older forms take any value for the result.
+    # False or an empty list may be the effect's result, or may be meant as "not found".
+    is_empty_collection = isinstance(found, Sized) and not isinstance(found, str | bytes) and len(found) == 0
+    return Lookup.UNCLEAR if found is False or is_empty_collection else Lookup.FOUND
+
+
+def bind(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+    """Return a function without parameters that has the name and the annotations of ``function``."""
+
+    async def call_async() -> Any:
+        return await function(*args, **kwargs)
+
+    call = call_async if inspect.iscoroutinefunction(function) else lambda: function(*args, **kwargs)
+    return functools.wraps(function)(call)

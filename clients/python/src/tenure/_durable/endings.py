@@ -1,0 +1,199 @@
+"""Ends an attempt: gathers the facts for `decide_return` and `decide_ending`, and carries their decisions out."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from tenure import errors
+from tenure._base.runtime.drivers import IN_LOOP
+from tenure._base.tracebacks import identify_error
+from tenure._durable import decisions
+from tenure._durable.calls import Call, call_id
+from tenure._durable.journal.entries import Entry
+from tenure._durable.journal.releases import AttemptFacts, FailureFacts, decide_ending
+from tenure._durable.records import hold_path
+from tenure._durable.rehearsals import needs_rehearsal
+from tenure._durable.replay import Replay
+from tenure._jobs.active_run import ActiveRun
+from tenure._session.records.records import Admission, begin_record
+from tenure.v1 import job_pb2
+
+__all__ = ["check_success", "close_journal"]
+
+
+async def check_success(run: ActiveRun) -> BaseException | None:
+    """Return the error that keeps a handler's return from being a success, or None."""
+    # No earlier attempt has come to a decorated effect, so this one cannot have skipped any.
+    if not run.message.has_path:
+        return None
+    try:
+        await run.replay.load(IN_LOOP)
+        if run.replay.is_on:
+            await _hold_unfinished(run)
+    except errors.TenureError as error:
+        return error
+    for record in decisions.list_skipped(run.facts):
+        run.calls.notice(job_pb2.CALL_NOTICE_SKIPPED, record.name, record.detail, record.key)
+    return None
+
+
+async def _hold_unfinished(run: ActiveRun) -> None:
+    """Hold the occurrence for review if the handler has returned without finishing the work of earlier attempts."""
+    for hold in decisions.decide_return(run.facts, run.replay.journal.stopped_before.values()):
+        record = hold.about
+        assert record is not None
+        if hold.holds_path:
+            raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), hold.why)
+        # This is an abandoned try. Beginning its record with a hold puts it in doubt, and the cluster then holds.
+        admission = Admission(record.key, record.placement, hold.why)
+        with suppress(errors.RecordInProgress):  # Another occurrence has taken the effect over.
+            await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
+
+
+async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
+    """Save the journal. Return True if this attempt does not count, and the next one should start at once."""
+    if error is None and not run.has_used_journal:
+        return False
+    replay = run.replay
+    if not replay.is_on:
+        return False
+    with replay.lock:
+        ending = decide_ending(_describe_attempt(run), None if error is None else _describe_failure(run, error))
+        for owed, released in ending.releases.items():
+            if released:
+                replay.journal.release(released, owed, run.path.with_other_arguments)
+        replay.journal.is_uncounted = not ending.counts
+        # The next attempt reads the last page as this attempt's, so an existing journal always gets a new one.
+        replay.journal.needs_saving |= replay.has_pages
+        # After a success without any failed call, no later attempt needs the journal.
+        may_continue = error is not None or any(each.has_failed for each in replay.journal.entries.values())
+    if not may_continue:
+        return False
+    try:
+        is_saved = await replay.save(IN_LOOP)
+    except errors.TenureError:
+        return False  # The saved pages still cover every effect, as they do after a crash.
+    # Without the saved journal, the next attempt would do the same again, so this one has to count.
+    return is_saved and not ending.counts
+
+
+def _describe_attempt(run: ActiveRun) -> AttemptFacts[Entry]:
+    replay = run.replay
+    last_page = replay.journal.last_page
+    replayed = frozenset(replay.replayed)
+    doubts = set(map(call_id, run.facts.doubts))
+    inside_doubts = frozenset(each for each in replayed if each.has_failed and doubts & _enclosing_calls(each))
+    return AttemptFacts(
+        needs_rehearsal=needs_rehearsal(run),
+        is_interrupted=not run.valid or bool(run.requests or run.stopping.stopped_before),
+        follows_uncounted=last_page.uncounted,
+        is_retried_by_operator=run.message.retries > 0,
+        has_retried=replay.has_retried,
+        has_new_effect=replay.has_new_effect,
+        has_new_checkpoint=run.checkpoint != run.message.checkpoint,
+        has_new_step=replay.has_new_step,
+        # An entry that this attempt has reached has this attempt's token.
+        has_skipped_call=any(each.token == last_page.token for each in replay.expected),
+        has_doubts=bool(doubts),
+        replayed=replayed,
+        outdated=frozenset(replay.outdated),
+        inside_doubts=inside_doubts - replay.overcome,
+    )
+
+
+def _describe_failure(run: ActiveRun, error: BaseException) -> FailureFacts[Entry]:
+    replay = run.replay
+    journal = replay.journal
+    functions = dict(replay.replayed)
+    raised = frozenset(each for entries in replay.raised.values() for each in entries)
+    failed = frozenset(each for each in raised.union(functions) if each.has_failed)
+    ending = _find_ending(replay, error)
+    uncaught = _list_uncaught(replay, ending)
+    enclosing = {call for each in functions for call in _enclosing_calls(each)}
+    raised_later = {functions[each] for each in ending - uncaught if each in functions}
+    unwrapped = map(run.extensions.unwrap, errors.flatten_group(error))
+    return FailureFacts(
+        is_deferral=run.is_deferred(error),
+        is_forced=run.root.rejection is not None or not isinstance(error, Exception),
+        is_tenure_error=any(isinstance(each, errors.TenureError) for each in unwrapped),
+        is_raised_again=_is_raised_again(replay, ending),
+        raised=raised,
+        failed=failed,
+        ending=frozenset(ending),
+        uncaught=frozenset(uncaught),
+        collectors=frozenset(each for each in raised if each.call in enclosing),
+        overcome=frozenset(journal.find_overcome()),
+        bare=frozenset(each for each in functions if each.bare),
+        without_fallback=failed.difference(journal.find_fallbacks(journal.list_own()).values()),
+        like_raised=frozenset(each for each in functions if functions[each] in raised_later) or None,
+    )
+
+
+def _enclosing_calls(entry: Entry) -> set[str]:
+    return set(entry.inside.split("/"))
+
+
+def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
+    """Return the calls whose errors the handler has let through, or has raised its own error from."""
+    found: set[Entry] = set()
+    pending = [error]
+    seen: set[int] = set()
+    for each in pending:  # The list grows while it is read.
+        if id(each) in seen:
+            continue
+        seen.add(id(each))
+        entries = replay.raised.get(identify_error(each), [])
+        found.update(entries)
+        pending += _list_sources(replay, each, is_from_a_call=bool(entries))
+    return found
+
+
+def _list_sources(replay: Replay, error: BaseException, *, is_from_a_call: bool) -> list[BaseException]:
+    """Return the errors that have led to ``error``: a group's members, its cause, or else an unhandled context."""
+    if isinstance(error, BaseExceptionGroup):
+        return list(error.exceptions)
+    if error.__cause__ is not None:
+        return [error.__cause__]
+    if error.__context__ is None:
+        return []
+    if is_from_a_call:
+        return []  # The call was a fallback in an `except` block, so the handler has already caught the context.
+    context_calls = replay.raised.get(identify_error(error.__context__), [])
+    was_handled = any(entry.bound for entry in context_calls)  # An effect has followed a bound error.
+    return [] if was_handled else [error.__context__]
+
+
+def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
+    """Return the errors that no call can have depended on, among those that ended the handler or came after that."""
+    predecessors = {each.predecessor for each in replay.journal.list_own()}
+
+    def is_followed(entry: Entry) -> bool:
+        """Return whether a call has started after this one failed, in a task that may have seen the error."""
+        # The lineage is the call's task and those that started it. A fresh start is the first call of a new task.
+        starts_in_lineage = [replay.last_starts.get(task, 0) for task in replay.lineages[entry]]
+        if entry.label in predecessors:
+            return True
+        return max(*starts_in_lineage, replay.last_fresh_start) > entry.ended
+
+    uncaught = {each for each in ending if not is_followed(each)}
+    if not uncaught:
+        return uncaught
+    # Parallel calls that failed or were cancelled after that, as in a task group, were not caught either.
+    first_uncaught_at = min(each.ended for each in uncaught)
+    raising_calls = replay.lineages.keys()
+    later = [each for each in raising_calls if each.has_failed and each.ended > first_uncaught_at]
+    return uncaught | {each for each in later if not is_followed(each)}
+
+
+def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
+    """Return whether the handler has caught a call's error, made calls in that `except` block, and raised it again."""
+    own = replay.journal.list_own()
+    # Walk back over the calls of the `except` block, of which there must be at least one, to the failed call.
+    for entry in reversed(own):
+        if entry in ending:
+            is_last_call = entry is own[-1]
+            return not is_last_call
+        is_in_except_block = entry.handling
+        if not is_in_except_block:
+            return False
+    return False

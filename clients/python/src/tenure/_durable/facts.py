@@ -1,0 +1,242 @@
+"""The facts from which decisions.py decides: the record of the earlier attempts, and what this attempt has reached.
+
+Like the decisions, this module has no lock, clock or I/O. Three kinds of name appear in it:
+  * A *key* identifies a call within its occurrence, by its function's name and its arguments or ``key=``.
+  * An *id* is a short digest of a key. The journal has ids, and so has a record's list of its enclosing calls.
+  * A *token* is the fencing token of one attempt's run. A later attempt has a higher one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Protocol
+
+from tenure._durable.journal.entries import Owed
+from tenure._durable.journal.requests import UnreachedRequests
+from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
+
+__all__ = ["EffectCall", "Facts", "FailedCall", "Lookup", "Named", "enclosing_ids", "may_have_happened", "show"]
+
+
+class Named(Protocol):
+    """A call or a record."""
+
+    key: str
+    name: str
+    detail: str
+
+
+class EffectCall(Named, Protocol):
+    decorated: bool  # False for the older forms
+    key_definition: str  # how ``key=`` derives the key, or "" without that option
+    arguments: str  # a digest of each argument, separated by "."
+    is_retry: bool  # True if it, or an earlier call of its task, has failed in an earlier attempt
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailedCall:
+    """A call for which the journal has an error."""
+
+    is_rebuilt: bool  # True if this process can raise that error
+    is_rejection: bool  # True if the error is an approver's rejection
+    is_overcome: bool  # True if the handler's own retry loop has repeated the call until it succeeded
+    is_in_effect: bool  # True inside the function of an effect
+    has_later_result: bool  # True if a framework has tried the call again, or has told the model of the error
+
+
+class Lookup(StrEnum):
+    """The answer of an effect's ``in_doubt`` function."""
+
+    FOUND = "found"
+    NOT_FOUND = "not_found"
+    UNCLEAR = "unclear"  # False or an empty collection
+
+
+class Facts:
+    def __init__(self, run: job_pb2.Run, id_of: Callable[[str], str], is_defined: Callable[[str, str], bool]) -> None:
+        """Create the facts. ``is_defined`` tells whether the code has an effect with a name and a key definition."""
+        self.run = run
+        self.id_of = id_of
+        self.is_defined = is_defined
+
+        # The record of the earlier attempts.
+        self.effects: dict[str, Record] = {}  # by key, oldest first
+        self.owed: dict[str, Owed] = {}  # by id
+        self.left_out: set[str] = set()  # the ids of owed calls whose enclosing call has since succeeded without them
+        self.replaced_loops: dict[int, str] = {}  # the agents whose loops have started again, by that run's token
+        self._keys: dict[str, str] = {}  # by id
+        self._cleared_token = 0
+
+        # How far this attempt has followed that record.
+        self.reached: set[str] = set()  # keys
+        self.replayed: set[str] = set()  # the ids of the calls that were answered without their functions
+        self.tried_again: set[str] = set()  # the ids of the open effects that have had an earlier try
+        self.unreached_requests = UnreachedRequests()
+        self.has_decorated_call = False
+        self.has_loaded_checkpoint = False
+        self.lost_step_ms = math.inf  # when the earliest step whose result it has missed was saved
+        self._admitted: set[str] = set()  # keys
+
+        # The outcomes of this attempt.
+        self.finished_effects: set[str] = set()  # keys
+        self.doubts: dict[str, EffectCall] = {}  # the effects that it has left in doubt, by key
+        self.has_repeated_step_since_doubt = False
+        self.hold = ""  # the explanation of its one hold
+        self.why_no_effects = ""  # set once it is stopped
+
+        # A cache, and the only thing that a decision writes: the effects that each kind of new effect may still have
+        # to wait for. Without it, every new effect would check every earlier one.
+        self.blockers: dict[tuple[str, str, bool], deque[Record]] = {}
+
+    # ---- the driver's notes --------------------------------------------------------------------------------------
+
+    def load_effects(self, records: list[Record]) -> None:
+        self._cleared_token = max((each.run_token for each in records if each.cleared), default=0)
+        self._keys = {self.id_of(each.key): each.key for each in records}
+        oldest_first = sorted(records, key=lambda each: each.begun_ms)
+        self.effects = {each.key: each for each in oldest_first}
+        # A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
+        if any(map(_is_open_path_hold, records)):
+            self.why_no_effects = "an earlier attempt has left its recorded path, and nobody has accepted the new one"
+
+    def note_call(self, call: EffectCall) -> None:
+        """Record that this attempt has called an effect, and so has reached it."""
+        self.reached.add(call.key)
+        self._admitted.add(call.key)
+        if call.decorated and not self.has_decorated_call:
+            self.has_decorated_call = True
+            # From now on, earlier effects with a key need not be reached, so the cached lists are outdated.
+            self.blockers.clear()
+
+    def note_record(self, key: str) -> None:
+        """Note what follows from the earlier record of an effect that the attempt calls."""
+        record = self.effects.get(key)
+        if record is None:
+            return
+        # Only the record of a hold has this: the key of the earlier effect that the held call may have repeated.
+        stands_for = record.placement.stands_for
+        if record.state == RECORD_STATE_RETRYABLE:
+            self.tried_again.add(self.id_of(key))
+        elif stands_for and record.state == RECORD_STATE_COMPLETED:
+            # An operator has settled this hold as being the earlier effect.
+            self.reached.add(stands_for)
+            self.note_replay(stands_for)
+        elif stands_for and record.state == RECORD_STATE_UNKNOWN and not self.hold:
+            # The hold is still open, so it is also this attempt's one hold.
+            self.hold = record.error
+
+    def note_not_begun(self, key: str) -> None:
+        """Let a later call of this effect count as new, because this one has left no record."""
+        self._admitted.discard(key)
+
+    def note_replay(self, key: str) -> None:
+        self.replayed.add(self.id_of(key))
+
+    def note_failure(self, key: str, inner_ids: Iterable[str]) -> None:
+        """Reach a call whose error is raised again, and the calls that it had made."""
+        self.reached.add(key)
+        self.reached.update(self._keys[each] for each in inner_ids if each in self._keys)
+
+    def note_checkpoint_loaded(self) -> None:
+        has_checkpoint = self.run.checkpoint_revision > 0
+        self.has_loaded_checkpoint = has_checkpoint
+
+    def note_step_lost(self, saved_ms: int) -> None:
+        self.lost_step_ms = min(self.lost_step_ms, saved_ms)
+        self.blockers.clear()
+
+    def note_request_reached(self, key: str) -> None:
+        self.unreached_requests.reach(self.id_of(key))
+        self.blockers.clear()
+
+    def claim_hold(self, why: str) -> bool:
+        """Take this attempt's one hold for the whole path, and return whether it needs a record.
+
+        It needs none if the attempt already has a hold, or an earlier hold of the path is still open.
+        """
+        if self.hold:
+            return False
+        self.hold = why
+        return not any(map(_is_open_path_hold, self.effects.values()))
+
+    # ---- queries -------------------------------------------------------------------------------------------------
+
+    @property
+    def has_path(self) -> bool:
+        """True once any attempt has come to a decorated effect."""
+        return self.run.has_path or self.has_decorated_call
+
+    def has_answer(self, key: str) -> bool:
+        """Return whether an earlier attempt has left the effect done, failed, running or in doubt."""
+        record = self.effects.get(key)
+        return record is not None and record.state != RECORD_STATE_RETRYABLE
+
+    def has_outcome(self, key: str) -> bool:
+        """Like `has_answer`, but including this attempt."""
+        return self.has_answer(key) or key in self.doubts or key in self.finished_effects
+
+    def is_not_done(self, key: str) -> bool:
+        """Return whether the effect has certainly not happened, and can still be tried."""
+        if key in self._admitted or self.has_answer(key):
+            return False
+        record = self.effects.get(key)
+        return record is None or not may_have_happened(record)
+
+    def is_cleared(self, token: int) -> bool:
+        """Return whether an operator has accepted a new path since the run with this token."""
+        return token < self._cleared_token
+
+    def list_possible(self) -> list[Record]:
+        """Return the effects that may have happened, and that no operator has cleared."""
+        records = self.effects.values()
+        return [each for each in records if may_have_happened(each) and not self.is_cleared(each.run_token)]
+
+    def owes(self, record: Record) -> Owed:
+        return self.owed.get(self.id_of(record.key), Owed.NO)
+
+    def follows_unreached_request(self, record: Record) -> bool:
+        return self.unreached_requests.precede(self.id_of(record.key))
+
+    def has_effect_outside(self, call_id: str, since_ms: int) -> bool:
+        """Return whether an effect has begun after that time, other than inside the call with this id."""
+        return any(each.begun_ms > since_ms and call_id not in each.placement.inside for each in self.effects.values())
+
+    def is_same_work_confirmed(self, token: int) -> bool:
+        """Return whether an operator has confirmed that a held call was the same work as an earlier effect.
+
+        The effect must be from before the run with this token, and the hold from that run or a later one.
+        """
+        for hold in self.effects.values():
+            effect = self.effects.get(hold.placement.stands_for)
+            if effect is None:
+                continue  # This record is not the hold for an effect.
+            is_confirmed = hold.state == RECORD_STATE_COMPLETED and not hold.cleared
+            if is_confirmed and effect.run_token < token <= hold.run_token:
+                return True
+        return False
+
+
+def _is_open_path_hold(record: Record) -> bool:
+    return record.placement.whole_path and record.state == RECORD_STATE_UNKNOWN
+
+
+def may_have_happened(record: Record) -> bool:
+    if record.state == RECORD_STATE_RETRYABLE:
+        # With ``in_doubt="repeat"`` or a lookup, an unknown outcome also allows another try.
+        return record.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_RETRY and not record.rejected
+    is_hold = bool(record.placement.stands_for)
+    return record.state != dedup_pb2.RECORD_STATE_FAILED and not is_hold
+
+
+def enclosing_ids(record: Record) -> list[str]:
+    return record.placement.inside.split("/")
+
+
+def show(call: Named) -> str:
+    name = call.name or call.key
+    return f"{name} ({call.detail})" if call.detail else name

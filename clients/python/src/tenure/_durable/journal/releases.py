@@ -1,0 +1,136 @@
+"""Decides how an attempt ends: which failed calls the next one tries again, and whether this one counts.
+
+A handler that catches a call's error may then start other effects. Later attempts get the same error replayed, so
+that they take the same branch. A replayed error never heals, so this file chooses the errors to release (journal.py).
+It has no lock, clock or I/O. endings.py gathers the facts, and clients/conformance/replay.json has cases of each rule.
+
+  * Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a rehearsal,
+    which must meet them again. The attempt before a rehearsal does not count.
+  * Settled error. The errors that an operator has settled or retried are released alone, and use up no attempt.
+  * Uncaught error. The error that ended the attempt is released, or the occurrence could never recover.
+  * Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
+    its failures recovers. Otherwise only those that it has raised after all are released.
+  * Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
+  * Overcome error. An error stays if the handler's own retry of the call has succeeded.
+  * Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
+  * Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
+  * Free attempt. An attempt that fails for errors which it has only replayed does not count.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from tenure._durable.journal.entries import Owed
+
+__all__ = ["AttemptFacts", "Ending", "FailureFacts", "decide_ending"]
+
+Call = TypeVar("Call")  # Calls are only compared, so none of their state can affect the decision.
+
+
+@dataclass(frozen=True, kw_only=True)
+class AttemptFacts(Generic[Call]):
+    needs_rehearsal: bool
+    is_interrupted: bool  # The run has ended early, or waits for an approval.
+    follows_uncounted: bool
+    is_retried_by_operator: bool
+    has_retried: bool  # It has tried a failed call again.
+    has_new_effect: bool
+    has_new_checkpoint: bool
+    has_new_step: bool
+    has_skipped_call: bool  # It has not reached a call of the previous attempt.
+    has_doubts: bool
+    replayed: frozenset[Call]  # Their errors came from the journal.
+    outdated: frozenset[Call]  # Replayed, although an operator has settled or retried them.
+    inside_doubts: frozenset[Call]  # Replayed inside an effect that is now in doubt, and not overcome.
+
+
+@dataclass(frozen=True, kw_only=True)
+class FailureFacts(Generic[Call]):
+    """The handler's error, and the calls by the part that they played in it. The sets overlap."""
+
+    is_deferral: bool
+    is_forced: bool  # Tenure has rejected a call, or has cancelled the handler.
+    is_tenure_error: bool
+    is_raised_again: bool  # It is a call's error, from an `except` block that has made other calls.
+    raised: frozenset[Call]  # All calls that have raised an error.
+    failed: frozenset[Call]  # The journal keeps their errors.
+    ending: frozenset[Call]  # Their errors are the handler's error, or its causes.
+    uncaught: frozenset[Call]  # No later call can have depended on their errors.
+    collectors: frozenset[Call]  # They enclose replayed errors, like a step that runs a batch.
+    overcome: frozenset[Call]
+    bare: frozenset[Call]
+    without_fallback: frozenset[Call]  # They have failed, and are known to have no fallback.
+    like_raised: frozenset[Call] | None  # If the handler has raised a caught error later: the errors of that kind.
+
+
+@dataclass(frozen=True)
+class Ending(Generic[Call]):
+    releases: dict[Owed, frozenset[Call]]  # the calls to try again, by what is owed of the calls after them
+    counts: bool
+
+
+def decide_ending(attempt: AttemptFacts[Call], failure: FailureFacts[Call] | None) -> Ending[Call]:
+    """Decide how the attempt ends. ``failure`` is None if its handler has returned."""
+    ending: Ending[Call]
+    if failure is None or attempt.needs_rehearsal or attempt.is_interrupted:
+        ending = Ending({}, counts=not attempt.needs_rehearsal)
+    elif attempt.outdated:
+        ending = Ending({Owed.ARGUMENTS: attempt.outdated}, counts=False)
+    else:
+        ending = _decide_failure(attempt, failure)
+    if not _has_progressed(attempt):
+        ending.releases[Owed.CALL] = attempt.inside_doubts.difference(*ending.releases.values())
+    return ending
+
+
+def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> Ending[Call]:
+    caught = _list_caught(attempt, failure)
+    new = failure.raised - attempt.replayed - failure.collectors
+    is_own_failure = _is_own_failure(attempt, failure)
+    if _has_progressed(attempt):
+        released: frozenset[Call] = frozenset()
+    elif not is_own_failure:
+        released = caught & failure.ending
+    elif failure.like_raised is not None:
+        released = caught & failure.like_raised
+    # These may fail forever without being the cause, so an operator's retry releases the others too.
+    elif (caught | new) & failure.without_fallback and not attempt.is_retried_by_operator:
+        released = caught & failure.without_fallback
+    else:
+        released = caught
+
+    retries_replayed = bool(released or attempt.replayed & failure.ending)
+    if attempt.follows_uncounted:
+        is_free = retries_replayed and not new  # Calls that keep failing must use up the attempts.
+    else:
+        # A batch first retries its last failures, because no effect has followed them. The others still need a try.
+        is_partly_retried = is_own_failure and bool(caught) and attempt.has_retried
+        is_free = retries_replayed or (is_partly_retried and not failure.is_deferral)
+    # The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
+    return Ending({Owed.BESIDE: failure.uncaught & failure.failed, Owed.ARGUMENTS: released}, counts=not is_free)
+
+
+def _list_caught(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> frozenset[Call]:
+    """Return the replayed errors that the handler has caught, except those that its own retry loop has overcome."""
+    replayed = attempt.replayed - failure.uncaught
+    caught = replayed - (failure.overcome - failure.ending)
+    if not caught and attempt.is_retried_by_operator and not failure.is_deferral:
+        # If each item of a batch starts with the same bare step, the next item's success only looks like a retry.
+        return replayed & failure.bare
+    return caught
+
+
+def _is_own_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> bool:
+    # A collector's error only sums up the errors inside it, so it counts as the handler's own.
+    is_from_a_call = failure.is_raised_again or (failure.ending & failure.uncaught) - failure.collectors
+    # A call's own error is no stop, even if it is one of Tenure's exceptions.
+    is_stop = failure.is_forced or (failure.is_tenure_error and not failure.ending & failure.failed)
+    return not (is_from_a_call or is_stop or attempt.has_doubts)
+
+
+def _has_progressed(attempt: AttemptFacts[Call]) -> bool:
+    # A new step may be the skipped one, with arguments that differ in every attempt, such as a timestamp.
+    has_added_step = attempt.has_new_step and not attempt.has_skipped_call
+    return attempt.has_new_effect or attempt.has_new_checkpoint or has_added_step

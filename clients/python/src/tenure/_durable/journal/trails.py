@@ -1,0 +1,141 @@
+"""Follows each task of a handler from call to call, so that identical steps return to the tasks that made them.
+
+A task's place is the call that it finished last. A new task has not finished any, so its place is that of its parent
+plus a digest of its own plain arguments. A place only breaks ties (journal.py), and is no part of any key.
+
+A *trail* is a task's present place, linked to its earlier ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import threading
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from itertools import islice
+from types import NoneType
+from uuid import UUID
+from weakref import ref
+
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+from tenure._base.runtime.host_process.inspection import task_arguments
+from tenure._durable.calls import call_id
+from tenure._durable.databases.lazy_values import is_proxy
+from tenure._durable.identity.arguments import name_mapped_row, stored_fields
+
+__all__ = ["Trail", "current_trail", "find_trail", "start_trail"]
+
+# Tasks often share a large argument, so only the start of each one counts.
+ITEMS_MAX = 12
+TEXT_MAX = 200
+DEPTH_MAX = 3
+SAMPLED_AS_TEXT = (str, int, UUID)
+NEVER_SAMPLED = frozenset({NoneType, float, list, set})
+
+
+@dataclass(eq=False, slots=True, repr=False)
+class Trail:
+    place: str
+    task: str  # the digests of this task and of those that started it, outermost first
+    owner: ref[object] | None  # the asyncio task, or None in a thread
+    before: Trail | None = None
+    is_retry: bool = False  # True after a call that an earlier attempt saw fail
+    submitters: tuple[int, ...] = ()  # the ids of the threads that gave this task and its parents to pools
+    lineage: tuple[object, ...] = (None,)  # like ``task``, but it also differs between tasks with equal arguments
+    submitted: Counter[str] | None = None
+
+    @property
+    def predecessor(self) -> str:
+        """The label of the last call, of this task or of the one that started it."""
+        return self.place.partition("/")[0]
+
+    def walk_back(self) -> Iterator[Trail]:
+        each: Trail | None = self
+        while each is not None:
+            yield each
+            each = each.before
+
+    def advance(self, place: str, *, is_retry: bool = False) -> Trail:
+        """Return the trail of the same task after one more call."""
+        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, self.submitters, self.lineage)
+
+    def branch(self, name: str, owner: ref[object] | None) -> Trail:
+        """Return the trail of a new task or thread that starts here."""
+        lineage = (*self.lineage, object())
+        return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, lineage=lineage)
+
+
+current_trail: ContextVar[Trail | None] = ContextVar("tenure_trail", default=None)
+
+
+def start_trail() -> None:
+    """Make the calling task or thread the first one of a handler."""
+    task = _current_task()
+    current_trail.set(Trail(place="", task="", owner=None if task is None else ref(task)))
+
+
+def find_trail() -> Trail:
+    """Return the trail of the calling task. A new task has inherited that of its parent, and gets its own here."""
+    trail = current_trail.get() or Trail(place="", task="", owner=None)
+    task = _current_task()
+    if task is None:
+        return trail
+    is_inherited = trail.owner is None or trail.owner() is not task
+    if is_inherited:
+        trail = trail.branch(_digest(task_arguments(task)), ref(task))
+        current_trail.set(trail)
+    return trail
+
+
+def _current_task() -> asyncio.Task[object] | None:
+    return asyncio.current_task() if asyncio._get_running_loop() is not None else None
+
+
+def _branch_for_pool(trail: Trail, arguments: Sequence[object]) -> Trail:
+    """Return the trail of a function that is submitted to a thread pool.
+
+    Threads reach their first calls in any order, so equal submissions are numbered here.
+    """
+    name = _digest(arguments)
+    if trail.submitted is None:
+        trail.submitted = Counter()
+    trail.submitted[name] += 1
+    branch = trail.branch(f"{name}-{trail.submitted[name]}", owner=None)
+    # A plain thread probably waits for this result, so order.py has to know it. An event loop's thread does not.
+    if asyncio._get_running_loop() is None:
+        branch.submitters = (*trail.submitters, threading.get_ident())
+    return branch
+
+
+def _digest(arguments: Sequence[object]) -> str:
+    with suppress(Exception):  # The user's objects can raise anything, and other threads can change them.
+        return call_id(repr([_sample(each, DEPTH_MAX) for each in arguments]))[:10]
+    return ""
+
+
+def _sample(value: object, depth: int) -> object:
+    """Return the parts of a value that tell items apart. A list is left out, because tasks collect results in one."""
+    if issubclass(type(value), SAMPLED_AS_TEXT):
+        return str(value)[:TEXT_MAX]
+    if depth == 0 or is_proxy(value):
+        return []
+    items = islice(_list_items(value), ITEMS_MAX)
+    return [[] if type(each) in NEVER_SAMPLED else _sample(each, depth - 1) for each in items]
+
+
+def _list_items(value: object) -> Iterable[object]:
+    if isinstance(value, functools.partial):
+        return (*value.args, *value.keywords.values())
+    if isinstance(value, tuple):
+        return value
+    if isinstance(value, dict):
+        return value.values() if value else ()
+    # A row may be expired in one attempt and loaded in the next, but it always knows its primary key.
+    return (name_mapped_row(value) or stored_fields(value) or {}).values()
+
+
+pass_to_thread_pools(current_trail, _branch_for_pool)

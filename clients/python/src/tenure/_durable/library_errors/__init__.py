@@ -1,0 +1,1 @@
+"""Reads from the errors of other libraries whether an effect has happened."""

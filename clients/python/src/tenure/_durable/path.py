@@ -1,0 +1,295 @@
+"""The driver of the recorded path: lists the earlier effects, and does the waiting that decisions.py asks for.
+
+A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay. To
+hold it means to record it as in doubt without trying it.
+
+The *path* is the list of effects that earlier attempts have recorded. An attempt *reaches* one by calling or replaying
+it. A call is *working* while it is open and does not wait for other calls. A *quiet period* is a time in which no call
+makes progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+
+from tenure import errors
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
+from tenure._base.runtime.spawned import runs_alone
+from tenure._durable import decisions
+from tenure._durable.calls import Call, call_id
+from tenure._durable.decisions import Action, Decision
+from tenure._durable.definitions import is_current
+from tenure._durable.facts import Facts, may_have_happened
+from tenure._session.older_sidecars import Feature
+from tenure._session.records.records import Admission
+from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1.dedup_pb2 import Record
+
+__all__ = ["Path"]
+
+
+POLL_S = 0.05
+LOAD_POLL_S = 1.0
+# The seconds that a run keeps for reporting that it waits for an approval.
+REPORT_S = 5.0
+
+
+class Path:
+    """The facts of one attempt, with the lock and the open calls that its threads and tasks share."""
+
+    def __init__(
+        self,
+        message: job_pb2.Run,
+        list_effects: Callable[[Driver], Awaitable[list[Record]]],
+        quiet_s: tuple[float, float],
+    ) -> None:
+        """Create a path. ``quiet_s`` is the quiet period of a handler without, and with, concurrent tasks."""
+        self._message = message
+        self._list_effects = list_effects
+        self._short_quiet_s, self._long_quiet_s = quiet_s
+        self._poll_s = min(POLL_S, self._short_quiet_s)
+        self.facts = Facts(message, call_id, is_current)
+        self._lock = threading.RLock()  # guards the open calls, and the facts' cache and hold
+        self._is_loaded = not message.has_effects
+        self._loading: Future[None] | None = None
+        self._working: set[Call] = set()  # the open calls that do not wait here
+        self._ended_calls = 0
+        self._has_unstored_step = False
+        self._is_winding_down = False
+        self._has_wound_down = False
+        self.with_other_arguments: set[str] = set()  # the ids of the effects whose keys have excused other arguments
+        self.has_swapped_steps = False  # as when the first item of a list has left it
+        self.has_queued_outcomes = False  # The order of replays must never cause a hold, so they count as work.
+        self.handler_thread: threading.Thread | None = None
+
+    # ---- what the attempt has done -------------------------------------------------------------------------------
+
+    def open(self, call: Call) -> None:
+        self._working.add(call)
+
+    def close(self, call: Call) -> None:
+        with self._lock:
+            call.is_open = False
+            self._ended_calls += 1
+            self._working.discard(call)
+            if self.facts.tried_again:
+                self.facts.tried_again.discard(call_id(call.key))
+
+    def find_open_effect(self, inside: Call, besides: Call | None) -> Call | None:
+        """Return a decorated effect that is still working within the call ``inside``, other than ``besides``."""
+        for call in list(self._working):
+            if call.decorated and call is not besides and inside in call.with_parents():
+                return call
+        return None
+
+    def note_step_lost(self, saved_ms: int) -> None:
+        with self._lock:
+            self.facts.note_step_lost(saved_ms)
+
+    def note_request_reached(self, key: str) -> None:
+        with self._lock:
+            self.facts.note_request_reached(key)
+
+    def note_step_not_stored(self) -> None:
+        """Record that later attempts will lack a step's result, so they must reach the effects that follow."""
+        self._has_unstored_step = True
+
+    def claim_hold(self, why: str) -> bool:
+        with self._lock:
+            return self.facts.claim_hold(why)
+
+    @property
+    def has_working_calls(self) -> bool:
+        return bool(self._working)
+
+    # ---- what earlier attempts have done -------------------------------------------------------------------------
+
+    async def list_happened(self) -> dict[str, int]:
+        """Return the last run's token for each effect that may have happened, by its id. Runs on the I/O thread."""
+        await self._load_effects(IN_LOOP)
+        return {call_id(each.key): each.run_token for each in self.facts.effects.values() if may_have_happened(each)}
+
+    async def is_new(self, driver: Driver, call: Call) -> bool:
+        """Return whether the effect has certainly not happened, as far as the earlier attempts have recorded."""
+        await self._load_effects(driver)
+        return self.facts.is_not_done(call.key)
+
+    async def _load_effects(self, driver: Driver) -> None:
+        """Load the earlier effects once. Other callers wait for the first, and take over if it fails."""
+        while not self._is_loaded:
+            mine = Future[None]()
+            with self._lock:
+                if self._loading is None:
+                    self._loading = mine
+                loading = self._loading
+            if loading is not mine:
+                await driver.wait(loading, LOAD_POLL_S)
+                continue
+            try:
+                self.facts.load_effects(await self._list_effects(driver))
+                self._is_loaded = True
+            finally:
+                with self._lock:
+                    self._loading = None
+                mine.set_result(None)
+
+    # ---- new effects ---------------------------------------------------------------------------------------------
+
+    async def admit(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> Admission:
+        """Reach the call's effect. If the effect is new, wait until it may start or has to be held.
+
+        ``remaining`` returns the run's remaining seconds, and raises if the run has ended.
+        """
+        with self._lock:
+            self.facts.note_call(call)
+        if not Feature.PATHS.is_in(self._message):
+            return Admission(call.key)
+        placement = self.place(call)
+        # An occurrence with only the older forms of effects is not checked against its path.
+        if not self.facts.has_path:
+            return Admission(call.key, placement)
+        await self._load_effects(driver)
+        self.facts.note_record(call.key)
+        if self._choose_action(call) in (Action.REPLAY, Action.RUN):
+            return Admission(call.key, placement)
+
+        # Earlier effects are still unreached. Let the other tasks reach them, and then decide for good.
+        await self._wait_for_replays(driver, call, remaining)
+        with self._lock:
+            decision = decisions.decide_effect(self.facts, call, may_wait=False)
+            if decision.action is Action.HOLD:
+                return self._hold(call, placement, decision)
+        if decision.action is Action.STOP:
+            raise errors.RecordUnknown(decision.why, reason="RECORD_UNKNOWN")
+        return Admission(call.key, placement)
+
+    async def find_lost_turn(self, driver: Driver, turn: Call, loop: Call, lost_ms: int) -> Admission | None:
+        """Return a hold if a turn that has no stored response was followed by effects. ``lost_ms`` is 0 if unknown."""
+        if not self._message.has_path:
+            return None
+        await self._load_effects(driver)
+        decision = decisions.decide_lost_turn(self.facts, turn, call_id(loop.key), lost_ms)
+        if decision.action is Action.RUN:
+            return None
+        return self._hold(turn, dedup_pb2.Placement(decorated=True), decision)
+
+    def _choose_action(self, call: Call) -> Action:
+        with self._lock:
+            return decisions.decide_effect(self.facts, call, may_wait=True).action
+
+    def _hold(self, call: Call, placement: dedup_pb2.Placement, decision: Decision) -> Admission:
+        """Make the decision this attempt's one hold, and return the admission that records the call as in doubt."""
+        assert decision.about is not None
+        self.facts.hold = decision.why
+        placement.stands_for = decision.about.key
+        return Admission(call.key, placement, decision.why)
+
+    def place(self, call: Call) -> dedup_pb2.Placement:
+        """Return the effect's place on the path, for later attempts."""
+        placement = dedup_pb2.Placement(inside=call.inside)
+        if self._has_unstored_step:
+            # Later attempts repeat that step and may get another result, so they must reach this effect. Recording it
+            # as decorated and without a key definition enforces that.
+            placement.decorated = True
+        else:
+            placement.decorated = call.decorated
+            placement.key_definition = call.key_definition
+        if Feature.JOURNAL.is_in(self._message):
+            placement.arguments = call.arguments
+            placement.after_loss = self._has_unstored_step
+            placement.job_scope = call.has_job_scope
+        return placement
+
+    # ---- waiting -------------------------------------------------------------------------------------------------
+    # These count their polls instead of reading a clock, so that a frozen process does not use up its quiet period.
+
+    async def _wait_for_replays(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
+        """Wait while other tasks may still reach the earlier effects, for at most half of the run's remaining time."""
+        left_s = remaining() / 2
+        quiet_s = 0.0
+        ended_before = self._ended_calls
+        is_alone = None  # checked once in each quiet period
+        with self.blocked(call):
+            while left_s > 0 and self._choose_action(call) is Action.WAIT:
+                if self._working or self._has_moved(ended_before):
+                    quiet_s = 0.0
+                    ended_before = self._ended_calls
+                    is_alone = None
+                elif quiet_s >= self._short_quiet_s:
+                    # The short period is enough for a lone task. Any other task may be asleep or in plain code.
+                    if is_alone is None:
+                        is_alone = self._is_alone()
+                    if is_alone or quiet_s >= self._long_quiet_s:
+                        return
+                await driver.wait(Future(), self._poll_s)
+                left_s = min(left_s - self._poll_s, remaining())
+                quiet_s += self._poll_s
+
+    async def wind_down(
+        self, driver: Driver, call: Call, remaining: Callable[[], float], is_busy: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Wait until the attempt's other calls have finished or wait too. Stop waiting for a stalled step.
+
+        ``is_busy`` returns whether there is other work, such as an open stream, to wait for as long as for a step.
+        """
+        if driver is IN_THREAD and asyncio._get_running_loop() is not None:
+            return  # Waiting would block the tasks that it waits for.
+        has_nothing_to_wait_for = not self._is_winding_down and self._is_alone()
+        if has_nothing_to_wait_for:
+            return
+        self._is_winding_down = True
+        quiet_s = 0.0
+        ended_before = self._ended_calls
+        # Keep enough of the run's time for its report.
+        reserve_s = min(REPORT_S, remaining() / 2)
+        with self.blocked(call):
+            while remaining() > reserve_s:
+                # A begun effect is never given up, because cancelling it would leave it in doubt.
+                is_acting = any(each.has_begun for each in list(self._working))
+                if is_acting or self._has_moved(ended_before):
+                    quiet_s = 0.0
+                    ended_before = self._ended_calls
+                # Once one call has waited out the quiet period, the others need not repeat that.
+                has_waited_enough = self._is_quiet(quiet_s, is_busy) or self._has_wound_down
+                if has_waited_enough and not is_acting:
+                    break
+                await driver.wait(Future(), self._poll_s)
+                quiet_s += self._poll_s
+        self._has_wound_down = True
+
+    def _has_moved(self, ended_before: int) -> bool:
+        """Return whether an outcome waits for its turn, or a call has ended since the count was ``ended_before``."""
+        return self.has_queued_outcomes or self._ended_calls != ended_before
+
+    def _is_quiet(self, quiet_s: float, is_busy: Callable[[], bool]) -> bool:
+        """Return whether ``quiet_s`` without progress is long enough. Unfinished work gets the long period."""
+        if quiet_s < self._short_quiet_s:
+            return False
+        if self._working or is_busy():
+            return quiet_s >= self._long_quiet_s
+        return True
+
+    def _is_alone(self) -> bool:
+        """Return whether the handler has no other task or thread that could still make a call."""
+        return threading.current_thread() is self.handler_thread and runs_alone()
+
+    @contextmanager
+    def blocked(self, call: Call | None) -> Iterator[None]:
+        """Keep a waiting call, and the calls around it, from counting as work that may still reach an effect."""
+        calls = [] if call is None else list(call.with_parents())
+        with self._lock:
+            for each in calls:
+                each.blocked += 1
+                self._working.discard(each)
+        try:
+            yield
+        finally:
+            with self._lock:
+                for each in calls:
+                    each.blocked -= 1
+                    if each.is_open and not each.blocked:
+                        self._working.add(each)

@@ -1,0 +1,58 @@
+"""The records that a run begins or frees outside the protocol of an effect."""
+
+from __future__ import annotations
+
+import functools
+import shlex
+from contextlib import suppress
+
+from tenure import errors
+from tenure._base.runtime.drivers import IN_LOOP, Driver
+from tenure._durable.calls import Call
+from tenure._durable.state import RunState, owner_of
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import FAIL, GET_RECORD
+from tenure._session.records.late_outcomes import report_late, send_in_any_session
+from tenure._session.records.records import Admission, begin_record
+from tenure.v1 import dedup_pb2
+
+__all__ = ["admit_key", "hold_path", "report_never_started"]
+
+
+async def admit_key(connection: Connection, key: str) -> Admission:
+    """Admit a key that a program begins itself. A key that belongs to a run is an effect on that run's path."""
+    run = owner_of(connection, key)
+    if run is None:
+        return Admission(key)
+    return await run.admit(IN_LOOP, Call(key))
+
+
+async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> errors.RecordUnknown:
+    """Hold the occurrence until a person lets it leave its recorded path. Return the error for the handler."""
+    is_first = run.path.claim_hold(why)
+    run.stop_effects(why)
+    if is_first:
+        key = run.key(f"path-{run.token}")
+        admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)
+        begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)
+        await driver.io(run.connection.io_thread, lambda: begin(admission=admission))
+    job = shlex.quote(f"{run.message.tenant}/{run.job}")
+    message = f"{why}. `tenure explain {job}` shows how to settle that"
+    return run.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
+
+
+def report_never_started(run: RunState, key: str) -> None:
+    """Free a record that the cluster may have begun for a run, although its response has never arrived."""
+
+    async def send() -> None:
+        with suppress(errors.NotFound):
+            found = await send_in_any_session(run.connection, GET_RECORD, dedup_pb2.GetRecordRequest(key=key))
+            is_of_this_run = found.record.run_token == run.token
+            # Another call of this run may have begun the record's try, and really have started the effect.
+            is_known_try = found.record.attempt == run.last_tries.get(key)
+            if is_of_this_run and not is_known_try:
+                request = dedup_pb2.FailRecordRequest(key=key, retryable=True, lost_session_id=run.session.id)
+                request.error = "its agent lost the session before the effect started"
+                await send_in_any_session(run.connection, FAIL, request)
+
+    report_late(run.connection, key, send())

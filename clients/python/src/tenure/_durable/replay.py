@@ -1,0 +1,141 @@
+"""Loads and saves the journal, and holds the state that the calls of one attempt share to follow it.
+
+journal/journal.py defines the terms, such as *page*, *bound* and *owed*.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+
+from tenure import errors
+from tenure._base.runtime.drivers import IN_THREAD, Driver
+from tenure._base.runtime.loop import IOThread
+from tenure._durable.journal.entries import Entry, Owed
+from tenure._durable.journal.journal import Journal
+from tenure._durable.journal.journal_pages import JournalPages
+from tenure._durable.order import Order
+from tenure._durable.path import Path
+from tenure._session.older_sidecars import Feature
+from tenure.v1 import job_pb2
+
+__all__ = ["Replay"]
+
+log = logging.getLogger("tenure")
+
+
+class Replay:
+    def __init__(self, run: job_pb2.Run, io_thread: IOThread, path: Path, pages: JournalPages, quiet_s: float) -> None:
+        self._io_thread = io_thread
+        self._path = path
+        self._pages = pages
+        self.lock = threading.RLock()  # guards the journal and the facts below
+        self.journal = Journal(run.token)
+        self.order = Order(path, quiet_s)
+        self.is_on = Feature.JOURNAL.is_in(run)
+        self._may_have_pages = self.is_on and run.may_have_steps
+        self._has_path = run.has_path
+        self._is_loaded = not (self._may_have_pages or run.has_path)
+        self._is_full = False
+        self._io_in_threads = threading.Lock()
+        self._io = asyncio.Lock()
+        self.open_turns = 0
+        self.open_below: Counter[object] = Counter()  # for each task, the open calls of the tasks that it has started
+        self.last_outcome_at = 0.0
+        # What the journal said when it was loaded.
+        self.expected: list[Entry] = []
+        self.overcome: set[Entry] = set()
+        # The remaining facts decide what the end of the attempt means for its errors (endings.py).
+        self.raised: dict[object, list[Entry]] = {}  # by `identify_error`
+        self.replayed: dict[Entry, str] = {}  # the errors that were raised again, with the names of their functions
+        self.outdated: list[Entry] = []  # those of them that an operator has settled or retried
+        self.lineages: dict[Entry, tuple[object, ...]] = {}  # the `Trail.lineage` of each call that has raised
+        self.last_starts: dict[object, int] = {}  # when each task has started its last call
+        self.last_fresh_start = 0  # when a new task made its first call while no other call was open
+        self.has_new_step = False
+        self.has_new_effect = False
+        self.has_retried = False
+        self.why_unreplayable = ""
+        self.has_omitted_change = False  # True if a replay would lack a private or secret change
+
+    def note_unreplayable(self, why: str) -> None:
+        """Record that another attempt may not come to the same point. ``why`` names the call."""
+        self.why_unreplayable = self.why_unreplayable or why
+
+    @property
+    def has_pages(self) -> bool:
+        return self._pages.count > 0
+
+    async def load(self, driver: Driver) -> None:
+        if self._is_loaded:
+            return
+        with self.order.loading():
+            await self._run_alone(driver, self._load)
+
+    async def _load(self) -> None:
+        """Read the journal once, and prepare the facts and the order of outcomes from it."""
+        if self._is_loaded:
+            return
+        pages = await self._pages.load() if self._may_have_pages else []
+        # The effects show which recorded errors are bound.
+        needs_effects = bool(pages) or self._has_path
+        happened = await self._path.list_happened() if needs_effects else {}
+        journal = self.journal
+        with self.lock:
+            journal.restore(pages, happened)
+            self._copy_to_facts()
+            self.expected = list(journal.list_expected())
+            self.overcome = set(journal.find_overcome())
+            # A sequential handler repeats its order by itself.
+            if journal.is_concurrent:
+                timed = (at for entry, at in journal.start_positions.items() if entry.timed_out)
+                self.order.expect(journal.list_expected_positions(), timed)
+        self._is_loaded = True
+
+    def _copy_to_facts(self) -> None:
+        """Keep what the earlier attempts have recorded, because this one will overwrite their entries."""
+        journal = self.journal
+        facts = self._path.facts
+        for entry in journal.positions:
+            # Several tries of one call have an entry each, and the strongest level counts.
+            if entry.owed > facts.owed.get(entry.call, Owed.NO):
+                facts.owed[entry.call] = entry.owed
+        facts.left_out = {each.call for each in journal.left_out}
+        facts.unreached_requests.expect(journal.start_positions, journal.positions, journal.last_page.token)
+
+    async def save(self, driver: Driver) -> bool:
+        """Commit what a replay would need to come to this point. Return False if the cluster has no space for it."""
+        with self.lock:
+            is_due = self.is_on and (self.journal.needs_saving or bool(self._pages.unsent))
+        if is_due and not self._is_full:
+            await self._run_alone(driver, self._save)
+        return not self._is_full
+
+    async def _save(self) -> None:
+        if self._is_full:
+            return
+        with self.lock:
+            if self.journal.needs_saving:
+                self._pages.add(self.journal.take_page())
+        try:
+            await self._pages.send()
+        except (errors.LimitReached, errors.TooLarge) as error:
+            log.warning("caught errors and the order of calls are not stored, so a replay may be held: %s", error)
+            self._is_full = True
+            self.note_unreplayable("caught errors and the order of calls are not stored")
+            # A lost journal counts as a lost step: the next attempt may take another branch.
+            self._path.note_step_not_stored()
+
+    async def _run_alone(self, driver: Driver, work: Callable[[], Awaitable[None]]) -> None:
+        """Run a load or a save on the I/O thread, one at a time. ``work`` must check whether it is still needed."""
+
+        async def in_turn() -> None:
+            async with self._io:
+                await work()
+
+        with self._io_in_threads if driver is IN_THREAD else nullcontext():
+            await driver.io(self._io_thread, in_turn)

@@ -1,0 +1,403 @@
+"""The changes of one call inside an agent loop, as a part of its outcome.
+
+changes/tracker.py defines *root*, *counter*, *watch* and *beside*. Here, a *trail* is the list of objects along an
+edit's path, as far as they exist. A *notice* tells people that the replay may lack a change.
+
+Rules
+  * Changes are committed with the result, and restored when the caller gets that. No object gets a change twice.
+  * An object that other runs may use is never overwritten. If it lacks a change, the call gets a notice.
+  * Changes that cannot be restored are *lost*. The first attempt continues. A replay runs a step again, and holds the
+    occurrence for an effect. It also holds if a change does not fit the state. An accepted path continues without them.
+  * An *omitted* change, which is private or secret, prevents a hand-over. A replay continues with a notice.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from tenure import errors
+from tenure._base.runtime.drivers import Driver
+from tenure._durable.calls import Call
+from tenure._durable.changes.edits import Edit, Footprint, apply, is_present
+from tenure._durable.changes.objects import SCALARS, Path, follow, is_private_place
+from tenure._durable.changes.rows import list_states
+from tenure._durable.changes.slices import watch_function
+from tenure._durable.changes.stored import Stored, StoredChange, attach, list_changes
+from tenure._durable.changes.tracker import Root, Watch
+from tenure._durable.changes.values import HAS_SECRET, decode_values
+from tenure._durable.codec.credentials import has_secret
+from tenure._durable.databases.lazy_values import own_dict
+from tenure._durable.records import hold_path
+from tenure._durable.restoring.call_arguments import CallArguments
+from tenure._durable.restoring.overlaps import Overlaps, describe_place
+from tenure._durable.state import RunState
+from tenure._jobs.call_log import current_entry
+from tenure._session.records.attempts import RESULT_BYTES_MAX
+from tenure.v1 import job_pb2
+
+__all__ = ["CallChanges"]
+
+log = logging.getLogger("tenure")
+
+ERROR_CHANGES_BYTES_MAX = 100_000
+LOST_PLACES_MAX = 100
+# Stands for a root's name in an omitted change to a call's arguments.
+ARGUMENTS = ":arguments"
+OMITTED = (
+    "has changed data that a replay does not restore, such as a private attribute, a secret or a client. That is "
+    "harmless for a cache. Return any other data, or keep it in a public field that is not named like a secret"
+)
+
+
+class CallChanges:
+    """Outside a loop with state, this only stores that a change to the arguments was omitted."""
+
+    def __init__(self, run: RunState, call: Call) -> None:
+        self._run = run
+        self._call = call
+        self._tracker = run.changes
+        self._entry = run.calls.current()
+        self.arguments: CallArguments | None = None  # set before the function runs
+        self._roots: dict[str, Root] = {each.name: each for each in call.loop.roots}
+        self._watch: Watch | None = None
+        self._restorable: list[StoredChange] = []
+        self._token = 0  # of the run that has stored them
+        self._is_unknown = False  # True after `note_unknown`
+        self._has_failed = False
+        self.is_lost = False  # True if this call's new changes cannot be stored
+
+    def open(self) -> None:
+        """Start to watch the loop's state for changes by this call."""
+        call = self._call
+        if not self._roots:
+            return
+        parent = next((each.watch for each in call.with_parents() if each.watch is not None), None)
+        if call.is_model and parent is None:
+            return
+        # A model call has no changes. It only shows that the enclosing call waits.
+        roots = () if call.is_model else call.loop.roots
+        self._watch = Watch(call.key, roots, parent, call.is_wrapper, call.ended_tools, stored_as=call.key)
+        call.watch = self._watch
+        with self._tracker.lock:
+            if parent is not None and call.is_model:
+                # The enclosing call runs a sub-agent. Collect first, because ``has_loop`` affects who owns a change.
+                self._tracker.collect(parent)
+                parent.has_loop = True
+            self._tracker.open(self._watch)
+
+    def close(self) -> None:
+        self.arguments = None
+        if self._watch is not None:
+            with self._tracker.lock:
+                if self._call.is_tool:
+                    self._tracker.note_ended_tool(self._watch)
+                self._tracker.close(self._watch)
+            self._call.watch = None
+
+    def note_failure(self) -> None:
+        self._has_failed = True
+        if self._watch is not None:
+            self._watch.has_failed = True
+
+    def store_as(self, key: str) -> None:
+        if self._watch is not None:
+            self._watch.stored_as = key
+
+    @property
+    def has_state(self) -> bool:
+        """True if the call can change data other than counters."""
+        return self._watch is not None and any(not each.is_counter for each in self._watch.roots)
+
+    @property
+    def has_changes(self) -> bool:
+        return self._watch is not None and bool(self._watch.changes)
+
+    @property
+    def depends_on_order(self) -> bool:
+        return self.has_changes and self._watch is not None and self._watch.has_overlapped
+
+    def _show_not_restored(self, text: str = "") -> None:
+        """Show that a replay does not restore a change of this call. ``text`` replaces the usual wording."""
+        call = self._call
+        # Changes are restored in their recorded order, possibly by another call's task or thread.
+        token = current_entry.set(self._entry)
+        self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, call.detail, call.key, text)
+        current_entry.reset(token)
+
+    def note_unknown(self) -> None:
+        """Report that the changes are unknown: the result is from a person, a lookup or another occurrence."""
+        if self.has_state:
+            self._is_unknown = True
+            self._show_not_restored(
+                "has its result from elsewhere, so a replay does not restore what it may have changed"
+            )
+
+    # ---- recording -----------------------------------------------------------------------------------------------
+
+    def watch(self, function: Callable[[], Any]) -> Callable[[], Any]:
+        """Return the function to call in place of the call's own."""
+        self._restorable = []
+        if self._watch is None or not self._watch.roots:
+            return function
+        return watch_function(self._tracker, self._watch, function)
+
+    def attach_to(self, result: bytes) -> bytes:
+        """Return a result with the call's changes, and mark the present state as already having them."""
+        if not (self.has_changes or self._is_unknown or self._omits_arguments()):
+            return result
+        with self._tracker.lock:
+            self._tracker.mark(self._call.key, list(self._roots.values()), targets=[])
+        bytes_left = RESULT_BYTES_MAX - len(attach(result, ""))
+        return attach(result, self._encode(bytes_left))
+
+    def encode_for_error(self) -> str:
+        return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes or self._omits_arguments() else ""
+
+    def _omits_arguments(self) -> bool:
+        return self.arguments is not None and self.arguments.has_omitted_change(has_failed=self._has_failed)
+
+    def _encode(self, limit: int) -> str:
+        """Return the changes in their stored form. If they exceed ``limit`` bytes, only their places are kept."""
+        with self._tracker.lock:
+            changes = [] if self._watch is None else list_changes(self._watch)
+        edits = [edit for change in changes if not self._roots[change.root].is_counter for edit in change.edits]
+        if self._omits_arguments() or any(each.operation == "omit" for each in edits):
+            self._run.replay.has_omitted_change = True
+        if self._omits_arguments():
+            changes.append(StoredChange(self._call.key, 0, ARGUMENTS, [Edit((), "omit", None)], is_needed=False))
+        if self._is_unknown:
+            # This placeholder makes every replay show a notice too.
+            root = next(name for name, each in self._roots.items() if not each.is_counter)
+            changes.append(StoredChange(self._call.key, 0, root, [Edit((), "omit", None)]))
+        stored = Stored(self._run.message.idempotency_key, self._run.token, changes)
+        try:
+            text = stored.encode()
+            # The text is compressed, and the limit applies to the uncompressed values too.
+            size = max(len(text), sum(len(each.values or "") for each in changes))
+            why_lost = f"it has {size:,} bytes, and {max(limit, 0):,} are left" if size > limit else ""
+        except (TypeError, ValueError):
+            why_lost = "one of its keys is no plain data"
+        places = [*(each.place for each in edits), *(link for change in changes for link in change.links)]
+        if has_secret(" ".join({key for place in places for key in place if type(key) is str})):
+            why_lost = HAS_SECRET
+        if why_lost:
+            stored.changes = _as_lost(changes, why_lost)
+            text = stored.encode()
+        self._warn_if_lost(stored)
+        return text
+
+    def _warn_if_lost(self, stored: Stored) -> None:
+        """Report the first lost edit that a replay would need."""
+        for change in stored.changes:
+            if not change.is_needed or self._roots[change.root].is_counter:
+                continue
+            for edit in change.edits:
+                if edit.operation == "lost":
+                    self._note_lost(change, edit)
+                    return
+
+    def _note_lost(self, change: StoredChange, edit: Edit) -> None:
+        why = f"what {self._call} has changed in {describe_place(change, edit)} is not stored ({edit.key})"
+        outcome = "is held" if self._call.has_begun else "runs the step again"
+        log.warning("%s, so a replay %s. Keep plain data or a reference there", why, outcome)
+        self._run.replay.note_unreplayable(why)
+        self.is_lost = True
+        self.note_failure()
+        if self._call.has_begun:
+            self._show_not_restored("has changed data that a replay does not restore, because it cannot be stored")
+
+    # ---- replaying -----------------------------------------------------------------------------------------------
+
+    async def load(self, driver: Driver, stored: Stored | None) -> str:
+        """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
+        self._restorable = []
+        if self.has_state and not all(each.is_complete for each in self._roots.values()):
+            self._show_not_restored(
+                "may have changed data that a replay does not restore, because the state is too large"
+            )
+        is_in_loop = self._call.loop.stand_in is not None
+        if stored is None:
+            return ""
+        if stored.token != self._run.token and any(each.root == ARGUMENTS for each in stored.changes):
+            self._show_not_restored(OMITTED)
+        if not is_in_loop:
+            return ""
+        is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
+        if is_from_other_occurrence:
+            self.note_unknown()
+            return ""
+
+        overlaps = Overlaps(self._run, stored, self._matters)
+        await overlaps.load(driver)
+        self._token = stored.token
+        self._restorable = overlaps.list_restorable()
+        return overlaps.why_lost
+
+    async def load_or_hold(self, driver: Driver, stored: Stored | None) -> None:
+        if why := await self.load(driver, stored):
+            await self.hold(driver, why)
+
+    async def hold(self, driver: Driver, why: str) -> None:
+        """Hold the occurrence for changes that are not restored. Return if the run may continue without them."""
+        run = self._run
+        self._show_not_restored()
+        # This attempt has made the changes itself, or an operator has accepted a new path.
+        if self._token == run.token or run.facts.is_cleared(self._token):
+            return
+        self._restorable = []
+        why = f"{self._call} is not run again, and a replay cannot restore what it has changed in {why}"
+        if not run.replay.is_on:
+            raise run.reject(errors.ResultNotKept(why, reason="RESULT_NOT_KEPT"))
+        raise await hold_path(run, driver, self._call, f"{why}. Accept the new path to continue without that")
+
+    def _matters(self, change: StoredChange, edit: Edit) -> bool:
+        """Return whether this attempt would repeat an edit. For a shared object, show a notice and return False."""
+        root = self._roots.get(change.root)
+        # The loop no longer has this state, so nothing shows that the edit is harmless.
+        if root is None:
+            return True
+        if root.is_counter or self._has_been_made(self._call.key, root):
+            return False
+        if self._tracker.is_shared(follow(root.value, edit.path)):
+            self._show_not_restored()
+            return False
+        return True
+
+    def _has_been_made(self, label: str, root: Root) -> bool:
+        """Return whether a root already has the change with this label, or all changes of the call with this key."""
+        return any(each.get() is root.value for mark in self._tracker.list_marks(label, root) for each in mark.roots)
+
+    def restore(self) -> str:
+        """Repeat the loaded changes. If one does not fit, return where and why."""
+        changes = self._restorable
+        self._restorable = []
+        if any(each.root not in self._roots for each in changes):
+            self._show_not_restored()
+        if not changes or self._watch is None:
+            return ""
+        with self._tracker.lock:
+            self._tracker.collect(self._watch)
+            # Restoring a change marks its label as done, so choose all due changes first.
+            rooted = [(each, self._roots[each.root]) for each in changes if each.root in self._roots]
+            due = [(each, root) for each, root in rooted if not self._is_done(each, root)]
+            # A change that does not fit does not stop the others.
+            misfits = [self._restore(self._watch, change, root) for change, root in due]
+        return next(filter(None, misfits), "")
+
+    def _is_done(self, change: StoredChange, root: Root) -> bool:
+        return self._has_been_made(change.label, root) or self._has_been_made(self._call.key, root)
+
+    def _restore(self, watch: Watch, change: StoredChange, root: Root) -> str:
+        """Repeat one change in the objects that lack it. Return where and why it does not fit, or ""."""
+        # All paths refer to the state before the change.
+        trails = [follow(root.value, each.path) for each in change.edits]
+        done = {id(each.get()) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
+        beside = _find_footprint_beside(watch, root)
+        edit = change.edits[0]  # An error before the loop is reported at the first edit.
+        try:
+            values = decode_values(change.values or "[]", [_find(root, each) for each in change.links])
+            # An "omit" or "lost" edit may have no value.
+            for edit, trail, value in itertools.zip_longest(change.edits, trails, values):
+                if id(trail[-1]) not in done:
+                    self._repeat(root, edit, trail, value, beside)
+        except Exception as error:  # noqa: BLE001  the code or the state may have changed in any way
+            if any(self._matters(change, each) for each in change.edits):
+                return f"{describe_place(change, edit)} ({error})"
+        finally:
+            self._tracker.note_restored(watch, change.label, root, [each[-1] for each in trails])
+        return ""
+
+    def _repeat(self, root: Root, edit: Edit, trail: list[Any], value: Any, beside: Footprint) -> None:
+        """Apply one edit to the last object of ``trail``, or raise if it does not fit.
+
+        An edit that was not stored, or is in an object that other runs may use, gets at most a notice.
+        """
+        target = trail[-1]
+        # A complete trail has the root, and one more object for each key of the path.
+        exists = len(trail) > len(edit.path)
+        if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):
+            is_harmless = root.is_counter or (exists and is_present(target, edit, value))
+            if not is_harmless:
+                self._show_not_restored(OMITTED if edit.operation == "omit" else "")
+            return
+        if list_states(target):
+            self._skip_row_edit(target, edit, value)
+            return
+        try:
+            self._apply(root, edit, target if exists else None, value, beside)
+        except (LookupError, ValueError):
+            # An earlier change to an exposed collection may have been omitted.
+            if not is_private_place(root.value, edit.place):
+                raise
+            self._show_not_restored(OMITTED)
+
+    def _skip_row_edit(self, row: object, edit: Edit, value: Any) -> None:
+        """Leave a row alone. An older release has stored its expiry as deletions, and its loading as additions."""
+        loaded = own_dict(row)
+        if edit.operation == "delete" or (edit.key in loaded and loaded[edit.key] == value):
+            return
+        if edit.operation != "put":
+            raise ValueError("a replay never writes into a database row")
+        self._show_not_restored()
+
+    def _apply(self, root: Root, edit: Edit, target: object, value: Any, beside: Footprint) -> None:
+        if target is None:
+            raise LookupError("it is missing")
+        if beside.meets(edit) and not root.is_counter:
+            raise ValueError("a parallel call has changed it first")
+        if not _was_there_at_first(root, target, edit, value):
+            apply(target, edit, value)
+
+
+def _find(root: Root, path: Path) -> object:
+    trail = follow(root.value, path)
+    keys_followed = len(trail) - 1  # The trail starts with the root.
+    if keys_followed < len(path):
+        raise LookupError(f"{path[keys_followed]!r} is missing")
+    return trail[-1]
+
+
+def _find_footprint_beside(watch: Watch, root: Root) -> Footprint:
+    """Return what the calls that have run beside a replayed one have already changed."""
+    footprint = Footprint()
+    running = [change for other in filter(watch.is_beside, root.watches) for change in other.changes]
+    for change in running + watch.list_ended_changes():
+        if change.is_restored or any(each.is_wrapper for each in change.owners):
+            continue
+        footprint.add(change.edits.get(root, ()))
+    return footprint
+
+
+def _was_there_at_first(root: Root, target: object, edit: Edit, value: Any) -> bool:
+    """Return whether the items of an "append" edit were already in the list when the loop started.
+
+    That happens if an effect saved the list to a database, and this attempt has loaded its state from there.
+    """
+    if edit.operation != "append" or id(target) not in root.first:
+        return False
+    *_, first_items = root.first[id(target)]
+    length_before_append: int = edit.key
+    return len(first_items) > length_before_append and is_present(target, edit, value)
+
+
+def _is_storable_key(key: object) -> bool:
+    return type(key) in SCALARS and not has_secret(str(key))
+
+
+def _as_lost(changes: list[StoredChange], why: str) -> list[StoredChange]:
+    """Keep only the places of some changes. A replay needs them to tell whether they are in shared objects."""
+    places: dict[tuple[str, Path], str] = {}  # the label for each root and path
+    for change in changes:
+        if not change.is_needed:
+            continue
+        for edit in change.edits:
+            # Cut the path at the first key that is secret or no plain data, which may be the reason for the loss.
+            storable_path = tuple(itertools.takewhile(_is_storable_key, edit.path))
+            places[change.root, storable_path] = change.label
+    # Too many places would not fit either, so each whole root counts as lost.
+    if len(places) > LOST_PLACES_MAX:
+        places = {(root, ()): label for (root, _), label in places.items()}
+    return [StoredChange(label, 0, root, [Edit(path, "lost", why)]) for (root, path), label in places.items()]

@@ -1,0 +1,294 @@
+"""The state that the steps and effects of one run share.
+
+It builds on the run's right to act (_jobs/run_right.py). The worker adds its own state in _jobs/active_run.py.
+
+Rules
+  * A call belongs to the run whose handler is executing in its context. Tasks inherit that context, and so do the calls
+    that are submitted to a thread pool. The run is never guessed.
+  * A run has not succeeded if Tenure rejected or aborted one of its calls, unless that call was made again later. The
+    handler may have caught the error, but its work is not done. Nor is that of an enclosing call, whose replay would
+    skip the rejected call forever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Protocol, TypeVar
+
+from tenure import errors
+from tenure._base.names import file_name
+from tenure._base.runtime.drivers import Driver
+from tenure._durable import decisions
+from tenure._durable.calls import Call, call_id, current_call
+from tenure._durable.changes.tracker import Tracker
+from tenure._durable.decisions import Action
+from tenure._durable.definitions import Caller
+from tenure._durable.identity.hashing import Conversations
+from tenure._durable.journal.journal_pages import JournalPages
+from tenure._durable.journal.trails import start_trail
+from tenure._durable.path import Path
+from tenure._durable.read_ahead import EffectScan, StepScan
+from tenure._durable.replay import Replay
+from tenure._jobs.call_log import CallLog
+from tenure._jobs.run_right import RunRight
+from tenure._jobs.stopping import Stopping
+from tenure._jobs.unawaited import Unawaited
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.resending import persist
+from tenure._session.connection.session import Kind, Session
+from tenure._session.records.doubts import list_records
+from tenure._session.records.older_formats import KEY_SEPARATORS, old_key
+from tenure._session.records.records import Admission
+from tenure.v1 import dedup_pb2, job_pb2
+
+__all__ = ["CallObserver", "RunState", "has_active_runs", "owner_of"]
+
+E = TypeVar("E", bound=BaseException)
+
+
+# The runs whose handlers have started and not ended, by connection and idempotency key.
+_active: dict[tuple[object, str], RunState] = {}
+
+
+def has_active_runs() -> bool:
+    return bool(_active)
+
+
+def owner_of(connection: Connection, key: str) -> RunState | None:
+    """Return the run that the cluster will link a record to. The key starts with that run's idempotency key."""
+    if not _active:
+        return None
+    # An idempotency key can contain separators itself, so try each prefix, longest first.
+    for end in range(len(key) - 1, 0, -1):
+        if key[end] in KEY_SEPARATORS:
+            run = _active.get((connection, key[:end]))
+            if run is not None:
+                return run
+    return None
+
+
+class CallObserver(Protocol):
+    """Follows the steps and effects of one run. The engine never reads anything back."""
+
+    def around_call(self, key: str) -> AbstractContextManager[None]:
+        """Enclose all the work of one call, including its replay."""
+
+    def note_replayed(self) -> None:
+        """A call is returning its stored outcome."""
+
+    def note_performed(self) -> None:
+        """A call has no stored outcome, so its function is about to run."""
+
+
+class RunState(RunRight):
+    def __init__(self, connection: Connection, session: Session, message: job_pb2.Run, observer: CallObserver) -> None:
+        self.calls = CallLog(connection, session, message)
+        super().__init__(connection, session, message, on_cancel=self.calls.interrupt)
+        self.observer = observer
+        self.checkpoint = message.checkpoint
+        self.step_scan = StepScan(connection, message)
+        self.effect_scan = EffectScan(connection, message)
+        list_effects = functools.partial(_list_effects, connection, session, message, self.effect_scan)
+        self.path = Path(message, list_effects, connection.replay_quiet_s)
+        self.facts = self.path.facts
+        self._replay: Replay | None = None
+        self._creating_replay = threading.RLock()
+        self._threads: set[int] = set()  # see `Order.threads`
+        self.changes = Tracker(message.token)
+        self.unawaited = Unawaited()
+        self.conversations = Conversations()
+        self.root = Call("")  # stands for the handler, which encloses all calls
+        # The first caller of each record and step, to detect a different call that would share it.
+        self.callers: dict[str, Caller] = {}
+        # The identities that effects have given their own arguments by changing them, as name and digest.
+        self.mutated: set[tuple[str, str]] = set()
+        self.running_steps: dict[str, Future[None]] = {}
+        self.saved_steps: set[str] = set()
+        self.unstored_results: dict[str, list[Any]] = {}  # by step key, for a caller that repeats such a step
+        # The decisions about actions, and the requests that this attempt will file (approvals.py), by their keys.
+        self.decisions = {each.key: each for each in message.decisions}
+        self.requests: dict[str, job_pb2.ActionRequest] = {}
+        # The attempts at effects whose outcome the cluster may not know yet.
+        self.open_effects: set[Any] = set()
+        # For each effect's key, the number of the last try that this run has begun.
+        self.last_tries: dict[str, int] = {}
+        self.stopping = Stopping()
+        self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
+        self.replayed_step = False
+
+    @property
+    def replay(self) -> Replay:
+        """The journal and the order of calls. They are costly to create, and a handler without calls needs neither."""
+        if self._replay is None:
+            with self._creating_replay:
+                self._replay = self._replay or self._create_replay()
+        return self._replay
+
+    @property
+    def has_used_journal(self) -> bool:
+        return self._replay is not None
+
+    def _create_replay(self) -> Replay:
+        connection = self.connection
+        message = self.message
+        ask = functools.partial(_ask_until_answered, connection, self.session, message)
+        pages = JournalPages(message, ask, reading=lambda: connection.reading_page(asyncio.Lock()))
+        replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
+        replay.order.threads = self._threads
+        return replay
+
+    def enter(self) -> None:
+        """Record that the handler is about to start in the current context."""
+        current_call.set(None)
+        start_trail()
+        if asyncio._get_running_loop() is None:
+            self._threads.add(threading.get_ident())
+        else:
+            self.stopping.handler_task = asyncio.current_task()
+        self.path.handler_thread = threading.current_thread()
+        if not self.ended:
+            _active[self.connection, self.message.idempotency_key] = self
+
+    def end(self) -> None:
+        super().end()
+        key = (self.connection, self.message.idempotency_key)
+        # The next attempt at the occurrence has the same key, and may already have replaced this one.
+        if _active.get(key) is self:
+            del _active[key]
+        self.stopping.handler_task = None
+        self.unawaited.close()
+        self.calls.close()
+        self.changes.end()
+        self.conversations.clear()
+        self.step_scan.close()
+        self.effect_scan.close()
+        # These refer to the user's objects and exceptions, which must not stay alive with the run.
+        for each in (self.callers, self.facts.doubts, self.open_effects, self.root.rejections, self.unstored_results):
+            each.clear()
+
+    def key(self, suffix: str) -> str:
+        return old_key(self.message, suffix) or f"{self.message.idempotency_key}-{file_name(str(suffix))}"
+
+    def reject(self, error: E) -> E:
+        """Keep the run from succeeding because a call was not made. Return the error, for the caller to raise."""
+        for each in self._enclosing(current_call.get()):
+            # No call has the empty key, so repeating a call never removes this rejection (`calling`).
+            each.rejections.setdefault("", error)
+        return error
+
+    def check_not_waiting(self, call: Call) -> None:
+        """Keep a call from starting while the run waits for approvals. An effect that has begun may finish."""
+        is_in_effect = any(each.has_begun and not each.blocked for each in call.with_parents())
+        decision = decisions.decide_beside_requests(has_requests=bool(self.requests), is_in_effect=is_in_effect)
+        if decision.action is Action.WAIT:
+            raise self.reject(errors.AwaitingApproval(f"{call.name} has not started, because the run waits"))
+
+    def stop_effects(self, why: str) -> None:
+        """Let no further effect start, because the handler gets an error that an undisturbed run would not get."""
+        self.facts.why_no_effects = self.facts.why_no_effects or why
+        self.path.claim_hold(why)  # The handler now leaves its path for a known reason, which needs no second hold.
+
+    def check_not_stopped(self, call: Call) -> None:
+        """Raise after `stop_effects`. An effect that has begun may finish, with the calls inside it."""
+        is_in_effect = any(each.has_begun for each in call.with_parents())
+        decision = decisions.decide_after_stop(self.facts, is_in_effect=is_in_effect)
+        if decision.action is Action.STOP:
+            message = f"{call} has not started, because {decision.why}"
+            raise self.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
+
+    def _enclosing(self, innermost: Call | None) -> list[Call]:
+        if innermost is None:
+            return [self.root]
+        return [self.root, *innermost.with_parents()]
+
+    @contextmanager
+    def calling(self, call: Call, kind: job_pb2.CallKind.ValueType | None, arguments: object) -> Iterator[None]:
+        """Enclose all the work of one call, including its replay. Without a ``kind``, people do not see the call."""
+        token = current_call.set(call)
+        self.path.open(call)
+        for each in self._enclosing(call.parent):
+            # The call is made again, so its earlier rejection no longer counts.
+            each.rejections.pop(call.key, None)
+        try:
+            shown = self.calls.recording(kind, call.name, call.detail, call.key, arguments) if kind else nullcontext()
+            with shown, self.observer.around_call(call.key):
+                self.raise_if_cancelled()
+                yield
+        except BaseException as error:
+            self._record_rejection(call, error)
+            raise
+        finally:
+            # An exception would keep the variables of its frames alive.
+            call.own_error = None
+            call.rejections.clear()
+            self.path.close(call)
+            current_call.reset(token)
+
+    def _record_rejection(self, call: Call, error: BaseException) -> None:
+        """Keep the enclosing calls from succeeding if the run has ended, or Tenure itself has failed this call."""
+        try:
+            self.raise_if_cancelled()
+        except errors.RunEnded as ended:
+            self.reject(ended)
+            return
+        if not isinstance(error, errors.TenureError) or error is call.own_error:
+            return  # The error comes from the user's code, or is the call's own outcome.
+        if isinstance(error, errors.RecordFailed | errors.ApprovalRejected):
+            return  # A stored failure or a rejection is the call's answer.
+        if isinstance(error, errors.InvalidArgument):
+            return  # The older forms have always let a handler catch this error and still succeed.
+        for each in self._enclosing(call.parent):
+            each.rejections[call.key] = error
+
+    async def admit(self, driver: Driver, call: Call) -> Admission:
+        """Return the record to begin. What has led to a new effect is committed before that effect can happen."""
+        await self.replay.load(driver)
+        admission = await self.path.admit(driver, call, self.time_left)
+        with self.replay.lock:
+            # If the effect happens, the errors that the handler has caught so far must be raised in every replay.
+            self.replay.journal.note_effect(call_id(call.key))
+        record = self.facts.effects.get(admission.key)
+        is_completed = record is not None and record.state == dedup_pb2.RECORD_STATE_COMPLETED
+        if admission.hold or is_completed:
+            return admission  # The function will not start, so the journal need not be saved yet.
+        is_journal_saved = await self.replay.save(driver)
+        if not is_journal_saved:
+            # Place the effect again, now as one that follows a loss.
+            return Admission(admission.key, self.path.place(call))
+        return admission
+
+    async def ask_in_time(self, kind: Kind[Any, Any], request: Any) -> Any:
+        """Send a request until it is answered, or the run has no time left."""
+        return await persist(self.message, self.remaining, lambda: self.ask(kind, request))
+
+    def time_left(self) -> float:
+        """Return the remaining seconds. Raise if the run must stop."""
+        self.raise_if_cancelled()
+        return self.remaining()
+
+
+async def _ask_until_answered(
+    connection: Connection, session: Session, run: job_pb2.Run, kind: Kind[Any, Any], request: Any
+) -> Any:
+    ask = functools.partial(connection.call, kind, lambda: request, timeout=connection.options.timeout, session=session)
+    return await persist(run, lambda: session.ended is None, ask)
+
+
+async def _list_effects(
+    connection: Connection, session: Session, run: job_pb2.Run, scan: EffectScan, driver: Driver
+) -> list[dedup_pb2.Record]:
+    """List the effects of a run's occurrence. This is no method, because the path would then form a reference cycle."""
+    request = dedup_pb2.ListRecordsRequest(tenant=run.tenant, prefix=run.idempotency_key)
+    fetch = functools.partial(list_records, connection, request, connection.options.timeout)
+    records = await driver.io(connection.io_thread, lambda: persist(run, lambda: session.ended is None, fetch))
+    sequence = run.sequence if run.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER else 0
+    # The prefix can also match records that belong to another occurrence, or to none.
+    own = (run.job, run.due_wall_ms, sequence)
+    effects = [each for each in records if (each.job, each.due_wall_ms, each.sequence) == own]
+    scan.expect(effects)
+    return effects

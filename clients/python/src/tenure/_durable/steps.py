@@ -1,0 +1,295 @@
+"""The protocol of a step: work that is safe to repeat but expensive.
+
+The *turn* takes a call through the journal (turns.py). Tenure's own steps have no ``kind``, and need no turn. A result
+is *dropped* if this attempt cannot store it, and *lost* if an earlier attempt has finished the step, but its result is
+not usable.
+
+Rules
+  * A result is committed before the call returns, with one commit. An exception goes into the journal (turns.py).
+  * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
+  * A stored result is final. So a step that runs again for its lost changes (changes/) stores under a further key.
+  * Concurrent calls with one key wait for the first call.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from tenure import errors
+from tenure._base.raised import first_error
+from tenure._base.runtime.drivers import Driver
+from tenure._base.serialization import return_hint
+from tenure._base.text import shorten
+from tenure._durable import decisions
+from tenure._durable.calls import Call
+from tenure._durable.changes.stored import detach
+from tenure._durable.codec import codec
+from tenure._durable.decisions import Action
+from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
+from tenure._durable.identity.arguments import NAME_BYTES_MAX
+from tenure._durable.older_steps import load_from_record, save_as_record
+from tenure._durable.restoring.call_arguments import CallArguments
+from tenure._durable.state import RunState
+from tenure._durable.turns import Turn
+from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
+from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
+from tenure._session.older_sidecars import Feature
+from tenure._session.records.attempts import RESULT_BYTES_MAX
+from tenure.v1 import job_pb2
+
+__all__ = ["MISSING", "Step"]
+
+log = logging.getLogger("tenure")
+
+T = TypeVar("T")
+NOT_STORED_BYTES_MAX = 256
+MISSING = object()
+
+
+class Step:
+    """One call of a step. ``function`` is bound to its arguments. ``keeps`` chooses the results to store."""
+
+    def __init__(
+        self, run: RunState, call: Call, function: functools.partial[Any], keeps: Callable[[Any], bool] = lambda _: True
+    ) -> None:
+        self._state = run
+        self._call = call
+        self._function = function
+        self._keeps = keeps
+        # When an earlier call saved the step, if its result is lost, and whether this call could not store its own.
+        self.lost_ms = 0
+        self.is_dropped = False
+        self.saved_ms = 0  # when an earlier call saved the step, with or without its result
+        self._key = call.key
+        self._message = run.message
+        self._stored_as = call.key
+        self._repeats = 0
+        # How the call is reported. Tenure's own steps have no kind.
+        self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
+        self.arguments: object = function
+        self.turn: Turn | None = None
+
+    async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
+        """Return the stored result, or call the function and store its result.
+
+        ``check`` is called once the earlier calls with this key have ended.
+        """
+        try:
+            with self._state.calling(self._call, self.kind, self.arguments):
+                if self.kind is None:  # Tenure's own steps bypass the journal.
+                    return await self._load_or_perform(driver, check)
+                if self.turn is None:
+                    self.turn = await Turn(self._state, self._key).enter(driver)
+                return await self.turn.run(driver, self._call, lambda: self._load_or_perform(driver, check))
+        finally:
+            await wait_for_cancellation(self._state, driver, self._call)
+
+    async def _load_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+        """Wait until no other call with this key is running. Then return the stored result, or call the function."""
+        running = self._state.running_steps
+        ended = Future[None]()
+        while True:
+            # `setdefault` claims the key atomically, also between threads.
+            first = running.setdefault(self._key, ended)
+            if first is ended:
+                break
+            await driver.wait(first, RETRY_DELAY_S)
+            self._state.raise_if_cancelled()
+        try:
+            check()
+            value = await self.load(driver)
+            if value is MISSING:
+                return await self._perform(driver)
+            if self.kind:
+                self._state.calls.current().mark_reused()
+            return value
+        finally:
+            del running[self._key]
+            ended.set_result(None)
+
+    async def load(self, driver: Driver) -> Any:
+        """Return the stored result, or MISSING."""
+        state = self._state
+        message = self._message
+        # Skip the read if it cannot find anything. An older sidecar does not report whether there are steps.
+        may_be_stored = message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps
+        if not may_be_stored:
+            return MISSING
+        with state.replay.order.loading():
+            if state.step_scan.is_on:
+                step = await state.step_scan.get(driver, self._stored_as, state.ask_in_time)
+            else:
+                step = await driver.io(state.connection.io_thread, self._load)
+        self.saved_ms = step.saved_ms
+        value, lost_changes = await self._decode(driver, step)
+        is_usable = value is not MISSING and not lost_changes
+        decision = decisions.decide_step(was_saved=bool(step.saved_ms), is_usable=is_usable)
+        if decision.action is Action.REPLAY:
+            self._note_replayed(step)
+            return value
+        # An earlier attempt may already have run the step again, and stored that result under a further key.
+        if lost_changes:
+            repeated = await self._load_repeat(driver, step.saved_ms, lost_changes)
+            if repeated is not MISSING:
+                return repeated
+        if decision.is_loss:
+            self.lost_ms = step.saved_ms
+            state.path.note_step_lost(step.saved_ms)
+        return MISSING
+
+    async def _decode(self, driver: Driver, step: job_pb2.GetStepResponse) -> tuple[Any, str]:
+        """Return the result or MISSING, and a description of the changes to a loop's state that are lost, if any."""
+        if not step.HasField("result"):
+            return MISSING, ""
+        try:
+            result, changes = detach(step.result)
+            # Evaluating annotations is slow, and plain JSON names no class that they could help to find.
+            hint = return_hint(self._function.func) if codec.is_tagged(result) else Any
+            value = codec.decode(result, hint)
+        except Exception as error:  # noqa: BLE001  the code may have changed since; the step is safe to repeat
+            name = self._call.name
+            log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)
+            return MISSING, ""
+        if self.turn is None:
+            return value, ""
+        return value, await self.turn.changes.load(driver, changes)
+
+    async def _load_repeat(self, driver: Driver, lost_ms: int, why: str) -> Any:
+        """Move on to the step's next key, because the changes under the present one are lost.
+
+        Return the result that an earlier repeat has stored under the new key, or MISSING.
+        """
+        assert self.turn is not None
+        self._state.path.note_step_lost(lost_ms)
+        self._repeats += 1
+        self._stored_as = f"{self._key}-repeat-{self._repeats}"
+        self.turn.changes.store_as(self._stored_as)
+        value = await self.load(driver)
+        if value is MISSING:
+            log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
+        return value
+
+    def _note_replayed(self, step: job_pb2.GetStepResponse) -> None:
+        state = self._state
+        state.saved_steps.add(self._key)
+        state.replayed_step = True
+        state.observer.note_replayed()
+        state.facts.note_replay(self._key)
+        if self.turn is not None:
+            self.turn.note_stored(step.saved_ms, step.position)
+
+    async def _prepare(self, driver: Driver) -> None:
+        """Return when the function may start. Raise if the run ends, waits or is stopped before this step."""
+        if self.turn is not None:
+            await self.turn.wait_for_state(driver, self._call)
+            # A tool that wraps a step or an effect leaves this check to that inner call, which may only be replayed.
+            if not self._call.is_wrapper:
+                await check_may_start(self._state, driver, self._call, self.turn)
+        self._state.raise_if_cancelled()
+        # The handler may have caught AwaitingApproval, and this step could rest on the missing result.
+        if self._state.has_raised_wait:
+            self._state.check_not_waiting(self._call)
+        # This attempt has replayed an error that an operator has since settled, so the next may not need this step.
+        if self._state.replay.outdated:
+            self._state.check_not_stopped(self._call)
+        # Only the journal can show a replay which of several identical calls this result belongs to.
+        if self.turn is not None and self.turn.may_be_confused:
+            await self._state.replay.save(driver)
+
+    async def _perform(self, driver: Driver) -> Any:
+        """Call the function, store its result and return it."""
+        await self._prepare(driver)
+        self._state.observer.note_performed()
+        started_at = time.monotonic()
+        arguments = CallArguments(self._state, self._call, self._function)
+        function: Callable[[], Any] = self._function
+        if self.turn is not None:
+            self.turn.changes.arguments = arguments
+            function = self.turn.changes.watch(function)
+        value, self._call.own_error, cancelled = await driver.call(function)
+        # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
+        failure = first_error(self._call.own_error, self._call.rejection)
+        if failure is not None:
+            raise cancelled or failure
+
+        # The step's creator can exclude a result from storage, so that the next attempt calls the function again.
+        if cancelled is None and not self._keeps(value):
+            return value
+        request = self._make_save_request(value, started_at)
+        if self.turn is not None and self.turn.changes.is_lost:
+            # A repeat whose changes are lost again is useless. Under the original key, it takes no further space.
+            request.key = self._key
+        if not self.is_dropped:
+            arguments.warn_if_changed()
+        # Finish saving even if the caller is cancelled, because the result was expensive to compute.
+        _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
+        raised = first_error(cancelled_later, cancelled, error)
+        if raised is not None:
+            raise raised
+        # Only the journal tells a replay in which order to restore the changes of parallel calls.
+        if self.turn is not None and self.turn.changes.depends_on_order:
+            await self._state.replay.save(driver)
+        return value
+
+    def _make_save_request(self, value: object, started_at: float) -> job_pb2.SaveStepRequest:
+        """Return the request that saves the step, without its result if that cannot be stored."""
+        request = job_pb2.SaveStepRequest(
+            run_id=self._message.run_id,
+            token=self._message.token,
+            key=self._stored_as,
+            name=shorten(self._call.name, NAME_BYTES_MAX),
+            detail=self._call.detail,
+            duration_ms=round((time.monotonic() - started_at) * 1000),
+        )
+        try:
+            result = codec.encode(value)
+            request.result = result if self.turn is None else self.turn.changes.attach_to(result)
+        except Exception as error:  # noqa: BLE001  the caller gets the value even if encoding it fails
+            self._drop_result(request, errors.format_error(error))
+        if len(request.result) > RESULT_BYTES_MAX:
+            self._drop_result(request, f"it has {len(request.result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}")
+        return request
+
+    def _drop_result(self, request: job_pb2.SaveStepRequest, why: str) -> None:
+        log.warning("the result of step %r is not stored, so a later attempt repeats the step: %s", request.name, why)
+        request.result = b""
+        request.not_stored = shorten(why, NOT_STORED_BYTES_MAX)
+        self._state.path.note_step_not_stored()
+        self._state.replay.note_unreplayable(f"the result of {self._call} is not stored ({request.not_stored})")
+        self.is_dropped = True
+        if self.turn is not None:
+            self.turn.changes.note_failure()
+
+    # ---- on the I/O thread ---------------------------------------------------------------------------------------
+
+    async def _load(self) -> job_pb2.GetStepResponse:
+        request = job_pb2.GetStepRequest(run_id=self._message.run_id, key=self._stored_as)
+        return await self._persist(GET_STEP, request, load_from_record)
+
+    async def _save(self, request: job_pb2.SaveStepRequest) -> None:
+        try:
+            await self._persist(SAVE_STEP, request, save_as_record)
+        except (errors.RunEnded, *UNANSWERED):
+            raise
+        except errors.TenureError as error:
+            if not request.not_stored:
+                self._drop_result(request, str(error))
+                await self._save(request)  # Saving the result failed, so try to record the step without its result.
+        else:
+            self._state.saved_steps.add(self._key)
+            # Repeating a lost step, or saving one without its result, is no progress (_durable/endings.py).
+            was_lost = bool(self.lost_ms)
+            if not was_lost and not self.is_dropped:
+                self._state.replay.has_new_step = True
+
+    async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
+        """Send a request until it is answered. ``fallback`` replaces it in a cluster that has no steps."""
+        state = self._state
+        supported = Feature.STEPS.is_in(self._message)
+        send = functools.partial(state.ask, kind) if supported else functools.partial(fallback, state)
+        return await persist(self._message, self._state.remaining, lambda: send(request))

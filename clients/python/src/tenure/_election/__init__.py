@@ -1,0 +1,1 @@
+"""Leader election: campaigns and their terms. It needs only a session."""

@@ -1,1 +1,0 @@
-"""Turns the errors of model providers into deferrals and backoff. _base/library_errors reads those errors."""

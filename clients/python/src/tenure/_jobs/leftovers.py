@@ -1,0 +1,132 @@
+"""Waits for leftovers before a run is reported. Leftovers are tasks and executor calls that a handler leaves running.
+
+Below, *calls* are executor calls, which cannot be cancelled. A run is *lost* if it has already ended in the cluster.
+
+Rules:
+
+* The handler alone decides the outcome. Leftovers can delay the report, but never turn a success into a failure.
+* The worker does not wait for plain threads and child processes, because libraries start some that never finish.
+* The worker waits up to ``TASKS_WAIT_S`` for tasks. It cancels them only if the run is cancelled or handed over.
+* If another attempt may follow, unfinished executor calls delay the report for as long as they run.
+* After a success, the worker stops waiting in time to send the report before the run's deadline, or before the grace
+  period of an interrupt ends. If this process cancels the run, the worker stops waiting at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from tenure import errors
+from tenure._durable.state import RunState
+from tenure._jobs.handler_errors import Permanent
+from tenure._jobs.handlers import HandlerCall
+
+__all__ = ["Leftovers"]
+
+log = logging.getLogger("tenure")
+
+TASKS_WAIT_S = 10.0
+# Seconds to reserve for sending the report. The worker never reserves more than half of the run's remaining time.
+REPORT_S = 2.0
+POLL_S = 0.02
+POLL_MAX_S = 0.5
+
+
+class Leftovers:
+    """The tasks and executor calls that one handler leaves running. Used on the I/O thread only."""
+
+    def __init__(self, run: RunState, call: HandlerCall) -> None:
+        self._run = run
+        self._call = call
+        self._changed = asyncio.Event()
+        self._shutting_down = False
+
+    def wake(self, *, shutting_down: bool = False) -> None:
+        """Make `wait` check again now, because the run may have less time than before."""
+        self._shutting_down |= shutting_down
+        self._changed.set()
+
+    async def wait(self, is_lost: Callable[[], bool]) -> list[str]:
+        """Wait until the finished handler's run may be reported. Return the names of what is still running."""
+        run = self._run
+        call = self._call
+        clock = asyncio.get_running_loop().time
+        tasks_until = clock() + TASKS_WAIT_S
+        delay = POLL_S
+        last_checked_at = call.ended_at
+        reserved_s = REPORT_S
+        has_cancelled_tasks = False
+        was_interrupted: bool | None = None
+        while unfinished := call.tracker.list_unfinished(last_checked_at):
+            last_checked_at = time.perf_counter()
+            # Cancel the tasks only once, so that they can clean up, and not while begun effects may still finish.
+            must_stop = run.stopping.is_unwinding or (run.cancelled and not run.stopping.spares_effects)
+            if must_stop and not has_cancelled_tasks:
+                has_cancelled_tasks = True
+                call.cancel()
+
+            # Reserve time for the report in the first round, and again after an interrupt has changed the time left.
+            if was_interrupted != run.interrupted_by_sidecar:
+                was_interrupted = run.interrupted_by_sidecar
+                reserved_s = min(REPORT_S, run.remaining() / 2)
+            spare_s = run.remaining() - reserved_s
+            if not self._keeps_waiting(lost=is_lost(), has_time=spare_s > 0, tasks_have_time=clock() < tasks_until):
+                log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(unfinished))
+                return unfinished
+
+            await self._wait_for_change(delay, spare_s)
+            delay = min(delay * 1.5, POLL_MAX_S)
+        return []
+
+    async def _wait_for_change(self, delay_s: float, spare_s: float) -> None:
+        """Sleep for ``delay_s``, until `wake` is called, or until the spare time before the report runs out."""
+        self._changed.clear()
+        if spare_s > 0:
+            delay_s = max(min(delay_s, spare_s), POLL_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                await self._changed.wait()
+
+    def _keeps_waiting(self, *, lost: bool, has_time: bool, tasks_have_time: bool) -> bool:
+        """Return whether the report still waits for the leftovers.
+
+        ``has_time`` is true until only the time for the report is left, and ``tasks_have_time`` for ``TASKS_WAIT_S``.
+        """
+        run = self._run
+        has_calls = bool(self._call.tracker.calls())
+        # If no further attempt follows, stop waiting early enough to send the report in time. This does not apply to a
+        # lost run, which sends no report and keeps its slot until its calls have finished.
+        if not lost and self._is_last_attempt():
+            is_cancelled_locally = run.cancelled and not run.interrupted_by_sidecar
+            if not has_time or is_cancelled_locally:
+                return False
+            waits_for_calls = has_calls and not self._shutting_down
+            return tasks_have_time or waits_for_calls
+        # After an interrupt, keep waiting while calls are running. A report would tell the cluster that the work has
+        # stopped.
+        if run.interrupted_by_sidecar:
+            return has_calls or not run.grace_over
+        # The next attempt must not overlap with a thread of this one.
+        if has_calls:
+            return True
+        # Only tasks are left. Those of a cancelled run get their time to clean up, even past the run's deadline.
+        if run.cancelled:
+            return tasks_have_time
+        return tasks_have_time and has_time
+
+    def _is_last_attempt(self) -> bool:
+        """Return whether the outcome is final, so that no further attempt will follow."""
+        outcome = self._call.outcome
+        if outcome.cancelled():
+            return False
+        error = outcome.exception()
+        if error is None:
+            return True
+        # An interrupted run is reported as stopped, even if its error is permanent.
+        if self._run.interrupted_by_sidecar:
+            return False
+        return any(isinstance(each, Permanent) for each in errors.flatten_group(error))

@@ -1,0 +1,406 @@
+"""Reports the outcome of each run to the cluster.
+
+A run is *disturbed* if it has failed through no fault of its handler. A ``suffix`` names the work that it has left
+running.
+
+Rules:
+
+* A handler that returns is reported as successful, even after an interrupt, because its work is done. If its result
+  cannot be stored, the run still succeeds and the report gives the reason.
+* If Tenure rejected one of the handler's steps or effects, the work is not done. The handler is then reported as if it
+  had not caught that error.
+* An error that every attempt would repeat, such as an exceeded size limit or an invalid argument, fails the run
+  permanently.
+* A handler that the sidecar interrupted, and that did not return, is reported as stopped. A handler that was cancelled
+  for any other reason is reported as failed and may be retried.
+* A run does not count as an attempt if this process cancelled it, either to shut down or because it lost contact with
+  the cluster. A run also does not count if the handler failed only because the run had already ended, or because a call
+  to Tenure got no response.
+* A run whose handler never started is reported as having done nothing. It does not count as an attempt, and even an
+  at-most-once occurrence starts again. Only a kill or another deliberate interrupt cancels it.
+* A deferral (`NotNow`) is not a failure and does not count as an attempt. If the handler raises an exception group with
+  both a deferral and a real failure, the run is retried as an ordinary failure.
+* A deferral holds a shared limit before it is reported (`Extensions`), so that no other run takes its slot first.
+* An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
+* A run that has requested approvals waits for them, whatever its handler has returned or raised.
+* Otherwise, the same holds for a run that was handed over before one of its calls.
+* A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
+* A handler that returns without awaiting a step or an effect has failed, because that work never ran.
+* Every report includes what the run has spent, and how much of that is unconfirmed.
+* A report is retried until the cluster answers or the session ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from tenure import errors
+from tenure._base.marks import HandedOver, Mark
+from tenure._base.notices import warn_once
+from tenure._base.raised import as_exc_info, first_error
+from tenure._base.serialization import encode_value
+from tenure._base.text import shorten
+from tenure._durable.endings import check_success, close_journal
+from tenure._durable.rehearsals import choose_requests, explain_withheld
+from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.handler_errors import Permanent, Retry, is_deferral
+from tenure._jobs.unawaited import CHECKPOINT_CALL
+from tenure._session.connection import causes
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
+from tenure._session.older_sidecars import Feature
+from tenure.v1 import job_pb2
+
+__all__ = ["Reports"]
+
+log = logging.getLogger("tenure")
+
+RESULT_BYTES_MAX = 900_000
+NOT_KEPT_BYTES_MAX = 256
+ERROR_BYTES_MAX = 4_096
+RETRY_AFTER_MAX_S = 86_400
+REPORT_RETRY_S = 0.2
+# How often to poll for a run's unfinished effects, and how long before the run's deadline to stop waiting.
+EFFECTS_POLL_S = 0.01
+EFFECTS_MARGIN_S = 0.5
+OUTCOME_TEXTS = {
+    "complete_run": "has succeeded",
+    "fail_run": "has failed",
+    "acknowledge_interrupt": "has stopped as requested",
+}
+# Cancellation causes that are not the handler's fault.
+EXTERNAL_CAUSES = (causes.STOPPED, causes.CLIENT_CLOSED, causes.SESSION_IN_DANGER, causes.SWITCH_STATE_UNKNOWN)
+ONLY_REPLAYED = (
+    "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
+    "same result forever: poll with a plain function"
+)
+NEEDED_FACTS = ("needed_usd_micros", "needed_tokens")
+NOT_ANSWERED = (errors.Unavailable, errors.Indefinite, errors.SessionLost, errors.SwitchStateUnknown)
+
+
+class Reports:
+    """Sends the outcomes of runs to the cluster. The module docstring lists the rules."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    async def report_outcome(self, run: ActiveRun, outcome: asyncio.Future[Any], left: Sequence[str] = ()) -> None:
+        """Report a finished handler. ``left`` names the tasks and calls that it has left running."""
+        suffix = f"; still at work: {', '.join(left)}" if left else ""
+        await self._wait_for_effects(run)
+        if not outcome.cancelled():
+            run.calls.blame(first_error(outcome.exception(), run.root.rejection))
+
+        # Requests for approval and a hand-over override the handler's outcome, and an interrupt overrides both.
+        if run.requests and not run.interrupted_by_sidecar:
+            await self._report_requests(run)
+            return
+        if run.stopping.stopped_before and not run.interrupted_by_sidecar:
+            await close_journal(run, HandedOver())
+            await self._report_handed_over(run)
+            return
+        if outcome.cancelled():
+            await close_journal(run, asyncio.CancelledError())
+            await self._report_cancelled(run, suffix)
+            return
+
+        error = await _find_error(run, outcome)
+        is_uncounted = await close_journal(run, error)
+        if is_uncounted:
+            await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
+        elif error is None:
+            await self._report_success(run, outcome.result())
+        else:
+            await self._report_error(run, error, suffix)
+
+    async def _report_error(self, run: ActiveRun, error: BaseException, suffix: str) -> None:
+        """Report a handler's error as a stop, a permanent failure, a deferral or a retryable failure."""
+        unwrapped = [run.extensions.unwrap(each) for each in errors.flatten_group(error)]
+        asks_for_retry = any(isinstance(each, Retry) for each in unwrapped)
+        disturbed = _is_disturbed(run, unwrapped)
+        if run.interrupted_by_sidecar:
+            await self._acknowledge(run, errors.format_error(error) + suffix)
+        elif any(isinstance(each, Permanent | errors.ApprovalRejected) for each in unwrapped):
+            text = _format_message(error, "the handler failed for good")
+            await self.report_failure(run, text + suffix, retryable=False)
+        elif any(isinstance(each, errors.InvalidArgument) for each in unwrapped) and not asks_for_retry:
+            # Every attempt would pass the same invalid argument.
+            log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
+            await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
+        elif asks_for_retry or all(map(is_deferral, unwrapped)):
+            await self._report_retry(run, error, unwrapped, suffix, disturbed=disturbed)
+        else:
+            # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
+            if not all(isinstance(each, errors.RunEnded) for each in unwrapped):
+                log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
+            await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
+
+    async def _report_retry(
+        self, run: ActiveRun, error: BaseException, unwrapped: Sequence[BaseException], suffix: str, *, disturbed: bool
+    ) -> None:
+        """Report a deferral, or a request for another attempt. ``unwrapped`` has the members of ``error``."""
+        retries = [each for each in unwrapped if isinstance(each, Retry)]
+        not_now = all(map(is_deferral, unwrapped))
+        # A single error is shown without the SDK's wrapper around it.
+        shown = error if isinstance(error, BaseExceptionGroup) else unwrapped[0]
+        default_text = "not now" if not_now else "the handler asked for another attempt"
+        text = _format_message(shown, default_text) + suffix
+        # The longest delay satisfies all members of a group.
+        after = max((each.after for each in retries), default=0)
+        needed = _compute_needed(unwrapped) if not_now else None
+        nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in unwrapped)
+
+        # A deferral for a budget or a limit alone has no `Retry`, and needs none of the following.
+        source = job_pb2.DELAY_SOURCE_UNSPECIFIED
+        provider_failed = False
+        if not_now and retries:
+            provider_failed = needed is None and any(map(Mark.PROVIDER_FAILED.is_on, retries))
+            longest = max(retries, key=lambda each: each.after)
+            source = run.extensions.delay_source(longest)
+            await run.extensions.before_deferral(run, retries)
+            if not provider_failed:
+                _warn_if_only_replayed(run)
+        await self.report_failure(
+            run,
+            text,
+            after=after,
+            disturbed=disturbed,
+            not_now=not_now,
+            needed=needed,
+            nothing_done=nothing_done,
+            source=source,
+            provider_failed=provider_failed,
+        )
+
+    async def _report_requests(self, run: ActiveRun) -> None:
+        """File the run's requests for approval. If they are withheld, ask for a rehearsal, or fail after one."""
+        requests = choose_requests(run)
+        is_rehearsed_next = await close_journal(run, errors.AwaitingApproval())
+        if requests:
+            await self._report_waiting(run, requests)
+        elif is_rehearsed_next:
+            await self._report_replayed(run, f"replays before it asks, because {run.replay.why_unreplayable}")
+        else:
+            log.error("run %s of %s: %s", run.run_id, run.job, explain_withheld(run))
+            await self.report_failure(run, explain_withheld(run))
+
+    async def _report_waiting(self, run: ActiveRun, actions: list[job_pb2.ActionRequest]) -> None:
+        text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, actions=actions)
+        request.error = shorten(text, ERROR_BYTES_MAX)
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_handed_over(self, run: ActiveRun) -> None:
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, worker_stopped=True)
+        request.handed_over = True
+        request.error = shorten(f"before {run.stopping.stopped_before}", ERROR_BYTES_MAX)
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_replayed(self, run: ActiveRun, text: str) -> None:
+        """End an attempt that does not count, so that the next one starts at once."""
+        text = shorten(text, ERROR_BYTES_MAX)
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, error=text, retryable=True)
+        request.replayed_errors = True
+        await self._send(run, FAIL_RUN, request)
+
+    async def _wait_for_effects(self, run: ActiveRun) -> None:
+        """Wait until the run's open effects have reported their outcomes, while there is time."""
+        # An effect leaves ``attempts`` once the cluster has its outcome.
+        while any(effect in self._connection.attempts and effect.at_work for effect in list(run.open_effects)):
+            if run.remaining() < EFFECTS_MARGIN_S or run.session.ended is not None:
+                return
+            await asyncio.sleep(EFFECTS_POLL_S)
+
+    async def report_not_started(self, run: ActiveRun) -> None:
+        """Report a run that was interrupted, or became invalid, before its handler started."""
+        if run.interrupted_by_sidecar and run.interrupt_cause != causes.TIMEOUT:
+            await self._acknowledge(run, "not started")
+        else:
+            text = f"not started: {run.interrupt_cause or 'the run was no longer valid'}"
+            await self.report_failure(run, text, disturbed=True, nothing_done=True)
+
+    async def report_failure(
+        self,
+        run: ActiveRun,
+        text: str,
+        *,
+        after: float = 0.0,
+        retryable: bool = True,
+        disturbed: bool = False,
+        not_now: bool = False,
+        needed: job_pb2.Cost | None = None,
+        nothing_done: bool = False,
+        source: job_pb2.DelaySource.ValueType = job_pb2.DELAY_SOURCE_UNSPECIFIED,
+        provider_failed: bool = False,
+    ) -> None:
+        """Send FailRun.
+
+        ``disturbed`` means that the handler is not at fault, so the run does not count as an attempt. ``not_now`` makes
+        it a deferral, and ``needed`` is the budget that the next attempt waits for.
+        """
+        request = job_pb2.FailRunRequest(
+            run_id=run.run_id,
+            token=run.token,
+            error=shorten(text, ERROR_BYTES_MAX),
+            retryable=retryable,
+            retry_after_ms=round(min(after, RETRY_AFTER_MAX_S) * 1000),
+            worker_stopped=disturbed,
+            not_now=not_now,
+            needed=needed,
+        )
+        if provider_failed and Feature.OUTAGES.is_in(run.message):
+            request.provider_failed = True
+        if Feature.DETAILED_REPORTS.is_in(run.message):
+            request.nothing_done = nothing_done
+            request.delay_source = source
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_cancelled(self, run: ActiveRun, suffix: str) -> None:
+        if run.interrupted_by_sidecar:
+            await self._acknowledge(run, f"stopped{suffix}")
+            return
+        cause = run.interrupt_cause or "by its own code"
+        await self.report_failure(run, f"cancelled: {cause}{suffix}", disturbed=run.interrupt_cause in EXTERNAL_CAUSES)
+
+    async def _report_success(self, run: ActiveRun, value: object) -> None:
+        result, problem = _encode_result(value)
+        request = job_pb2.CompleteRunRequest(run_id=run.run_id, token=run.token, result=result)
+        if isinstance(value, (str, bytes, bytearray, memoryview)) and Feature.RESULT_TYPES.is_in(run.message):
+            request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
+
+        if not problem:
+            try:
+                await self._send(run, COMPLETE_RUN, request)
+                return
+            # A cluster on an older release has a lower size limit for results. Report the success without the result.
+            except errors.TooLarge as error:
+                problem = error.message
+
+        log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
+        request.result = b""
+        request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
+        await self._send(run, COMPLETE_RUN, request)
+
+    async def _acknowledge(self, run: ActiveRun, detail: str) -> None:
+        request = job_pb2.AcknowledgeInterruptRequest(
+            run_id=run.run_id, token=run.token, detail=shorten(detail, ERROR_BYTES_MAX)
+        )
+        await self._send(run, ACKNOWLEDGE, request)
+
+    async def _send(self, run: ActiveRun, kind: Kind[Any, Any], request: Any) -> None:
+        """Send a report with the run's cost, until the cluster answers or the session ends. Raises only TooLarge."""
+        run.account.close(request)
+        has_unanswered_try = False  # Such a try may itself have ended the run.
+
+        def build() -> Any:
+            run.calls.send_last()  # The cluster accepts calls only until the run ends, so they go first in each try.
+            return request
+
+        while True:
+            try:
+                await self._connection.call(kind, build, timeout=self._connection.options.timeout, session=run.session)
+                took = run.session.clock() - run.received_at
+                log.info("run %s of %s %s after %.1f s", run.run_id, run.job, _describe_report(kind, request), took)
+                return
+            except (errors.SessionLost, errors.ClientClosed) as error:
+                log.warning("run %s of %s has ended (%s), and so has the session", run.run_id, run.job, kind.field)
+                # The report would have carried the run's cost, so that is sent separately.
+                if isinstance(error, errors.SessionLost):
+                    run.account.settle_lost()
+                return
+            except errors.RunEnded as error:
+                if not has_unanswered_try:
+                    log.warning("run %s of %s had ended before it was reported: %s", run.run_id, run.job, error)
+                run.account.settle_lost()
+                return
+            except errors.Indefinite:
+                has_unanswered_try = True
+            except errors.TooLarge:
+                raise
+            except (errors.Unavailable, errors.Overloaded) as error:
+                log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
+            except errors.TenureError as error:
+                is_simplified_for_older_sidecar = run.account.fall_back(request, error)
+                if is_simplified_for_older_sidecar:
+                    continue
+                log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
+                return
+            await asyncio.sleep(REPORT_RETRY_S)
+
+
+async def _find_error(run: ActiveRun, outcome: asyncio.Future[Any]) -> BaseException | None:
+    """Return the handler's error, or the error for a rejected, unawaited or skipped call. None means success."""
+    error = first_error(outcome.exception(), run.root.rejection)
+    if error is None:
+        error = _check_awaited(run)
+    if error is None:
+        error = await check_success(run)
+    return error
+
+
+def _encode_result(value: object) -> tuple[bytes, str]:
+    """Return a handler's encoded result, and the problem that keeps it from being stored, or "" if there is none."""
+    try:
+        result = encode_value(value, "result")
+    except TypeError as error:
+        return b"", str(error)
+    if len(result) > RESULT_BYTES_MAX:
+        return result, f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept"
+    return result, ""
+
+
+def _warn_if_only_replayed(run: ActiveRun) -> None:
+    """Warn about a handler that defers because of a stored result, which every later attempt gets again."""
+    if run.replayed_step and not run.account.has_performed:
+        warn_once(ONLY_REPLAYED, run.job)
+
+
+def _check_awaited(run: ActiveRun) -> Permanent | None:
+    """Return the error for a call that was never awaited. A checkpoint is exempt, because it only saves progress."""
+    skipped = [call for call in run.unawaited.list().values() if call != CHECKPOINT_CALL]
+    if not skipped:
+        return None
+    error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
+    log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
+    run.calls.blame(error)
+    return error
+
+
+def _is_disturbed(run: ActiveRun, unwrapped: Sequence[BaseException]) -> bool:
+    """Return whether these errors are not the handler's fault, so that the run does not count as an attempt."""
+    if run.interrupt_cause is not None:
+        return run.interrupt_cause in EXTERNAL_CAUSES
+    is_blameless = all(isinstance(each, (errors.RunEnded, *NOT_ANSWERED)) for each in unwrapped)
+    # A handler that has used up its time is at fault, even if it then fails with one of these errors.
+    return is_blameless and run.remaining() > 0
+
+
+def _describe_report(kind: Kind[Any, Any], request: Any) -> str:
+    """Describe a report for the log. Only a FailRunRequest has the fields that are checked here."""
+    if getattr(request, "actions", ()) or getattr(request, "replayed_errors", False):
+        return str(request.error)
+    if getattr(request, "handed_over", False):
+        return f"is handed over {request.error}"
+    if getattr(request, "not_now", False):
+        return "is deferred"
+    return OUTCOME_TEXTS[kind.field]
+
+
+def _compute_needed(unwrapped: Sequence[BaseException]) -> job_pb2.Cost | None:
+    """Return the budget amount that the next attempt needs, or None if this attempt did not exceed a budget."""
+    rejections = [each for each in unwrapped if isinstance(each, errors.OverBudget)]
+    if not rejections:
+        return None
+    # The next attempt must be able to afford the largest of the rejected reservations.
+    usd_micros, tokens = (max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS)
+    return job_pb2.Cost(usd_micros=usd_micros, tokens=tokens)
+
+
+def _format_message(error: BaseException, default: str) -> str:
+    """Return the handler's own error message, or ``default`` if the message is empty."""
+    if isinstance(error, BaseExceptionGroup):
+        return errors.format_error(error)
+    return str(error) or default

@@ -1,0 +1,93 @@
+"""Detects calls of asynchronous steps, effects and checkpoints that the handler never awaits."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from tenure import errors
+from tenure._durable.databases.lazy_values import is_proxy
+
+__all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function"]
+
+log = logging.getLogger("tenure")
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+# Finished calls are dropped when the list has grown to twice its size after the last time, plus this many.
+SLACK = 16
+# The description of every call of `Run.checkpoint`. It omits the state, which may be large or secret.
+CHECKPOINT_CALL = "run.checkpoint(...)"
+
+
+class Unawaited:
+    """The calls of one run that may not have started, each with its description."""
+
+    def __init__(self) -> None:
+        self._calls: dict[Coroutine[Any, Any, Any], str] = {}
+        self._prune_at = SLACK
+
+    def track(self, coroutine: Coroutine[Any, Any, T], description: str) -> Coroutine[Any, Any, T]:
+        if len(self._calls) >= self._prune_at:
+            unstarted = self.list()  # This also forgets the calls that have started.
+            self._prune_at = 2 * len(unstarted) + SLACK
+        self._calls[coroutine] = description
+        return coroutine
+
+    def list(self) -> dict[Coroutine[Any, Any, Any], str]:
+        """Return the calls that have not started, and forget the others."""
+        for coroutine in tuple(self._calls):
+            if inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
+                self._calls.pop(coroutine, None)
+        return dict(self._calls)
+
+    def reject(self, value: object) -> None:
+        """Raise InvalidArgument if ``value`` contains a call that was not awaited, even if formatted into a text."""
+        # Skip the search of a large value in the usual case, in which all calls have started.
+        if len(self._calls) <= SLACK and not self.list():
+            return
+        for each in _leaves(value):
+            text = str(each) if isinstance(each, str) or inspect.iscoroutine(each) else ""
+            if "<coroutine object" not in text:
+                continue
+            for coroutine, description in self.list().items():
+                if repr(coroutine) in text:
+                    message = f"{description} was never awaited, so it did not run. Write `await` before it"
+                    raise errors.InvalidArgument(message)
+
+    def close(self) -> None:
+        """Log the calls that never started, in place of Python's warning."""
+        for coroutine, description in self.list().items():
+            log.error("%s was never awaited, so it did nothing. Write `await` before it", description)
+            coroutine.close()
+        self._calls.clear()
+
+
+def _leaves(value: object) -> Iterator[object]:
+    """Yield the values inside nested dicts, lists and tuples. Visit each container once, because they may be cyclic."""
+    waiting = [value]
+    seen = set[int]()
+    while waiting:
+        each = waiting.pop()
+        if is_proxy(each):
+            continue
+        if not isinstance(each, (dict, list, tuple)):
+            yield each
+        elif id(each) not in seen:
+            seen.add(id(each))
+            waiting.extend(each.values() if isinstance(each, dict) else each)
+
+
+def as_coroutine_function(function: F) -> F:
+    """Make ``inspect.iscoroutinefunction`` true for a plain function that returns a native coroutine.
+
+    An ``async def`` runs no code when it is called, so it could not notice a call that is never awaited.
+    """
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    # Python 3.11 only reports this flag. Whether a call makes a coroutine is decided by the function's instructions.
+    function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
+    return function

@@ -1,0 +1,1005 @@
+"""A client's worker: announces the jobs that it serves, starts assigned runs, and cancels runs that must stop.
+
+An *announcement* tells the cluster which jobs this worker serves, and with how many *slots* (concurrent runs).
+``_slots`` is 0 unless it is serving. A run is *lost* if it has ended in the cluster without a report. A *guard* is a
+``with`` block that a kill switch stops.
+
+Rules:
+
+* A run starts only once in this process, even if it arrives both in a push and in the run list of a newly attached
+  stream. A run that is missing from that list has ended in the cluster, so its handler is cancelled and nothing is
+  reported (requirements 3 and 14 in docs/reference/protocol.md).
+* A handler starts only while its run is valid, even if the process was frozen (deadlines.py).
+* A run is reported after its handler has finished and the wait for its leftover tasks and calls is over (leftovers.py,
+  requirement 8). A failure report lists the work that is still running.
+* A handler that ignores cancellation, such as a thread that never checks ``run.cancelled``, keeps its local slot and is
+  not reported. The cluster ends the run when the grace period expires. A TTL later the handler is *stuck*, and a spare
+  slot replaces its own. The spare slots are limited, and one occurrence can take only ``STUCK_ATTEMPTS_MAX`` of them.
+* While the event loop has been blocked for a TTL, the worker offers only its plain handlers, and hands back the runs
+  that have not started.
+* The worker announces its jobs and slots whenever they change, and again for each new session. If the cluster rejects
+  the announcement permanently, `work` raises the error.
+* `work` shuts down gracefully. It stops taking new runs, gives running handlers time to finish, and then cancels them.
+  After a signal, a lifespan or the exit of the process, it hands over the runs that take long (hand_over_timer.py).
+  begun_effects.py delays cancellations.
+* A run's id counts only within its session, because a recreated cluster uses the same ids again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tenure import errors
+from tenure._base.raised import first_error
+from tenure._base.runtime.host_process import exit_hook, forced_exit, techniques
+from tenure._base.runtime.loop import wait
+from tenure._base.runtime.scopes import wait_uninterrupted
+from tenure._base.runtime.signals import Interrupted, handle_signals
+from tenure._election.leaders import Leaders
+from tenure._jobs import begun_effects, deadlines
+from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.effect_durations import EffectDurations
+from tenure._jobs.hand_over_timer import USUAL_KILL_S, HandOverTimer, wait_before_hand_over
+from tenure._jobs.handler_errors import Permanent, Retry
+from tenure._jobs.handlers import CallerContext, Handler, HandlerCall, Handlers
+from tenure._jobs.leftovers import Leftovers
+from tenure._jobs.reports import Reports
+from tenure._jobs.slot_warning import Load, SlotWarning
+from tenure._jobs.undefined_jobs import log_unknown
+from tenure._jobs.views import CreateView, state_of
+from tenure._session.connection import causes
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import SERVE, Feed, Session
+from tenure._session.leases.leases import Leases
+from tenure._session.older_sidecars import Feature
+from tenure._session.serving.stall_reports import StallReports, build_stall
+from tenure.durations import Seconds, seconds
+from tenure.switches import Guard
+from tenure.v1 import election_pb2, job_pb2, session_pb2
+
+__all__ = ["Worker"]
+
+log = logging.getLogger("tenure")
+
+SLOTS_MAX = 1_000
+ANNOUNCE_RETRY_S = 0.2
+# The sidecar normally interrupts a run that times out. The worker cancels it this many seconds later as a fallback.
+DEADLINE_SLACK = 0.5
+# For this many seconds after a run arrives, the worker does not cancel it for an unknown switch state. After an outage,
+# a run can arrive before the keepalive reply that refreshes the switch state.
+JUST_ASSIGNED_S = 1.0
+# Seconds that `work` waits for cancelled handlers at shutdown. The wait is limited, because a thread that never checks
+# ``run.cancelled`` cannot be stopped. `close` waits five times as long, because it cancels handlers without first
+# giving them time to finish.
+CANCEL_TIMEOUT_S = 5.0
+# `recently_cancelled` stays true for this many seconds after the wait for cancelled handlers has timed out.
+RECENTLY_CANCELLED_S = 10.0
+# If a shutdown that a signal started runs out of time, the worker terminates the process after this extra delay.
+FORCE_EXIT_DELAY_S = 0.5
+# At shutdown, the timeout for sending final announcements and reports, and for flushing the log.
+FLUSH_TIMEOUT_S = 2.0
+# The number of keepalives to send per ``switch_staleness`` period, so that the switch state stays fresh.
+KEEPALIVES_PER_STALENESS = 4
+STARTED_REMEMBERED_MAX = 4_096
+# The first request to stop is graceful, and the second cancels the handlers.
+STOP_REQUESTS_MAX = 2
+# A worker has as many spare slots as slots, and at least this many.
+SPARE_SLOTS_MIN = 16
+# One retry may start beside a stuck attempt, because a request that hangs often succeeds the next time.
+STUCK_ATTEMPTS_MAX = 2
+# Later attempts wait for a blocked loop until their timeout. The cluster fails an occurrence that is handed back ten
+# times in a row, which could happen to the last ones in a burst of handlers that each block for a while.
+HAND_BACK_ATTEMPTS_MAX = 5
+
+Define = Callable[[], Awaitable[None]]
+
+
+class _Announcement(NamedTuple):
+    """The jobs and slots that a worker offers in one session."""
+
+    session_id: str
+    jobs: tuple[str, ...]
+    slots: int
+    follows_paths: bool
+
+
+@dataclass(eq=False)
+class _Running:
+    run: ActiveRun
+    call: HandlerCall
+    leftovers: Leftovers
+    # Waits for the handler and reports its outcome.
+    task: asyncio.Task[None] | None = None
+    sparing: asyncio.Task[None] | None = None  # cancels the handler once its begun effects have ended
+    lost: bool = False  # the run or its session has ended in the cluster
+    overdue_since: float | None = None  # the first check that found its handler running, although lost and cancelled
+    stuck: bool = False
+    handed_back: bool = False  # its handler never starts, because the event loop was blocked
+    stuck_logged: bool = False  # the log already reports that the handler ignores cancellation
+    # Set when the handler has ended and the worker has stopped waiting for the tasks and calls that it left running.
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+    cancelled: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def active(self) -> bool:
+        return not self.over.is_set()
+
+
+class Worker(Feed):
+    """Runs the job handlers of one client. The module docstring lists the rules."""
+
+    def __init__(self, connection: Connection, leases: Leases, create_view: CreateView) -> None:
+        self._create_view = create_view
+        self._connection = connection
+        self._switches = connection.switches
+        self._leases = leases
+        self.handlers = Handlers()
+        self.leaders = Leaders(connection, leases)
+        self._definitions: dict[str, Define] = {}
+        self._undefined: dict[str, Define] = {}  # the definitions that this session has yet to send
+        self._defined_in = ""  # the id of the session in which the jobs were last defined
+        self._reports = Reports(connection)
+        self._runs: dict[tuple[Session, str], _Running] = {}
+        self._started: OrderedDict[str, str] = OrderedDict()  # the session's id for each run's id
+        # One task per run. Each lasts until the cluster has answered the run's report.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.guards: set[Guard] = set()
+        self._serving = False
+        self._caller = CallerContext(None)
+        self._stop_requests = 0  # how many times `work` was asked to stop
+        self._stop_pending = False
+        self._signal: int | None = None  # the first signal that requested a shutdown
+        self._exit_deadline = 0.0  # the monotonic time after which a shutdown by signal is forced
+        self._finish_timeout = 0.0
+        self._has_default_timeout = False
+        self._hands_over = False
+        self._hand_over_timer = HandOverTimer(self._start_hand_overs)
+        self._effect_durations = EffectDurations(self._hand_over_timer.time_left)
+        self._work_ended = threading.Event()
+        self._exit_timer: asyncio.TimerHandle | None = None
+        self._cancel_now = asyncio.Event()
+        self._stopping: asyncio.Event | None = None  # exists only while `work` is running
+        self._slots = 0  # 0 once shutdown has started
+        self._taking = False  # True while an assigned run may start, which includes the first part of a shutdown
+        self._announced: _Announcement | None = None  # the last one that the cluster accepted
+        self._follows_paths = False  # True if the cluster can record that this client does
+        self._announcing: asyncio.Task[None] | None = None
+        self._checked_jobs: set[str] = set()  # job names that were already checked for existence
+        self._rejection: BaseException | None = None  # the error that ended the announcements, for `work` to raise
+        self._closing = False
+        # The monotonic time until which to wait for cancelled handlers. None until they are cancelled.
+        self._cancel_deadline: float | None = None
+        self._switches.on_change = self._check_guards
+        self.slot_warning = SlotWarning(connection, self._get_load)
+        self._is_loop_blocked = False
+        self._stall_reports = StallReports(connection, self._check_stalls, lambda: self._serving or bool(self._runs))
+
+    @property
+    def in_owner_process(self) -> bool:
+        """True in the process that created the worker, and False in a forked child."""
+        return self._connection.owner.is_current
+
+    @property
+    def busy(self) -> bool:
+        return self._serving or bool(self._runs) or bool(self.guards)
+
+    def _get_load(self) -> Load:
+        return Load(
+            self._slots, [running.run.job for running in self._runs.values() if not running.stuck], self.handlers.names
+        )
+
+    def has_ended(self, run_id: str) -> bool:
+        """Return whether a run was started here and has been reported."""
+        if run_id not in self._started:
+            return False
+        return all(running_id != run_id for _session, running_id in self._runs)
+
+    # ---- serving and shutdown ----------------------------------------------------------------------------------
+
+    def register(self, name: str, handler: Handler, define: Define | None) -> None:
+        self.handlers.add(name, handler)
+        self._connection.io_thread.post(self._on_register, name, define)
+
+    def _on_register(self, name: str, define: Define | None) -> None:
+        """Keep a job's definition. If the worker is already serving, define and announce the job now."""
+        if define is not None:
+            self._definitions[name] = define
+        if self._slots:
+            if define is not None:
+                self._undefined[name] = define
+            self._announce()
+
+    async def serve(self, slots: int, stop: asyncio.Event | None, finish_timeout: Seconds | None) -> None:
+        """Serve jobs, running async handlers in the caller's event loop. Cancellation starts a graceful shutdown."""
+        self._begin_serving(slots, finish_timeout, CallerContext(self._connection.io_thread.mailbox()))
+        # This task requests the shutdown when the caller sets ``stop``.
+        stopping = None if stop is None else asyncio.ensure_future(self._stop_with(stop))
+        try:
+            with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT), self._stop_at_exit():
+                ended, _ = self._connection.io_thread.submit(lambda: self.work(slots, self._finish_timeout))
+                cancelled = await wait_uninterrupted(ended, self._request_stop)
+        finally:
+            self._end_serving()
+            if stopping is not None:
+                stopping.cancel()
+        if cancelled is not None:
+            raise cancelled
+        ended.result()
+
+    def serve_in_thread(self, slots: int, finish_timeout: Seconds | None) -> None:
+        """Serve jobs in a blocking call. An interrupt starts a graceful shutdown and is re-raised after it."""
+        self._begin_serving(slots, finish_timeout, CallerContext(None))
+        has_ctrl_c = False
+
+        def on_signal(number: int) -> None:
+            """Handle SIGTERM and Ctrl-C, so that no KeyboardInterrupt is raised outside the ``try`` below."""
+            nonlocal has_ctrl_c
+            self.hand_over()
+            if number == signal.SIGINT:
+                has_ctrl_c = True
+                # Passing the signal would allow a forced exit, but Ctrl-C must reach the caller as `Interrupted`.
+                self._request_stop()
+            else:
+                self._request_stop(number)
+
+        try:
+            with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT), self._stop_at_exit():
+                ended = self._connection.io_thread.start(lambda: self.work(slots, self._finish_timeout))
+                interrupt = self._wait_through_interrupts(ended)
+        finally:
+            self._end_serving()
+        if interrupt is not None:
+            raise Interrupted(0) if type(interrupt) is KeyboardInterrupt else interrupt
+        if has_ctrl_c:
+            raise Interrupted(0)
+        ended.result()
+
+    def _wait_through_interrupts(self, ended: Future[None]) -> BaseException | None:
+        """Block until `work` has ended, and return the first exception that has interrupted the wait, if any.
+
+        Each interrupt requests a stop. Once a further request would change nothing, the interrupt is raised.
+        """
+        interrupt: BaseException | None = None
+        while not ended.done():
+            try:
+                wait(ended)
+            except BaseException as error:
+                if ended.done():
+                    break  # The error is that of `work` itself, or has come too late to matter.
+                interrupt = interrupt or error
+                if self._stop_requests >= STOP_REQUESTS_MAX:
+                    raise
+                self._request_stop()
+        return interrupt
+
+    def _begin_serving(self, slots: int, finish_timeout: Seconds | None, caller: CallerContext) -> None:
+        timeout = seconds(finish_timeout, "finish_timeout")
+        self._connection.check_usable()
+        if not 1 <= slots <= SLOTS_MAX:
+            raise ValueError(f"slots must be 1 to {SLOTS_MAX}, not {slots}")
+        if not self.handlers.names and not self.leaders.registered:
+            raise ValueError("no handler: decorate a function with client.job(...) or agent.leader(...) first")
+        if self._serving:
+            raise RuntimeError("work() is already running on this client")
+
+        # Reset what an earlier call of `work` has left.
+        self._serving = True
+        self._caller = caller
+        self._stop_requests = 0
+        self._stop_pending = False
+        self._signal = None
+        self._finish_timeout = timeout
+        self._has_default_timeout = isinstance(finish_timeout, begun_effects.DefaultTimeout)
+        self._connection.io_thread.post(self._reset_hand_overs)
+        self._cancel_now.clear()
+        self._work_ended.clear()
+
+    def _stop_at_exit(self) -> AbstractContextManager[None]:
+        """Shut down gracefully if the process exits during the block, which only a daemon thread lets it do."""
+        if not threading.current_thread().daemon:
+            return nullcontext()
+        io_thread = self._connection.io_thread
+        io_thread.post(io_thread.writer.post, lambda: None)  # The log's thread may be unable to start at exit.
+
+        def start(is_hurried: bool, spent_s: float) -> None:
+            self.hand_over(at_once=is_hurried, spent_s=spent_s)
+            io_thread.post(self.stop)
+
+        shutdown = exit_hook.Shutdown(start, lambda: io_thread.post(self._stop_now), self._work_ended)
+        return exit_hook.stop_at_exit(shutdown)
+
+    async def _stop_with(self, stop: asyncio.Event) -> None:
+        await stop.wait()
+        self._connection.io_thread.post(self.stop)
+
+    def _request_stop(self, signal_number: int | None = None) -> None:
+        """Request a graceful shutdown, or an immediate one if called again. Safe to call from any thread."""
+        self._stop_requests += 1
+        is_first_signal = signal_number is not None and self._signal is None
+        if is_first_signal:
+            self._exit_deadline = time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S
+            self._signal = signal_number
+            self.hand_over()
+        self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
+
+    def hand_over(self, *, at_once: bool = False, spent_s: float = 0) -> None:
+        """Hand over the runs that do not finish in time, because the process is ending. Any thread may call this."""
+        wait_s = wait_before_hand_over(self._finish_timeout, is_default=self._has_default_timeout) - spent_s
+        ends_in_s = USUAL_KILL_S if self._has_default_timeout else self._finish_timeout
+        self._connection.io_thread.post(self._hand_over_timer.start, 0 if at_once else wait_s, ends_in_s - spent_s)
+
+    def _start_hand_overs(self) -> None:
+        self._hands_over = True
+        for running in self._runs.values():
+            running.run.stopping.wants_hand_over = True
+        if self._runs:
+            log.info("handing over %d runs at their next calls, where possible", len(self._runs))
+
+    def _reset_hand_overs(self) -> None:
+        self._hand_over_timer.cancel()
+        self._hands_over = False
+
+    async def work(self, slots: int, finish_timeout: float) -> None:
+        """Serve jobs until `stop` is called, and then shut down gracefully. Runs on the I/O thread."""
+        self._stopping = asyncio.Event()
+        self._rejection = None
+        if self._stop_pending:  # `stop` was called before this task started
+            self._stopping.set()
+        else:
+            self.leaders.start(self._caller)
+        self._cancel_deadline = None
+        self._slots = slots
+        self._taking = True
+        self._undefined = dict(self._definitions)
+        self._adjust_keepalives(self._connection.session)
+        self._announce()
+        self._stall_reports.start()
+        await self._stopping.wait()
+
+        self._begin_shutdown(finish_timeout)
+        await self._finish(finish_timeout)
+        self._hand_over_timer.cancel()
+        self._work_ended.set()
+        if self._signal is not None and techniques.enabled("exit"):
+            self._schedule_forced_exit()
+        if self._rejection is not None:
+            raise self._rejection
+
+    def _begin_shutdown(self, finish_timeout: float) -> None:
+        """Offer no more slots, and notify the runs of the shutdown."""
+        if self._runs:
+            message = "stopping: %d runs have %g s to finish or to be handed over; a second signal cancels them"
+            log.info(message, len(self._runs), finish_timeout)
+        self._slots = 0
+        self.slot_warning.cancel()
+        for running in self._runs.values():
+            running.leftovers.wake(shutting_down=True)
+
+    def _schedule_forced_exit(self) -> None:
+        """End the process after a signal even if `work` cannot return, as in a blocked event loop."""
+        delay_s = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
+        if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
+            delay_s = FORCE_EXIT_DELAY_S
+        self._exit_timer = asyncio.get_running_loop().call_later(delay_s, self._force_exit)
+
+    def _end_serving(self) -> None:
+        """Record that `work` has returned. Cancel the forced exit unless a handler is still running."""
+        self._serving = False
+        self._work_ended.set()
+        if not self.leaders.leading and not any(running.active for running in list(self._runs.values())):
+            self._connection.io_thread.post(self._cancel_exit)
+
+    def _cancel_exit(self) -> None:
+        if self._exit_timer is not None:
+            self._exit_timer.cancel()
+
+    def _force_exit(self) -> None:
+        """Terminate the process, as an unhandled signal would, because the shutdown has run out of time."""
+        assert self._signal is not None
+        active = [running.run.job for running in self._runs.values() if running.active] + self.leaders.leading
+        what = f"the handlers of {', '.join(active)} are still running" if active else "the event loop is blocked"
+        log.error("shutdown after signal %d timed out because %s; exiting now", self._signal, what)
+        self._connection.io_thread.writer.flush(FLUSH_TIMEOUT_S)
+        forced_exit.exit_now(self._signal)
+
+    def stop(self) -> None:
+        self._stop_pending = True
+        self.leaders.stop()
+        if self._stopping is not None:
+            self._stopping.set()
+
+    def _stop_now(self) -> None:
+        """Stop serving and cancel running handlers without waiting for them to finish."""
+        self.stop()
+        self._cancel_now.set()
+
+    async def _finish(self, timeout: float) -> None:
+        """Stop taking runs and wait for running handlers. Cancel them after ``timeout`` or on a second stop request."""
+        if not self._closing:  # `close` gives handlers no time to finish.
+            self._announce()  # The cluster learns that no slots are left.
+            await self._drain_until_second_stop(timeout)
+        self._taking = False
+        # `begin_close` may already have set a longer deadline.
+        if not self._cancel_deadline:
+            self._cancel_deadline = time.monotonic() + CANCEL_TIMEOUT_S
+        # Begun effects may have outlasted the timeout, and that must not shorten the rest of the shutdown.
+        self._exit_deadline = max(self._exit_deadline, time.monotonic() + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S)
+        self._cancel_all(causes.STOPPED)
+        await self._wait_for_final_reports()
+        self._stopping = None
+        self._adjust_keepalives(self._connection.session)
+
+    async def _drain_until_second_stop(self, timeout: float) -> None:
+        draining = asyncio.ensure_future(self._drain(timeout))
+        second_stop = asyncio.ensure_future(self._cancel_now.wait())
+        await asyncio.wait([draining, second_stop], return_when=asyncio.FIRST_COMPLETED)
+        draining.cancel()
+        second_stop.cancel()
+
+    async def _drain(self, timeout: float) -> None:
+        """Give runs and leaders ``timeout`` seconds to finish. Begun effects may outlast a default timeout."""
+        deadline = asyncio.get_running_loop().time() + timeout
+        await self._wait_for_announcement(deadline)
+        await self._wait_for_runs(deadline)
+        if self._has_default_timeout:
+            self._taking = False
+            await asyncio.gather(
+                *(begun_effects.cancel_when_overdue(each.run, each.over) for each in self._runs.values())
+            )
+        await self.leaders.wait_until_stopped(deadline - asyncio.get_running_loop().time())
+
+    async def _wait_for_announcement(self, deadline: float) -> None:
+        """Wait briefly for the cluster to accept a pending announcement. Skip the wait if there is no session."""
+        if self._connection.session.id and self._announcing is not None and not self._announcing.done():
+            left = deadline - asyncio.get_running_loop().time()
+            await asyncio.wait({self._announcing}, timeout=min(max(left, 0), FLUSH_TIMEOUT_S))
+
+    async def _wait_for_runs(self, deadline: float) -> None:
+        """Wait until every run has been reported, including runs that arrive meanwhile, or until the deadline."""
+        loop = asyncio.get_running_loop()
+        while self._tasks:
+            left = max(deadline - loop.time(), 0)
+            done, _ = await asyncio.wait(self._tasks, timeout=left, return_when=asyncio.FIRST_COMPLETED)
+            if not done:
+                return
+
+    async def _wait_for_final_reports(self) -> None:
+        """Wait for cancelled handlers to finish, and then for their reports to be sent."""
+        loop = asyncio.get_running_loop()
+        await self._wait_for_cancelled_handlers()
+
+        # A handler that is still active ignores its cancellation, so its report is not waited for.
+        deadline = loop.time() + FLUSH_TIMEOUT_S
+        await self._wait_for_announcement(deadline)
+        stuck = {running.task for running in self._runs.values() if running.active}
+        reports = self._tasks - stuck
+        if reports:
+            await asyncio.wait(reports, timeout=max(deadline - loop.time(), 0))
+
+    async def _wait_for_cancelled_handlers(self) -> None:
+        """Wait for handlers and leaders until the cancel deadline, and log the handlers that have not stopped."""
+        waiters = [asyncio.ensure_future(running.over.wait()) for running in self._runs.values() if running.active]
+        if waiters:
+            _, unfinished = await asyncio.wait(waiters, timeout=self._seconds_to_cancel_deadline())
+            for waiter in unfinished:
+                waiter.cancel()
+        await self.leaders.wait_until_stopped(self._seconds_to_cancel_deadline())
+        for running in self._runs.values():
+            self._log_stuck(running)
+
+    def _seconds_to_cancel_deadline(self) -> float:
+        if self._cancel_deadline is None:
+            return 0
+        return max(self._cancel_deadline - time.monotonic(), 0)
+
+    @property
+    def recently_cancelled(self) -> bool:
+        """True if the worker has recently cancelled its handlers and waited for them."""
+        return self._cancel_deadline is not None and time.monotonic() < self._cancel_deadline + RECENTLY_CANCELLED_S
+
+    def begin_close(self) -> None:
+        """Stop taking runs, and cancel all handlers and guarded blocks."""
+        self._closing = True
+        self._taking = False
+        if not self._cancel_deadline:
+            # Wait longer than `work` does, because these handlers have had no time to finish.
+            self._cancel_deadline = time.monotonic() + 5 * CANCEL_TIMEOUT_S
+        self.stop()
+        self._cancel_all(causes.CLIENT_CLOSED)
+        for guard in list(self.guards):
+            guard.cut(errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED"))
+
+    async def close(self) -> None:
+        """Cancel all handlers and guarded blocks. Wait for the handlers to finish and for their reports."""
+        self.begin_close()
+        await self._wait_for_final_reports()
+
+    def runs_user_code(self, task: asyncio.Task[Any] | None) -> bool:
+        """Return whether ``task`` runs a handler, a leader or a guarded block. It must not wait for `close`."""
+        if task is None:
+            return False
+        if self.leaders.runs_in(task):
+            return True
+        if any(running.call.task is task for running in list(self._runs.values())):
+            return True
+        return any(guard.task is task for guard in list(self.guards))
+
+    # ---- announcing jobs ---------------------------------------------------------------------------------------
+
+    def _build_announcement(self, session: Session) -> _Announcement:
+        # The cluster no longer counts a lost run, but its handler keeps a slot until it has stopped or is replaced.
+        lost = sum(each.lost for each in self._runs.values())
+        replaced = min(sum(each.stuck for each in self._runs.values()), max(self._slots, SPARE_SLOTS_MIN))
+        slots = max(self._slots - lost + replaced, 0)
+        startable = self.handlers.plain_names if self._is_loop_blocked else self.handlers.names
+        return _Announcement(
+            session.id, startable or self.handlers.names, slots if startable else 0, self._follows_paths
+        )
+
+    def _announce(self) -> None:
+        """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
+        if not self.handlers.names or self._closing:
+            return
+        # A task that is still running picks up the change by itself.
+        if self._announcing is None or self._announcing.done():
+            self._announcing = self._connection.spawn(self._announce_until_known())
+            self._announcing.add_done_callback(self._announcing_ended)
+
+    def _announcing_ended(self, task: asyncio.Task[None]) -> None:
+        """Stop serving if a definition or an announcement was rejected. `work` then raises that error."""
+        if not task.cancelled() and task.exception() is not None and self._rejection is None:
+            self._rejection = task.exception()
+            log.error("stopped serving jobs: %s", self._rejection)
+            self.stop()
+
+    def defines(self, job: str) -> bool:
+        return job in self._definitions
+
+    async def _announce_until_known(self) -> None:
+        """Send the definitions that this session lacks, and then announcements until the cluster has the latest."""
+        while not self._closing:
+            session = self._connection.session
+            # A new session may belong to a recreated cluster, which lacks the jobs.
+            if session.id != self._defined_in and self._slots:
+                self._defined_in = session.id
+                self._undefined = dict(self._definitions)
+            try:
+                if self._slots and self._undefined:
+                    await self._send_next_definition()
+                    continue
+                wanted = self._build_announcement(session)
+                if wanted == self._announced or not session.id:
+                    # Either nothing has changed, or there is no session yet. `on_attach` announces the jobs once there
+                    # is a session.
+                    return
+                await self._send_announcement(session, wanted)
+            # The connection has already replaced the session, so start again with the new one.
+            except errors.SessionLost:
+                continue
+            except errors.ClientClosed:
+                return
+            except (errors.Unavailable, errors.Overloaded, errors.Indefinite) as error:
+                log.warning("could not announce the served jobs, retrying: %s", error)
+                await asyncio.sleep(ANNOUNCE_RETRY_S)
+
+    async def _send_next_definition(self) -> None:
+        name, define = next(iter(self._undefined.items()))
+        await define()
+        self._undefined.pop(name, None)
+
+    async def _send_announcement(self, session: Session, wanted: _Announcement) -> None:
+        # A request without an answer may still take effect, so the previous announcement no longer counts.
+        self._announced = None
+        if self._slots:  # Report late outcomes first, or the next attempts would find those effects in doubt.
+            await self._connection.flush_late_reports()
+        await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
+        self._announced = wanted
+        self._log_served(wanted.jobs, wanted.slots)
+
+    def _log_served(self, jobs: tuple[str, ...], slots: int) -> None:
+        """Log an accepted announcement, and warn once about each served job that does not exist."""
+        if slots:
+            log.info("serving %s: %d at once", ", ".join(jobs), slots)
+        else:
+            log.info("not accepting new runs")
+        new = [job for job in jobs if job not in self._checked_jobs and job not in self._definitions]
+        self._checked_jobs.update(new)
+        if new and slots:
+            self._connection.spawn(log_unknown(self._connection, new))
+
+    async def _serve(self, session: Session, jobs: tuple[str, ...], slots: int, follows_paths: bool) -> None:
+        request = job_pb2.ServeJobsRequest(jobs=jobs, slots=slots, plain_keys=True, follows_paths=follows_paths)
+        await self._connection.call(SERVE, lambda: request, timeout=self._connection.options.timeout, session=session)
+
+    # ---- session events ----------------------------------------------------------------------------------------
+
+    def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
+        self._switches.update(session, attached.switches if attached.HasField("switches") else None)
+        self._follows_paths = Feature.PATHS.is_in(attached.switches)
+        self._leases.declare_candidacies()
+        self._adjust_keepalives(session)
+        listed = {message.run_id for message in attached.runs}
+        for (_, run_id), running in list(self._runs.items()):
+            if run_id not in listed:
+                # The cluster no longer lists this run, so cancel it. Runs of an older session are already marked as
+                # lost, and this call does not change them.
+                self._lose(running, causes.LOST)
+        for message in attached.runs:
+            self._on_assigned(session, message)
+        is_work_running = self._stopping is not None
+        if is_work_running:
+            self._announce()
+
+    def on_push(self, session: Session, push: session_pb2.Push) -> None:
+        kind = push.WhichOneof("kind")
+        if kind == "run_assigned" and not session.valid:
+            # The session has already expired by the local clock, for example because this process was frozen. Do not
+            # start the run, because another agent may have the job by now.
+            session.end(causes.EXPIRED)
+        elif kind == "run_assigned":
+            self._on_assigned(session, push.run_assigned.run)
+        elif kind == "switches":
+            self._switches.update(session, push.switches)
+            # This push also shows the cluster's features. After an upgrade, the announcement may have to change.
+            self._follows_paths = Feature.PATHS.is_in(push.switches)
+            self._leases.declare_candidacies()
+            if self._slots:
+                self._announce()
+        elif kind == "draining":
+            self._hand_over_timer.note_drain(push.draining.stops_in_ms / 1000)
+        elif kind == "step_down":
+            self._leases.step_down(session, push.step_down.name, push.step_down.token)
+        elif kind == "run_interrupted":
+            if running := self._runs.get((session, push.run_interrupted.run_id)):
+                deadlines.interrupt(running.run, push.run_interrupted)
+                running.leftovers.wake()
+                session.hooks.rearm()  # schedule a check for the end of the grace period
+        elif kind == "share_changed":
+            if running := self._runs.get((session, push.share_changed.run_id)):
+                running.run.account.apply_share(push.share_changed.share)
+        elif kind == "run_lost":
+            running = self._runs.get((session, push.run_lost.run_id))
+            if running is not None:
+                self._lose(running, push.run_lost.cause or causes.LOST)
+
+    def tick(self, session: Session, now: float) -> float:
+        """Cancel runs that are out of time, whose session is about to expire, or whose switch state is unknown.
+
+        Return the time of the next check.
+        """
+        runs = [each.run for each in self._runs.values() if each.run.session is session]
+        next_switch_check = float("inf")
+        if runs or self.guards or self.leaders.leading:
+            next_switch_check = self._enforce_switch_freshness(runs, now)
+        next_deadline = _enforce_deadlines(session, runs, now)
+        for running in self._runs.values():
+            running.call.check_loop_closed()
+            if running.run.grace_over:
+                self._log_stuck(running)
+        return min(next_switch_check, next_deadline)
+
+    def _enforce_switch_freshness(self, runs: list[ActiveRun], now: float) -> float:
+        """Stop runs, guards and leaders if the switch state is too old. Return when to check again, or infinity."""
+        is_too_old = self._switches.stops()
+        if not is_too_old:
+            if self._switches.fail_open:  # With this setting, an old switch state never stops any work.
+                return float("inf")
+            return self._switches.stops_at()
+        for run in runs:
+            # A run that has just arrived continues, because the cluster checked the switches before assigning it.
+            if now >= run.received_at + JUST_ASSIGNED_S:
+                run.cancel(causes.SWITCH_STATE_UNKNOWN)
+        self._check_guards()
+        return float("inf")
+
+    def on_session_end(self, session: Session) -> None:
+        for running in list(self._runs.values()):
+            if running.run.session is session:
+                self._lose(running, session.ended or causes.SESSION_ENDED)
+
+    def _check_guards(self) -> None:
+        for guard in list(self.guards):
+            guard.check_switches()
+        self.leaders.check_switches()
+
+    def watch_switches(self) -> None:
+        """Adjust the keepalive rate after a `Client.guard` block starts or ends."""
+        session = self._connection.session
+        self._adjust_keepalives(session)
+        session.hooks.rearm()
+
+    def _adjust_keepalives(self, session: Session) -> None:
+        """Send keepalives often enough to keep the switch state fresh, but only while any work depends on it."""
+        is_work_running = self._stopping is not None
+        needed = is_work_running or bool(self._runs) or bool(self.guards)
+        within = self._switches.staleness / KEEPALIVES_PER_STALENESS if needed else float("inf")
+        session.renew_within(within)
+
+    # ---- stalls ------------------------------------------------------------------------------------------------
+
+    def _check_stalls(self) -> list[election_pb2.Stall]:
+        """Adapt the announcement to a blocked loop and to stuck handlers, and return all stalls."""
+        stalls = self.leaders.check_stalls() + self._check_loop()
+        now = time.monotonic()
+        for running in self._runs.values():
+            run = running.run
+            if not running.lost or not running.active or run.stopping.spares_effects:
+                continue
+            if running.overdue_since is None:
+                running.overdue_since = now
+            overdue_s = now - running.overdue_since
+            if overdue_s >= run.session.ttl_s:
+                line = running.call.find_line()
+                stalls.append(build_stall(election_pb2.STALL_CAUSE_IGNORED_STOP, overdue_s, line, job=run.job))
+                if not running.stuck:
+                    running.stuck = True
+                    log.error("the handler of run %s of %s is stuck in %s", run.run_id, run.job, line or "unknown code")
+                    self._announce()
+        return stalls
+
+    def _check_loop(self) -> list[election_pb2.Stall]:
+        mailbox = self._caller.mailbox
+        if mailbox is None:
+            return []
+        detector = mailbox.stall_detector
+        if self.handlers.needs_loop or self.leaders.needs_loop:
+            detector.ping()
+        is_blocked = self.handlers.needs_loop and self._caller.is_blocked_for(self._connection.session.ttl_s)
+        if is_blocked != self._is_loop_blocked:
+            self._is_loop_blocked = is_blocked
+            self._announce()
+        if not is_blocked:
+            return []
+        for running in self._runs.values():
+            _hand_back_if_waiting(running)
+        task = asyncio.current_task(mailbox.loop)
+        job = next((each.run.job for each in self._runs.values() if task is not None and each.call.task is task), "")
+        return [build_stall(election_pb2.STALL_CAUSE_BLOCKED_LOOP, detector.blocked_s, detector.find_line(), job=job)]
+
+    def _has_stuck_attempts(self, message: job_pb2.Run) -> bool:
+        """Return whether this occurrence already occupies as many slots as it may."""
+        if message.attempt <= STUCK_ATTEMPTS_MAX:
+            return False
+        occurrence = (message.job, message.due_wall_ms, message.sequence)
+        lost = (each.run.message for each in self._runs.values() if each.lost and each.active)
+        return sum((each.job, each.due_wall_ms, each.sequence) == occurrence for each in lost) >= STUCK_ATTEMPTS_MAX
+
+    # ---- runs --------------------------------------------------------------------------------------------------
+
+    def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
+        """Start a new run. For a known one, only apply the allowance or the interrupt that its message carries."""
+        known = self._runs.get((session, message.run_id))
+        if known is not None:
+            _update_run(known.run, message)
+            return
+        has_already_run = self._started.get(message.run_id) == message.session_id
+        is_only_a_summary = not message.job  # The full run follows in a push.
+        if has_already_run or is_only_a_summary or session.ended is not None:
+            return
+        self._remember_started(message)
+        self._start_run(session, message)
+
+    def _remember_started(self, message: job_pb2.Run) -> None:
+        """Remember a run beyond its end, so that a late copy of its message does not start it again."""
+        self._started[message.run_id] = message.session_id
+        self._started.move_to_end(message.run_id)
+        if len(self._started) > STARTED_REMEMBERED_MAX:
+            self._started.popitem(last=False)
+
+    def _start_run(self, session: Session, message: job_pb2.Run) -> None:
+        """Start the handler of a new run, or report at once why it does not start."""
+        view = self._create_view(self._connection, session, message)
+        run = state_of(view)
+        deadlines.set_deadline(run)
+        handler = self.handlers.of(message.job)
+        if message.interrupted or handler is None or not self._taking:
+            self._decline_run(run, has_handler=handler is not None)
+            return
+        if self._has_stuck_attempts(message):
+            _record_zero_cost(run)
+            text = f"not started: {STUCK_ATTEMPTS_MAX} earlier attempts have ignored their stop on this replica"
+            self._spawn(self._reports.report_failure(run, text, disturbed=True, nothing_done=True))
+            return
+
+        log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, message.attempt, run.due.isoformat())
+        run.stopping.spares_effects = True
+        run.stopping.wants_hand_over = self._hands_over
+        run.stopping.durations = self._effect_durations
+        call = self.handlers.start(handler, view, self._caller)
+        running = _Running(run, call, Leftovers(run, call))
+        self._runs[session, run.run_id] = running
+        running.leftovers.wake(shutting_down=not self._slots)
+        run.stop = lambda: self._stop(running)
+        running.task = self._spawn(self._supervise(running))
+        self.slot_warning.schedule_check()
+        session.hooks.rearm()
+
+    def _decline_run(self, run: ActiveRun, *, has_handler: bool) -> None:
+        """Report a run that does not start because of an interrupt, a shutdown or a missing handler."""
+        _record_zero_cost(run)
+        if run.message.interrupted:
+            deadlines.interrupt(run, deadlines.interrupt_of(run.message))
+            self._spawn(self._reports.report_not_started(run))
+        elif has_handler:
+            text = "not started: this agent has stopped working"
+            # ``disturbed`` keeps the shutdown from using up an attempt.
+            self._spawn(self._reports.report_failure(run, text, disturbed=True, nothing_done=True))
+        else:
+            text = "not started: this agent has no handler for the job"
+            self._spawn(self._reports.report_failure(run, text, disturbed=False, nothing_done=True))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._connection.spawn(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _supervise(self, running: _Running) -> None:
+        """Wait for a handler to finish and report its outcome. Only closing the connection cancels this task."""
+        run = running.run
+        call = running.call
+        try:
+            await asyncio.wait({call.outcome})
+            leftover_names = [] if running.handed_back else await running.leftovers.wait(lambda: running.lost)
+            # A delayed cancellation is still waiting for the run's begun effects.
+            if running.sparing is not None:
+                await running.sparing
+            await run.extensions.after_handler(run)
+            running.over.set()
+            await self._report(running, leftover_names)
+        finally:
+            if not call.outcome.done():
+                call.cancel()
+            run.end()
+            del self._runs[run.session, run.run_id]
+            self._adjust_keepalives(self._connection.session)
+            # A lost run was deducted from the announced slots while its handler kept running.
+            if running.lost and self._slots:
+                self._announce()
+
+    async def _report(self, running: _Running, leftover_names: list[str]) -> None:
+        """Report a run whose handler has ended. For a lost run, report only the cost."""
+        run = running.run
+        outcome = running.call.outcome
+        not_started = _never_started(run, outcome)
+        if not_started:
+            _record_zero_cost(run)
+        elif _ran_out_of_time(run, outcome):
+            # The local deadline is slightly earlier than the cluster's. Wait for the interrupt, so that the attempt
+            # counts as a timeout and not as a failure. `tick` cancels the run if no interrupt arrives.
+            await running.cancelled.wait()
+
+        if running.lost:
+            _log_lost(run, outcome, not_started=not_started)
+            run.account.settle_lost()
+        elif not_started:
+            if running.handed_back:  # The cluster must not assign the next attempt to this replica.
+                await self._wait_for_announcement(deadline=float("inf"))
+            await self._reports.report_not_started(run)
+        else:
+            if run.stopping.stopped_before:  # The cluster must not assign the next attempt to this replica.
+                await self._wait_for_announcement(deadline=float("inf"))
+            await self._reports.report_outcome(run, outcome, leftover_names)
+
+    def _stop(self, running: _Running) -> None:
+        """Cancel the handler of a cancelled run: at once, or when its begun effects have ended."""
+        running.cancelled.set()
+        if running.active:
+            log.info("run %s of %s must stop: %s", running.run.run_id, running.run.job, running.run.interrupt_cause)
+        if begun_effects.is_spared(running.run):
+            running.sparing = self._connection.spawn(self._cancel_after_effects(running))
+        else:
+            self._cancel_handler(running)
+
+    async def _cancel_after_effects(self, running: _Running) -> None:
+        await begun_effects.wait_for_effects(running.run)
+        self._cancel_handler(running)
+
+    @staticmethod
+    def _cancel_handler(running: _Running) -> None:
+        """Cancel a handler that is still active, at most once."""
+        was_cancelled_before = not running.run.stopping.spares_effects
+        if running.active and not was_cancelled_before:
+            running.call.cancel()
+            running.leftovers.wake()
+        running.run.stopping.spares_effects = False
+
+    def _lose(self, running: _Running, cause: str) -> None:
+        """Cancel a run that has already ended in the cluster. Its outcome will not be reported."""
+        if not running.lost:
+            running.lost = True
+            running.run.cancel(cause)
+            if self._slots:
+                self._announce()  # The handler keeps its slot until it has stopped, so offer one slot fewer.
+
+    def _cancel_all(self, cause: str) -> None:
+        for running in list(self._runs.values()):
+            running.run.cancel(cause)
+            self._cancel_handler(running)  # `cancel` alone would wait for the run's begun effects.
+
+    @staticmethod
+    def _log_stuck(running: _Running) -> None:
+        if running.active and running.run.started and not running.stuck_logged:
+            running.stuck_logged = True
+            log.error(
+                "the handler of run %s of %s has not stopped (%s); it keeps its slot for now",
+                running.run.run_id, running.run.job, running.run.interrupt_cause,
+            )  # fmt: skip
+
+
+def _hand_back_if_waiting(running: _Running) -> None:
+    """End a run that waits for a blocked event loop, so that another replica can take it."""
+    run = running.run
+    if running.call.thread is not None or run.starting:
+        return
+    if run.message.attempt <= HAND_BACK_ATTEMPTS_MAX:
+        run.cancel(causes.LOOP_BLOCKED)
+    if run.interrupt_cause is not None and not run.starting:  # The loop may have resumed just now.
+        running.handed_back = True
+        running.call.settle(value=None, failure=None, cancelled=True)
+
+
+def _enforce_deadlines(session: Session, runs: list[ActiveRun], now: float) -> float:
+    """Cancel overdue runs, or all runs if the session is about to expire. Return the next deadline, or infinity."""
+    next_deadline = float("inf")
+    is_session_in_danger = now >= session.validity.cancel_at
+    for run in runs:
+        deadline = run.latest_deadline + DEADLINE_SLACK
+        if is_session_in_danger:
+            run.cancel(causes.SESSION_IN_DANGER)
+        elif now >= deadline:
+            run.cancel(causes.TIMEOUT)
+        elif run.interrupt_cause is None:
+            next_deadline = min(next_deadline, deadline)
+    return next_deadline
+
+
+def _update_run(run: ActiveRun, message: job_pb2.Run) -> None:
+    """Apply the budget allowance and the interrupt from a later copy of the run's message."""
+    has_allowance = message.share.version != 0
+    if has_allowance:
+        run.account.apply_share(message.share)
+    if message.interrupted:
+        deadlines.interrupt(run, deadlines.interrupt_of(message))
+
+
+def _record_zero_cost(run: ActiveRun) -> None:
+    """Record that a run has spent nothing. Without a reported cost, its whole allowance would count as spent."""
+    run.account.spend(0, 0)
+
+
+def _log_lost(run: ActiveRun, outcome: asyncio.Future[Any], *, not_started: bool) -> None:
+    if not outcome.cancelled() and outcome.exception() is None:
+        how = "finished anyway"
+    elif not_started:
+        how = "was not started"
+    else:
+        how = "has stopped"
+    log.warning("run %s of %s %s; it had already been lost: %s", run.run_id, run.job, how, run.interrupt_cause)
+
+
+def _never_started(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
+    """Return whether the handler was never called, because its run was cancelled or invalid by then."""
+    if run.started:
+        return False
+    return outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError)
+
+
+def _ran_out_of_time(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
+    """Return whether the handler failed after its deadline, without choosing an outcome itself."""
+    if outcome.cancelled():
+        return False
+    error = first_error(outcome.exception(), run.root.rejection)
+    if error is None or isinstance(error, (Retry, Permanent)):
+        return False
+    return not run.cancelled and run.remaining() == 0

@@ -1,0 +1,1 @@
+"""Models: metering, providers' outages and agent loops. No other layer needs them."""

@@ -1,0 +1,286 @@
+"""Decides which recorded loop of its identity (identity.py) a loop continues. None may get another customer's turns.
+
+Rules
+  * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
+  * A loop continues a recorded one whose prompt has the same input (prompts.py). Times are no input.
+  * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
+  * Any other loop is new, and *replaces* a recorded one. decisions.py keeps it from repeating its effects. If a
+    person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
+
+A *place* is one of these numbers, with what is recorded about its loop. It is *free* unless a loop has taken it or it
+was withdrawn. A free place is *unclaimed* if no prompt of this attempt has been matched to its prompt. A loop is *sole*
+if its identity has one place, and its caller has run no other loop.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import threading
+from concurrent.futures import Future
+
+from tenure import errors
+from tenure._base.runtime.drivers import Driver
+from tenure._durable.calls import Call, call_id
+from tenure._durable.identity.arguments import digest
+from tenure._durable.state import RunState
+from tenure._durable.steps import MISSING, Step
+from tenure._models.loops.prompts import Prompt, PromptDigests
+
+__all__ = ["Numbering", "Place"]
+
+LOAD_POLL_S = 1.0
+
+
+@dataclasses.dataclass
+class Place:
+    """One number among the loops of an identity. Steps store its prompt, its input and its end."""
+
+    number: int
+    prompt: str  # as in the loop's key
+    digests: PromptDigests = dataclasses.field(default_factory=PromptDigests)
+    token: int = 0  # the run that stored the digests, if any has
+    replaces: int | None = None
+    is_taken: bool = False
+    is_finished: bool = False
+    is_withdrawn: bool = False
+
+    @property
+    def has_stored_input(self) -> bool:
+        return bool(self.token)
+
+    def has_same_input(self, prompt: Prompt) -> bool:
+        """Return whether a prompt differs from the recorded one only in times, or in the agent's constant text."""
+        present = prompt.digest_parts()
+        differs_only_in_times = bool(present.whole) and present.whole == self.digests.whole
+        if differs_only_in_times:
+            return True
+        if prompt.is_agent_new:  # The agent was built inside the run, so its constant text is input too.
+            return False
+        return present.built == self.digests.built
+
+    def has_changed(self, prompt: Prompt) -> bool:
+        """Return whether a loop that continues here has another date or other input than was recorded."""
+        if self.has_stored_input and prompt.digest_parts().dates != self.digests.dates:
+            return True
+        return prompt.digest_for_key() != self.prompt and not self.has_same_input(prompt)
+
+
+class Numbering:
+    """The loops of one identity in one attempt."""
+
+    def __init__(self, identity: str, agent: str) -> None:
+        self._identity = identity
+        self._agent = agent
+        self._lock = threading.Lock()
+        self._places: list[Place] = []
+        self._loaded: Future[None] | None = None
+        # For each prompt of this attempt, the recorded prompt that it stands for.
+        self._prompts: dict[str, str] = {}
+        self._waiting: set[str] = set()  # the prompts that have waited for a better claim
+        self.has_turns = False
+
+    def key_of(self, place: Place) -> str:
+        return digest([self._identity, place.number, place.prompt])[:32]
+
+    async def take(self, run: RunState, driver: Driver, prompt: Prompt | None, *, is_alone: bool) -> Place:
+        """Return the recorded place that a starting loop continues, or store and return a new place.
+
+        ``prompt`` is None for a loop with a key. ``is_alone`` is False if the caller has run loops of other identities.
+        """
+        await self._load(run, driver)
+        own_digest = "" if prompt is None else prompt.digest_for_key()
+        prompt = prompt or Prompt()
+        is_unmatched = own_digest not in self._prompts
+        if is_unmatched:
+            await self._match(run, driver, own_digest, prompt, is_alone)
+
+        # Take a free place that has the matched prompt, or add one.
+        digests = prompt.digest_parts()
+        with self._lock:
+            matched_prompt = self._prompts[own_digest]
+            free = [each for each in self._list_free() if each.prompt == matched_prompt]
+            with_same_dates = [each for each in free if each.digests.dates == digests.dates]
+            candidates = with_same_dates or free
+            place = candidates[0] if candidates else self._add(matched_prompt)
+            place.is_taken = True
+        try:
+            if not candidates:
+                await self._save(run, driver, place, prompt)
+        except BaseException:
+            place.is_taken = False
+            raise
+        if place.replaces is not None:
+            run.facts.replaced_loops[place.token] = self._agent
+        return place
+
+    async def finish(self, run: RunState, driver: Driver, place: Place) -> None:
+        """Record that the handler gets the loop's result."""
+        # The stored end keeps a later attempt from continuing this loop with other input. Only a sole loop could be
+        # continued in that way, and a sole loop always has number 0.
+        needs_stored_end = place.number == 0 and place.has_stored_input
+        if needs_stored_end and not place.is_finished:
+            await self._fact(run, place, "end", value=True).run(driver)
+        place.is_finished = True
+
+    async def list_free(self, run: RunState, driver: Driver) -> list[Place]:
+        await self._load(run, driver)
+        return self._list_free()
+
+    def _list_free(self) -> list[Place]:
+        return [each for each in list(self._places) if not (each.is_taken or each.is_withdrawn)]
+
+    def _add(self, prompt: str) -> Place:
+        """Append a new place. It replaces the first unclaimed one that no other loop of this attempt replaces."""
+        replaced = {each.replaces for each in self._places if each.is_taken}
+        left = (each.number for each in self._list_unclaimed() if each.number not in replaced)
+        place = Place(len(self._places), prompt, replaces=next(left, None))
+        self._places.append(place)
+        return place
+
+    # ---- changed prompts -----------------------------------------------------------------------------------------
+
+    async def _match(self, run: RunState, driver: Driver, own_digest: str, prompt: Prompt, is_alone: bool) -> None:
+        """Map this attempt's prompt, in ``_prompts``, to the recorded prompt whose loops it continues, or to itself."""
+        is_claimed_by_other_prompt = own_digest in self._prompts.values()
+        if is_claimed_by_other_prompt:
+            message = f"two loops of agent {self._agent!r} differ only in their system prompts, so one may have the"
+            raise run.reject(errors.InvalidArgument(f"{message} other's turns. Pass key= to the adapter"))
+        if self._find_continued(own_digest, prompt, is_alone):
+            # The match is not exact. Wait briefly, in case a concurrent loop starts with exactly the recorded prompt.
+            self._waiting.add(own_digest)
+            short_quiet_s, _ = run.connection.replay_quiet_s
+            await driver.wait(Future(), short_quiet_s)  # a sleep, since the future never ends
+        with self._lock:
+            continued = self._find_continued(own_digest, prompt, is_alone)
+            self._prompts.setdefault(own_digest, own_digest if continued is None else continued.prompt)
+
+    def _list_unclaimed(self) -> list[Place]:
+        """Return the free places whose prompt no prompt of this attempt stands for."""
+        claimed = set(self._prompts.values())
+        return [each for each in self._list_free() if each.prompt not in claimed]
+
+    def _find_continued(self, own_digest: str, prompt: Prompt, is_alone: bool) -> Place | None:
+        """Return the place that a starting loop continues although it was recorded with another prompt, or None."""
+        unclaimed = self._list_unclaimed()
+        has_exact_match = any(each.prompt == own_digest for each in unclaimed)
+        if not unclaimed or has_exact_match:
+            return None
+
+        other_prompts = {*self._prompts, *self._waiting} - {own_digest}
+        is_only_prompt = not other_prompts
+        if same_input := _find_same_input(prompt, unclaimed, is_only_prompt=is_only_prompt):
+            return same_input
+
+        # A person has confirmed that it is the same work.
+        if confirmed := self._find_confirmed(own_digest, unclaimed):
+            return confirmed
+
+        # The input differs, but there is no other loop that this one could be.
+        is_only_loop = is_alone and is_only_prompt and len(self._places) == 1
+        if is_only_loop and not unclaimed[0].is_finished:
+            return unclaimed[0]
+        return None
+
+    def _find_confirmed(self, own_digest: str, unclaimed: list[Place]) -> Place | None:
+        """Return a recorded loop whose replacement was withdrawn. Prefer a replacement with this prompt."""
+        withdrawn = [each for each in self._places if each.is_withdrawn]
+        for replacement in sorted(withdrawn, key=lambda each: each.prompt != own_digest):
+            for place in unclaimed:
+                if place.number == replacement.replaces:
+                    return place
+        return None
+
+    # ---- storage -------------------------------------------------------------------------------------------------
+
+    async def _save(self, run: RunState, driver: Driver, place: Place, prompt: Prompt) -> None:
+        """Store a new place: first its input, if it needs that, and then the step that marks its start."""
+        digests = prompt.digest_parts()
+        # Most loops have a constant prompt. They store neither an input nor an end, which saves two commits.
+        if prompt.has_input or digests.dates or place.replaces is not None:
+            place.digests = digests
+            place.token = run.token
+            await self._fact(run, place, "input", [place.token, place.replaces, *digests]).run(driver)
+        await self._step(run, self._start_key(run, place.number), place.prompt).run(driver)
+
+    async def _load(self, run: RunState, driver: Driver) -> None:
+        """Load the recorded places into ``_places``, unless another caller has done so."""
+        # The first caller loads, and the others wait for it. If it fails, the next one takes over.
+        while True:
+            mine = Future[None]()
+            with self._lock:
+                other = self._loaded
+                if other is None:
+                    self._loaded = mine
+                    break
+            if other.done():
+                return
+            await driver.wait(other, LOAD_POLL_S)
+        try:
+            await run.replay.load(driver)
+            # Places are numbered without gaps, so the length of the list is the next number.
+            while (place := await self._load_place(run, driver, len(self._places))) is not None:
+                self._places.append(place)
+        except BaseException:
+            self._loaded = None
+            raise
+        finally:
+            mine.set_result(None)
+
+    async def _load_place(self, run: RunState, driver: Driver, number: int) -> Place | None:
+        """Rebuild the place with this number from its stored steps. Return None if it was never recorded."""
+        start = self._step(run, self._start_key(run, number))
+        prompt = await start.load(driver)
+        if prompt is MISSING:
+            return None
+        place = Place(number, prompt)
+        if not prompt:  # A loop with a key stores an empty prompt, and nothing else.
+            return place
+        stored = await self._fact(run, place, "input").load(driver)
+        if stored is not MISSING:
+            place.token, place.replaces, *digests = stored
+            place.digests = PromptDigests(*digests)
+            place.is_withdrawn = place.replaces is not None and run.facts.is_same_work_confirmed(place.token)
+        if number == 0:  # Only a sole loop can continue with other input.
+            place.is_finished = await self._has_finished(run, driver, place, start.saved_ms)
+        return place
+
+    async def _has_finished(self, run: RunState, driver: Driver, place: Place, started_ms: int) -> bool:
+        """Return whether an earlier attempt got past this loop."""
+        if run.facts.has_effect_outside(call_id(self.key_of(place)), started_ms):
+            return True  # The handler has moved on, even if the loop has failed or has no record of its end.
+        end = self._fact(run, place, "end")
+        await end.load(driver)
+        return end.saved_ms > 0
+
+    def _start_key(self, run: RunState, number: int) -> str:
+        return run.key(f"loop-{self._identity}-{number}")
+
+    def _fact(self, run: RunState, place: Place, name: str, value: object = None) -> Step:
+        """Return the step that stores a place's "input" or its "end"."""
+        # The key includes the prompt: after a crash before the place is stored, another prompt can get its number.
+        return self._step(run, f"{self._start_key(run, place.number)}-{name}-{place.prompt[:8]}", value)
+
+    def _step(self, run: RunState, key: str, value: object = None) -> Step:
+        """Return a step that only stores ``value``, and that is not shown among the run's calls."""
+        step = Step(run, Call(key, self._agent, "start"), functools.partial(lambda: value))
+        step.kind = None
+        return step
+
+
+def _find_same_input(prompt: Prompt, places: list[Place], *, is_only_prompt: bool) -> Place | None:
+    """Return the place whose prompt differs only in times, or else only in its constant part."""
+    alike = [each for each in places if each.has_same_input(prompt)]
+    timeless_digest = prompt.digest_parts().whole
+    for place in alike:
+        if timeless_digest and place.digests.whole == timeless_digest:
+            return place
+
+    # The constant part has changed, as after a deployment. Accept a place only if no other agent can be meant: the
+    # candidates share one prompt, and this attempt has no other prompt or the built part identifies the loop.
+    is_unambiguous = len({each.prompt for each in alike}) == 1
+    if not is_unambiguous:
+        return None
+    if is_only_prompt or prompt.built:
+        return alike[0]
+    return None

@@ -1,0 +1,87 @@
+"""Finds the objects that existed before an attempt. Other runs may use them, so a replay must not overwrite them."""
+
+from __future__ import annotations
+
+import contextvars
+import sys
+from collections import deque
+from types import CodeType, FrameType, FunctionType, ModuleType
+from typing import Any
+
+from tenure._base.runtime.host_process import inspection
+from tenure._durable.changes.objects import SCALARS, is_library
+from tenure._durable.state import RunState
+
+__all__ = ["note_older_objects", "predates"]
+
+OBJECTS_MAX = 20_000
+PARTS_MAX = 2_000  # of one object
+# Their objects lead to the whole process.
+_HUBS = {"tenure", "asyncio", "_asyncio", "logging", "threading", "typing", "pydantic_core", "_pytest", "sqlalchemy"}
+# These modules' objects describe a schema, and lead to all other tables.
+_SCHEMAS = ("django.db.models.options", "django.db.models.fields", "django.db.backends")
+# The globals of these packages' functions hold none of the application's data, and lead to thousands of objects.
+_LIBRARIES = {"django", "pandas", "numpy", "psycopg", "asyncpg", "httpx", "requests", "pydantic", "pydantic_ai"}
+
+
+def predates(run: RunState, value: object) -> bool:
+    """Return whether an object is known to have existed before the attempt. This is always False outside a replay."""
+    return id(value) in run.changes.older
+
+
+def note_older_objects(run: RunState, handler: object) -> None:
+    """Before a replay starts, collect the objects that its handler can reach, breadth first, for `predates`."""
+    is_replay = run.message.may_have_steps or run.message.has_effects
+    has_adapter = "tenure._models.loops.loop" in sys.modules
+    if not is_replay or not has_adapter:
+        return
+    older = run.changes.older
+    pending = deque([[handler, *contextvars.copy_context().values()]])
+    texts = {}  # Strings show whether a prompt is new. They are kept apart, so that OBJECTS_MAX does not count them.
+    while pending and len(older) < OBJECTS_MAX:
+        for value in pending.popleft():
+            if type(value) is str:
+                texts[id(value)] = value
+            elif type(value) not in SCALARS and id(value) not in older:
+                older[id(value)] = value
+                pending.append(_list_reachable(value)[:PARTS_MAX])
+    older.update(texts)
+
+
+def _list_reachable(value: Any) -> list[Any]:
+    """Return the objects that a value refers to directly. Skip those that would lead to the whole process."""
+    cls = type(value)
+    if cls is FunctionType:
+        return _list_used(value)
+    if issubclass(cls, type):
+        return _list_members(value)
+    if issubclass(cls, ModuleType | FrameType | CodeType):
+        return []
+    package = str(cls.__module__).partition(".")[0]
+    if (package in _HUBS and not callable(value)) or str(cls.__module__).startswith(_SCHEMAS):
+        return []
+    return inspection.list_referents(value)
+
+
+def _list_members(cls: type) -> list[Any]:
+    """Return the attributes, methods and bases of an application's class, and nothing for a library's class."""
+    members = [each for name, each in list(vars(cls).items()) if name[:2] != "__" or type(each) is FunctionType]
+    is_hub = str(cls.__module__).partition(".")[0] in _HUBS
+    return [] if is_hub or is_library(cls.__module__) else [*members, *cls.__bases__]
+
+
+def _list_used(function: FunctionType) -> list[Any]:
+    """Return a function's closure, its defaults, and the globals that it names, also in other modules."""
+    used: list[Any] = [function.__closure__, function.__defaults__, function.__kwdefaults__]
+    package = str(function.__globals__.get("__name__")).partition(".")[0]
+    if package in _HUBS or package in _LIBRARIES:
+        return used
+    names = list(inspection.list_names(function.__code__))
+    modules = [sys.modules[name] for name in names if name in sys.modules]  # for imports inside the function
+    found = [*map(function.__globals__.get, names), *modules]
+    searched: set[int] = set()
+    for each in found:  # The list grows while it is read, so that a chain such as ``app.db.client`` is followed.
+        if type(each) is ModuleType and id(each) not in searched and each.__name__ not in sys.stdlib_module_names:
+            searched.add(id(each))
+            found += [vars(each)[name] for name in names if name in vars(each)]
+    return used + found

@@ -1,0 +1,276 @@
+"""One tool call of an agent loop.
+
+Rules
+  * A tool is an effect, unless it only reads or has a decorator of its own.
+  * An error that the model receives is stored as a step, so a replay gives the same without running the tool.
+  * The model never learns of an effect in doubt, even if the tool has caught the error. It would try the same work in
+    other words. For the same reason, an effect that was settled as done never gives the model an empty result.
+
+A *stop* is an error that ends the loop. An *answer* is an exception with which a tool replies to the model. A *refusal*
+is an effect's final outcome: a person has rejected it, or it has failed for good.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Any
+
+from tenure import errors
+from tenure._base.marks import Suspension
+from tenure._base.raised import first_error
+from tenure._base.runtime.drivers import Driver, bind_work, call_either
+from tenure._base.serialization import ResultSerializer
+from tenure._durable.calls import Call, current_call
+from tenure._durable.changes.tracker import Root
+from tenure._durable.definitions import Caller
+from tenure._durable.effects import FINGERPRINT_DIGITS, Effect
+from tenure._durable.error_policy import ProofPolicy
+from tenure._durable.idempotency import EffectOptions
+from tenure._durable.identity.arguments import summarize
+from tenure._durable.state import RunState
+from tenure._durable.steps import Step
+from tenure._durable.turns import Turn
+from tenure._jobs.deferrals.wrapped_errors import unwrap
+from tenure._jobs.handler_errors import Permanent, Retry
+from tenure._session.older_sidecars import Feature, effects_not_enabled
+from tenure.v1 import job_pb2
+
+__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "reraise", "tool_key"]
+
+TOOL_OPTIONS = EffectOptions(ResultSerializer(object, exact=True), "unknown", ProofPolicy(is_tool=True))
+
+# The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
+TOLD = "$told"
+SETTLED = "This call succeeded, but its result is not available. Do not repeat it."
+
+
+class Kind(Enum):
+    EFFECT = auto()
+    STEP = auto()  # a tool that only reads, a handoff, or an agent
+    HOOK = auto()  # a step that is stored only if it has changed the loop's state
+    REPEATABLE = auto()  # an effect on the process's own memory, which is tried again if it is in doubt
+    DECORATED = auto()  # Its own decorator stores its result.
+
+    @property
+    def is_effect(self) -> bool:
+        return self in (Kind.EFFECT, Kind.REPEATABLE)
+
+    @property
+    def is_wrapper(self) -> bool:
+        """True if an inner effect or decorated function stores the result, and the tool's own step only wraps it."""
+        return self in (Kind.EFFECT, Kind.REPEATABLE, Kind.DECORATED)
+
+
+@dataclass(frozen=True, slots=True)
+class Told:
+    """The reply to the model in place of a tool's result: the adapter's own value, or the text of a rejection."""
+
+    value: Any
+
+
+def kind_of(function: object, *, read_only: bool = False) -> Kind:
+    """Return how to record the calls of a tool. ``function`` is the user's own function, or None if it is unknown."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    has_tenure_decorator = getattr(function, "__tenure__", None) is True
+    if has_tenure_decorator:
+        return Kind.DECORATED
+    return Kind.STEP if read_only else Kind.EFFECT
+
+
+def find_stop(error: BaseException) -> BaseException | None:
+    """Return the part of ``error`` that must end the loop, and that the model must not see."""
+    for each in errors.flatten_group(error):
+        if _is_refusal(each):
+            continue
+        found = unwrap(each)
+        is_interruption = not isinstance(found, Exception)  # such as a cancellation
+        if is_interruption or isinstance(found, (errors.TenureError, Retry, Permanent)):
+            return found
+    return None
+
+
+def may_repeat(error: BaseException) -> bool:
+    """Return whether a framework may run the present effect's tool again, because ``error`` shows it has not acted."""
+    return TOOL_OPTIONS.failure(error, handled=None, call=current_call.get()).retryable
+
+
+def reraise(error: Exception) -> None:
+    """Raise the error. Pass this as ``tell`` to `Loop.tool` if a call's errors must not reach the model."""
+    raise error
+
+
+def tool_key(run: RunState, which: str) -> str:
+    return run.key(f"tool-{which[:FINGERPRINT_DIGITS]}")
+
+
+class ToolCall:
+    """`Loop.tool` describes the arguments."""
+
+    def __init__(
+        self,
+        run: RunState,
+        which: str,
+        name: str,
+        arguments: object,
+        invoke: Callable[[], Any],
+        tell: Callable[[Exception], Any],
+        roots: tuple[Root, ...],
+    ) -> None:
+        self._state = run
+        self._which = which[:FINGERPRINT_DIGITS]
+        self._invoke = invoke
+        self._tell = tell
+        self._call = Call(tool_key(run, which), name, summarize(arguments))
+        self._call.is_tool = True
+        self._arguments = arguments
+        self._call.loop = self._call.loop._replace(roots=roots)
+        self._has_only_read = False
+
+    async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None], since: float) -> Any:
+        """Make the call inside a step, whatever its kind. ``since`` is when the call's loop has started."""
+        if kind is Kind.STEP and await self._was_effect(driver):
+            kind = Kind.EFFECT
+        self._call.is_wrapper = kind.is_wrapper
+
+        # A `Turn` is the call's entry in the journal, and not a turn of the model.
+        turn = await Turn(self._state, self._call.key).enter(driver)
+        turn.records_errors = kind is not Kind.DECORATED  # A decorator records its own errors.
+        turn.timed_since = since
+
+        value = await self._make_step(driver, kind, turn, on_stop).run(driver)
+        return Told(value[TOLD]) if _is_told(value) else value
+
+    def _make_step(self, driver: Driver, kind: Kind, turn: Turn, on_stop: Callable[[BaseException], None]) -> Step:
+        # A step would watch the arguments of a partial for changes, so this is a closure.
+        async def answer() -> Any:
+            return await self._answer(driver, kind, on_stop)
+
+        keeps = functools.partial(_must_store, kind, turn)
+        step = Step(self._state, self._call, bind_work(driver, answer), keeps)
+        step.kind = job_pb2.CALL_KIND_EFFECT if kind.is_effect else job_pb2.CALL_KIND_STEP
+        step.arguments = self._arguments
+        step.turn = turn
+        return step
+
+    async def _answer(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:
+        """Run the tool and return the reply for the model, or raise the error that stops the loop."""
+        self._state.calls.current().is_wrapper = kind.is_wrapper
+        try:
+            if kind.is_effect:
+                value = await self._run_effect(driver, kind)
+            else:
+                value = _pack(await call_either(self._invoke))
+        except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
+            value = await self._explain(error)
+        finally:
+            # Report a stop even if this call was cancelled: a framework may cancel a tool after a timeout and continue.
+            stop = self._find_stop()
+            if stop is not None:
+                on_stop(stop)
+
+        if stop is not None:
+            raise stop
+        if kind.is_wrapper and self._call.has_settled_effect and _is_empty(value):
+            return SETTLED  # A person has settled the effect as done. An empty result would make the model try again.
+        return value
+
+    async def _was_effect(self, driver: Driver) -> bool:
+        """Return whether an earlier attempt has begun this call as an effect, before the tool counted as a step."""
+        run = self._state
+        if not run.message.has_effects:
+            return False
+        effect = Call(run.key(f"{self._call.name}/{self._which}"))
+        may_have_happened = not await run.path.is_new(driver, effect)
+        return may_have_happened or run.facts.effects.get(effect.key) is not None
+
+    async def _run_effect(self, driver: Driver, kind: Kind) -> Any:
+        """Run the tool as an effect. An exception that is meant as a reply to the model becomes its result."""
+        run = self._state
+        name = self._call.name
+        if not Feature.PATHS.is_in(run.message):
+            raise run.reject(effects_not_enabled(name))
+        effect = Call(run.key(f"{name}/{self._which}"), name, self._call.detail, decorated=True)
+
+        async def act() -> Any:
+            try:
+                return _pack(await call_either(self._invoke))
+            except Exception as error:
+                self._has_only_read = effect.requests.has_only_reads  # for the hint in `_find_stop`
+                # One of the tool's requests may have acted, so the effect is in doubt even if the error is an answer.
+                if effect.requests.has_unconfirmed_write:
+                    raise
+                is_answer = isinstance(error, effect.loop.answers) or _is_refusal(error)
+                if not is_answer:
+                    raise
+                return await self._explain(error)
+
+        options = replace(TOOL_OPTIONS, owner_loss="retry") if kind is Kind.REPEATABLE else TOOL_OPTIONS
+        return await Effect(run, effect, Caller(None), options, bind_work(driver, act), lookup=None).run(driver)
+
+    async def _explain(self, error: Exception) -> Any:
+        """Return the reply that the model gets for a tool's error, in stored form. Raise if the loop must stop."""
+        self._state.calls.current().fail(error)
+        stop = first_error(self._find_stop(), find_stop(error))
+        if stop is not None:
+            raise stop
+        # After a timeout, the tool's thread may still run. Its effects must not happen next to the model's next try.
+        self._call.is_abandoned = True
+        running = self._state.path.find_open_effect(self._call, current_call.get())
+        if running:
+            message = f"the tool {self._call} has failed while {running.name} still runs, so its loop stops"
+            raise self._state.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN")) from error
+
+        # Every error of Tenure except a refusal has stopped the loop above. The model gets a refusal's own message.
+        if isinstance(error, errors.TenureError) and error.message:
+            return {TOLD: error.message}
+        return {TOLD: await call_either(functools.partial(self._tell, error))}
+
+    def _find_stop(self) -> BaseException | None:
+        """Return the error that stops the loop if a call inside this tool was rejected or is in doubt, or else None."""
+        error = self._call.rejection
+        if error is None:
+            return None
+        stop = find_stop(error)
+        if isinstance(stop, Exception | Suspension):
+            return stop
+
+        # Any other error has left an effect in doubt. Wrap it in one that stops the loop.
+        message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
+        if self._has_only_read:
+            message += ". If this tool only reads, mark it with @tenure.step"
+        stop = errors.RecordUnknown(message, reason="RECORD_UNKNOWN")
+        stop.__cause__ = error
+        return stop
+
+
+def _must_store(kind: Kind, turn: Turn, value: object) -> bool:
+    """Return whether the step around a tool call stores this result."""
+    if kind is Kind.STEP:
+        return True
+    if kind is Kind.HOOK:
+        return turn.changes.has_changes
+    return _is_told(value)  # The inner effect or decorated function has stored any other result.
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Return whether ``error`` is an effect's final answer: a person has rejected it, or it has failed for good."""
+    failed = isinstance(error, errors.RecordFailed) and not isinstance(error, errors.ResultNotKept)
+    return failed or isinstance(error, errors.ApprovalRejected)
+
+
+def _is_empty(value: object) -> bool:
+    """Return whether a result is None, which the framework may already have turned into text."""
+    return value is None or (isinstance(value, str) and value in ("", "null"))
+
+
+def _pack(value: Any) -> Any:
+    """Return a tool's result in the form in which it is stored."""
+    return {TOLD: value.value} if isinstance(value, Told) else value
+
+
+def _is_told(value: object) -> bool:
+    return isinstance(value, dict) and value.keys() == {TOLD}

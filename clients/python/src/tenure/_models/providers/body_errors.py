@@ -1,0 +1,68 @@
+"""The errors that a metered client has read in responses with status 200, and the exceptions that they cause.
+
+An SDK often returns such a response as an answer, and the handler then fails on its missing parts. Nothing links that
+exception to the response, so any exception counts while the error *stands*: until a request that started after it has
+been answered. For an exception that carries or quotes the error, it stands after that too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from tenure import errors
+from tenure._jobs.library_errors.provider_errors import causes_of, classify, judge_body_error
+from tenure._jobs.library_errors.rejections import rejection_in
+from tenure._jobs.library_errors.retry_after import attribute, status_of
+
+__all__ = ["BodyError", "find_temporary_cause"]
+
+QUOTE_LENGTH_MIN = 10
+
+
+class BodyError(Exception):
+    """An error in the form that provider_errors.py reads. It is never raised."""
+
+    status_code = 200
+
+    def __init__(self, body: dict[str, Any], url: str) -> None:
+        super().__init__()
+        self.body = body
+        self.url = url
+        self.kind = judge_body_error(body)
+        self.is_overtaken = False  # True once a later request of the run has been answered, as after a fallback
+
+    def stands_for(self, error: BaseException) -> bool:
+        return not self.is_overtaken or any(map(self._is_shown_by, causes_of(error)))
+
+    def _is_shown_by(self, error: BaseException) -> bool:
+        quotes = map(str, (self.body.get("message"), self.body.get("code"), self.body))
+        is_quoted = any(len(each) >= QUOTE_LENGTH_MIN and each in str(error) for each in quotes)
+        return is_quoted or attribute(error, "body") == self.body
+
+
+def find_temporary_cause(error: BaseException, read: Sequence[BodyError]) -> BodyError | None:
+    """Return the latest error that stands for an exception, or None unless only temporary ones stand for all of it."""
+    standing: list[BodyError] = []
+    for member in errors.flatten_group(error):
+        try:
+            standing = [each for each in read if each.stands_for(member)]
+            if not standing or any(each.kind != "temporary" for each in standing) or _has_own_meaning(member):
+                return None
+        except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
+            return None
+    return standing[-1]
+
+
+def _has_own_meaning(error: BaseException) -> bool:
+    """Return whether an exception is a cancellation, or comes from one of Tenure's own or from a rejection."""
+    chain = list(causes_of(error))  # It ends at a group, or before one of Tenure's own exceptions.
+    if not chain or not isinstance(error, Exception) or rejection_in(error):
+        return True
+    verdict = classify(error)
+    if (verdict is not None and verdict.permanent) or any(400 <= (status_of(each) or 0) < 500 for each in chain):
+        return True
+    last = chain[-1]
+    if isinstance(last, BaseExceptionGroup):
+        return any(map(_has_own_meaning, last.exceptions))
+    return last.__cause__ is not None

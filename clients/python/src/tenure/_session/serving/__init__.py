@@ -1,0 +1,1 @@
+"""Runs a program's functions until a shutdown. Election and jobs both attach here."""

@@ -1,0 +1,29 @@
+"""Storing and reading the results of idempotent functions, without a sidecar."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from tenure._durable.forms.idempotent import Idempotency
+from tenure._session.records.attempts import AttemptState
+from tenure.dedup import Attempt, Completed, JsonSerializer
+
+
+async def test_unstorable_or_unreadable_result_error_explains_why() -> None:
+    unused: Any = None
+    result: Any = {"ok": 1}
+    with pytest.raises(TypeError, match=r"not dict: encode it, as in json\.dumps"):
+        await Attempt(AttemptState(unused, unused, "k", 1, unused)).complete(result)
+    by_hand = Completed("k", 1, b"by hand", 0)
+    with pytest.raises(ValueError, match="Expecting value") as caught:
+        Idempotency(str, None, JsonSerializer(), "retry", ()).replay(by_hand)
+    assert "stored result of attempt 1 at 'k'" in caught.value.__notes__[0]
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_released_members_of_the_options_still_work(strict) -> None:
+    options = Idempotency(str, None, JsonSerializer(), "unknown", (), strict=strict, is_tool=False)
+    assert options.store((1,)) == ([1], b"[1]", "")
+    assert options.error_in("sent", None) is None
+    assert options.failure(ValueError("no"), None).in_doubt is strict

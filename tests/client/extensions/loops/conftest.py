@@ -1,1 +1,0 @@
-from tests.client.replay.conftest import mail, start, style  # noqa: F401

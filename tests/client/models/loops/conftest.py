@@ -1,0 +1,1 @@
+from tests.client.durable.conftest import mail, start, style  # noqa: F401
