@@ -152,7 +152,7 @@ def render_class(cls: griffe.Class, public: set[str]) -> Iterator[str]:
 def follow_forward(member: griffe.Object) -> griffe.Object:
     """Return the method of `Client` to which a member of `Agent` forwards, or else the member itself."""
     if isinstance(member, griffe.Attribute) and str(member.value).startswith("_forward"):
-        return resolve(member.package["client.Client"].all_members[member.name])
+        return resolve(member.package["_api.client.Client"].all_members[member.name])
     return member
 
 
@@ -255,7 +255,7 @@ def link_names(page: str, text: str, headings: Headings) -> str:
 
 def render() -> dict[str, str]:
     package = resolve(griffe.load("tenure", search_paths=[SOURCE], allow_inspection=False))
-    exports = list_exports(package["_api.exports"])
+    exports = list_exports(package["_exports"])
     sections = {
         "python.md": render_main(exports),
         "python-modules.md": render_modules(package, set(exports)),

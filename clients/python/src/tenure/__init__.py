@@ -37,7 +37,7 @@ sys.meta_path.append(AliasFinder())
 
 if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept any name.
     from tenure import providers as providers  # Programs write `@tenure.providers.patient` after `import tenure`.
-    from tenure._api.exports import *  # noqa: F403
+    from tenure._exports import *  # noqa: F403
 else:
 
     def __getattr__(name: str) -> object:
@@ -52,7 +52,7 @@ else:
                 raise
 
         # The name is no submodule, so load all public names at once.
-        exports = import_module("tenure._api.exports")
+        exports = import_module("tenure._exports")
         for each in ("__all__", *exports.__all__):
             # Use `setdefault`, so that a name that a test has patched is not overwritten.
             globals().setdefault(each, getattr(exports, each))
@@ -62,4 +62,4 @@ else:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *import_module("tenure._api.exports").__all__})
+    return sorted({*globals(), *import_module("tenure._exports").__all__})

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
 
-from tenure import errors
+from tenure._api.run import Run
+from tenure._api.sync import SyncLease, unwrap_lease
+from tenure._base import errors
 from tenure._session.connection import causes
-from tenure.lease import Lease, state_of
-from tenure.run import Run
-from tenure.sync import SyncLease, unwrap_lease
+from tenure._session.leases.lease import Lease, state_of
 
 __all__ = ["Right", "effect_key", "fence_name", "raise_if_over", "run_without_loop", "stale_token_error"]
 

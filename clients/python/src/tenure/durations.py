@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.forwarding import forward_old_names
 from tenure._base.text import format_value
 

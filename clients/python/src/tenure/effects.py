@@ -8,7 +8,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
-from tenure import errors
+from tenure._api.run import current
+from tenure._base import errors
 from tenure._base.forwarding import forward_old_names
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
@@ -30,8 +31,7 @@ from tenure._durable.turns import Turn
 from tenure._jobs.unawaited import as_coroutine_function
 from tenure._jobs.views import find_run
 from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled
-from tenure.dedup import Classify, ErrorOutcome
-from tenure.run import current
+from tenure._session.records.dedup import Classify, ErrorOutcome
 
 __all__ = ["InDoubt", "current", "effect", "once", "step"]
 

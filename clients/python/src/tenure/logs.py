@@ -6,7 +6,7 @@ import functools
 import logging
 from typing import Any
 
-from tenure.run import current
+from tenure._api.run import current
 
 __all__ = ["add_log_fields", "log_fields"]
 

@@ -17,17 +17,17 @@ import sys
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict, Unpack
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.host_process.requests import watch_websockets
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._models.metering import prices
+from tenure._models.metering.limits import Limit, SyncLimit, settings_of
 from tenure._models.metering.meter import LimitUse, Meter, notice_websocket
 from tenure._models.metering.recording.transport import AsyncRecordingTransport, RecordingTransport
 from tenure._models.metering.requests import NUMBER_MAX, Assumptions
 from tenure._models.metering.transport import AsyncTransport, Transport, bind
+from tenure._models.metering.usage import Price
 from tenure.durations import Seconds, seconds
-from tenure.limits import Limit, SyncLimit, settings_of
-from tenure.usage import Price
 
 __all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
 

@@ -8,7 +8,7 @@ from enum import Enum
 from types import TracebackType
 from typing import Any, Literal, NoReturn, Protocol
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.forwarding import forward_old_names
 from tenure._base.names import normalize_name
 from tenure._base.runtime.async_with import NeedsAsyncWith

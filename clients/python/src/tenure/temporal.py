@@ -19,13 +19,13 @@ from datetime import timedelta
 from typing import Any, Unpack
 from urllib.parse import quote
 
-from tenure import errors
+from tenure._api.agent import Agent, LeaseOptions
+from tenure._api.client import Client
+from tenure._api.run import Permanent, Run
+from tenure._base import errors
 from tenure._fencing import effect_key
 from tenure._session.connection import causes
-from tenure.agent import Agent, LeaseOptions
-from tenure.client import Client
-from tenure.lease import Lease
-from tenure.run import Permanent, Run
+from tenure._session.leases.lease import Lease
 
 try:
     from temporalio import activity

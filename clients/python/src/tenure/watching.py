@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import grpc
 import grpc.aio
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime import forks
 from tenure._base.runtime.loop import on_io_thread
 from tenure._session.connection.connection import Connection, is_task_cancelled

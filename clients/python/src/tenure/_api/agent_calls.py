@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from tenure.client import Client
-from tenure.sync import SyncClient
+from tenure._api.client import Client
+from tenure._api.sync import SyncClient
 
 __all__ = ["AgentCalls"]
 

@@ -9,7 +9,9 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 
-from tenure import durations, errors
+from tenure import durations
+from tenure._api.run import Run
+from tenure._base import errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
 from tenure._jobs.every_replica import EveryReplica
@@ -20,7 +22,6 @@ from tenure._session.leases.leases import Leases
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.attempts import Owner
 from tenure.durations import Seconds
-from tenure.run import Run
 from tenure.v1 import lease_pb2
 
 __all__ = ["ClientState"]

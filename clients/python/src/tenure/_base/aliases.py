@@ -8,7 +8,6 @@ The left side is the path in a release. The right side is the current path, neve
 """
 
 ALIASES = {
-    "_exports": "_api.exports",
     "addresses": "_session.connection.addresses",
     "addresses:instead": "_session.connection.addresses:override",
     "agent:FORK_WAITS_S": "agent:FORK_TIMEOUT_S",
@@ -82,7 +81,7 @@ ALIASES = {
     "everywhere": "_jobs.every_replica",
     "everywhere:AGAIN_S": "_jobs.every_replica:RETRY_S",
     "everywhere:Everywhere": "_jobs.every_replica:EveryReplica",
-    "exports": "_api.exports",
+    "exports": "_exports",
     "fencing": "_fencing",
     "fencing:at_once": "_fencing:run_without_loop",
     "fencing:got": "_base.runtime.drivers:await_if_needed",

@@ -2,6 +2,8 @@
 
 * An old module is an empty module that forwards to the new one. ``AliasFinder`` creates it when it is imported.
 * A module that still exists, but has lost or renamed a name, calls ``forward_old_names(__name__)`` at its end.
+* A public module that its own layer needs only calls `re_export`. Its code is in that layer, and ends with
+  `publish_as`. Both paths then give the same module object, which has the public name.
 
 Assignments are forwarded too, so that ``mock.patch("tenure.work.X")`` changes the value that the client uses.
 Type checkers see only the current paths.
@@ -10,10 +12,10 @@ Type checkers see only the current paths.
 from __future__ import annotations
 
 import sys
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import FunctionType, ModuleType
 
 from tenure._base.stored_modules import CURRENT_MODULES
 
@@ -101,3 +103,26 @@ class AliasFinder:
 def forward_old_names(module_name: str) -> None:
     """Apply the rows of ``aliases.py`` to a module that still exists under its released name."""
     sys.modules[module_name].__class__ = _ForwardingModule
+
+
+def publish_as(public_name: str, module_name: str) -> None:
+    """Give a finished module and its definitions the name that tracebacks, pickles and stored values show."""
+    module = sys.modules[module_name]
+    for each in list(vars(module).values()):
+        if isinstance(each, type | FunctionType) and each.__module__ == module_name:
+            first_line = vars(each).get("__firstlineno__")
+            each.__module__ = public_name
+            if first_line is not None:  # Python 3.13 has just dropped it, but `inspect.getsource` needs it.
+                each.__firstlineno__ = first_line  # type: ignore[union-attr]
+    module.__name__ = public_name
+    sys.modules[public_name] = module
+    setattr(sys.modules["tenure"], public_name.removeprefix(_PREFIX), module)
+    forward_old_names(public_name)
+
+
+def re_export(private_name: str, module_name: str) -> None:
+    """Replace a public module, which is being imported, by the module that has its code."""
+    public = sys.modules[module_name]
+    sys.modules[module_name] = private = import_module(private_name)
+    if public is not private:  # A thread that has waited for this import still gets the replaced module.
+        vars(public)["__getattr__"] = partial(getattr, private)

@@ -6,7 +6,7 @@ import re
 import unicodedata
 from hashlib import blake2b
 
-from tenure import errors
+from tenure._base import errors
 
 __all__ = ["file_name", "normalize_name"]
 

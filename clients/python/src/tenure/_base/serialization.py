@@ -19,7 +19,7 @@ from typing import (
     is_typeddict,
 )
 
-from tenure import errors
+from tenure._base import errors
 from tenure._durable.codec import codec
 from tenure._stored_response import summarize_response
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.text import shorten
 

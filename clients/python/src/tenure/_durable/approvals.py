@@ -18,7 +18,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver

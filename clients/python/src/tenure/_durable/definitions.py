@@ -20,7 +20,7 @@ from types import CodeType
 from typing import Any
 from uuid import UUID
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.serialization import yields
 from tenure._durable.calls import current_call
 from tenure._durable.changes.rows import find_session

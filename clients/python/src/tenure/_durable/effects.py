@@ -26,7 +26,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver
@@ -49,8 +49,8 @@ from tenure._durable.turns import Turn
 from tenure._session.older_sidecars import Feature
 from tenure._session.records import records
 from tenure._session.records.attempts import AttemptState, current_owner
+from tenure._session.records.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
 from tenure._session.records.records import Admission
-from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
 from tenure.v1 import dedup_pb2, job_pb2
 
 __all__ = ["FINGERPRINT_DIGITS", "Effect", "bind"]

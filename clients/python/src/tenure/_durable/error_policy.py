@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._durable.calls import Call
 from tenure._durable.library_errors.error_outcomes import outcome_of

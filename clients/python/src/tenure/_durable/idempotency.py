@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver
 from tenure._base.runtime.spawned import SpawnTracker
@@ -19,8 +19,7 @@ from tenure._durable.codec.codec import is_tagged
 from tenure._durable.error_policy import ErrorPolicy, ProofPolicy
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
-from tenure._session.records.older_formats import cancelled_error, is_interrupted
-from tenure.dedup import (
+from tenure._session.records.dedup import (
     Completed,
     Failed,
     InProgress,
@@ -28,6 +27,7 @@ from tenure.dedup import (
     OwnerLoss,
     UnknownOutcome,
 )
+from tenure._session.records.older_formats import cancelled_error, is_interrupted
 
 __all__ = ["EffectOptions", "InDoubt", "effect_options", "keep", "owner_loss_of", "perform", "reject_generator"]
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tenure import errors
+from tenure._base import errors
 from tenure._durable.state import RunState
 from tenure._session.connection.session import GET_RECORD
+from tenure._session.records.dedup import Attempt, state_of
 from tenure._session.records.records import Admission, begin_record
-from tenure.dedup import Attempt, state_of
 from tenure.v1 import dedup_pb2, job_pb2
 
 __all__ = ["load_from_record", "save_as_record"]

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
 from tenure._base.runtime.spawned import runs_alone
 from tenure._durable import decisions

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import GET_RECORD, GET_STEP, Kind

@@ -6,7 +6,7 @@ import functools
 import shlex
 from contextlib import suppress
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._durable.calls import Call
 from tenure._durable.state import RunState, owner_of

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.runtime.loop import IOThread
 from tenure._durable.journal.entries import Entry, Owed

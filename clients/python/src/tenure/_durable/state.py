@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol, TypeVar
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.names import file_name
 from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.tracebacks import identify_error, list_causes

@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.names import normalize_name
 from tenure._base.serialization import yields
 from tenure._election.terms import POLL_S, Term

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime import forks
 from tenure._base.tracebacks import describe_error

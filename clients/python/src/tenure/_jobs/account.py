@@ -28,16 +28,16 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
 from tenure._durable.state import RunState
 from tenure._models.metering.fees import warn_unpriced
+from tenure._models.metering.usage import Cost
 from tenure._models.providers.outages import RunRequests
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import EXTEND_SHARE, Session
 from tenure._session.connection.unary import call_unary
 from tenure._session.older_sidecars import Feature, drop_new_fields
-from tenure.usage import Cost
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
 
 log = logging.getLogger("tenure")

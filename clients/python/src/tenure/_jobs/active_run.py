@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
-from tenure import errors
+from tenure._base import errors
 from tenure._durable.state import CallObserver, RunState
 from tenure._jobs.handler_errors import Retry, is_deferred
 from tenure._session.connection.connection import Connection

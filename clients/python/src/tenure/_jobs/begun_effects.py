@@ -16,7 +16,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from tenure import errors
+from tenure._base import errors
 from tenure._durable.state import RunState
 from tenure._session.connection import causes
 

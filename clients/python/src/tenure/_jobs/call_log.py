@@ -24,7 +24,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import ContextVar
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.text import shorten

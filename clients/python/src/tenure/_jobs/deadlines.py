@@ -23,7 +23,7 @@ import logging
 
 import grpc.aio
 
-from tenure import errors
+from tenure._base import errors
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection import causes
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2

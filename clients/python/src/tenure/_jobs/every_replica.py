@@ -21,7 +21,7 @@ from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.django_connections import ConnectionScope
 from tenure._base.runtime.mailbox import CallbackThread, Dispatcher
 from tenure._jobs.handlers import is_async

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from types import EllipsisType
 
-from tenure import durations, errors
+from tenure import durations
+from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._jobs.library_errors.provider_errors import (
     Verdict,

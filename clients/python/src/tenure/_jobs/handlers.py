@@ -17,7 +17,7 @@ from contextlib import suppress
 from types import FunctionType
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
 from tenure._base.runtime.django_connections import ConnectionScope

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from tenure import errors
+from tenure._base import errors
 from tenure._durable.state import RunState
 from tenure._jobs.handler_errors import Permanent
 from tenure._jobs.handlers import HandlerCall

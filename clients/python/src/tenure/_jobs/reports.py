@@ -37,7 +37,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import HandedOver, Mark
 from tenure._base.notices import warn_once
 from tenure._base.raised import as_exc_info, first_error

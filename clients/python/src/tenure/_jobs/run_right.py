@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import Kind, Session

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from tenure import errors
+from tenure._base import errors
 from tenure._jobs.job_pages import fetch_jobs
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary, iterate_pages

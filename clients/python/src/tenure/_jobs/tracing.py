@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.call_log import Entry
 from tenure._jobs.handler_errors import Retry

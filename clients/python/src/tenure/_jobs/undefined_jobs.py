@@ -6,7 +6,7 @@ import difflib
 import logging
 from contextlib import suppress
 
-from tenure import errors
+from tenure._base import errors
 from tenure._jobs.job_pages import fetch_jobs
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import GET_JOB

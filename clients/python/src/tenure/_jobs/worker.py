@@ -39,7 +39,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.runtime.host_process import exit_hook, forced_exit, techniques
 from tenure._base.runtime.loop import wait

@@ -7,7 +7,7 @@ from enum import IntEnum
 import grpc.aio
 from google.protobuf.message import Message
 
-from tenure import errors
+from tenure._base import errors
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
 __all__ = [

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
 from tenure._durable.identity.plain_values import plain_values
 from tenure._models.loops.loop import Framework, Loop

@@ -22,7 +22,7 @@ from dataclasses import dataclass, fields, replace
 from types import MethodType, SimpleNamespace
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._base.runtime.drivers import IN_LOOP
 from tenure._durable.identity.plain_values import plain_values

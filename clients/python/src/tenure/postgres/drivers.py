@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from itertools import count
 from typing import Any, cast
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import await_if_needed
 

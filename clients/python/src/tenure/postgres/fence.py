@@ -11,7 +11,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from tenure import errors
+from tenure._api.run import Run
+from tenure._base import errors
 from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime.drivers import await_if_needed
 from tenure._base.serialization import serializer_for
@@ -19,7 +20,6 @@ from tenure._fencing import Right, effect_key, fence_name, raise_if_over, run_wi
 from tenure._session.records.older_formats import warn_of_old_schema
 from tenure.clock import now
 from tenure.postgres.drivers import Database, sqlstate_of
-from tenure.run import Run
 
 __all__ = ["Done", "enter", "enter_fence", "enter_sync", "fenced_transaction", "once", "once_sync"]
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._fencing import run_without_loop
 from tenure.redis.clients import script, text
 

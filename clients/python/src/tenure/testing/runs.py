@@ -14,18 +14,19 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
-from tenure import errors
+from tenure._api.client import Client, connect, state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT
+from tenure._api.jobs.options import job_spec, wall_ms
+from tenure._api.run import Run, SyncRun
+from tenure._base import errors
 from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
 from tenure._jobs.handler_specs import specs_of
 from tenure._jobs.handlers import check_handler, is_async, returns_awaitable
+from tenure._models.metering.usage import NOTHING, Cost, Dollars, micros, validate_tokens
 from tenure._models.providers.outages import forget_models
-from tenure.client import Client, connect, state_of
 from tenure.durations import Seconds, seconds
-from tenure.jobs import job_spec, wall_ms
-from tenure.run import Run, SyncRun
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
 from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED, Attempt, Outcome
@@ -34,7 +35,6 @@ from tenure.testing._fake.specs import check_spec, time_zone
 from tenure.testing.cluster import cluster as new_cluster
 from tenure.testing.cluster import present
 from tenure.testing.pretend import PretendSidecar, until
-from tenure.usage import NOTHING, Cost, Dollars, micros, validate_tokens
 from tenure.v1 import job_pb2
 
 __all__ = ["Ended", "Given", "run"]

@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from tenure import errors
-from tenure.sync import connect_sync
+from tenure._api.sync import connect_sync
+from tenure._base import errors
 
 __all__ = ["Sidecar", "sidecar"]
 

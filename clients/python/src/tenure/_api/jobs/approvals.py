@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import iterate_pages
 from tenure.switches import enum_name

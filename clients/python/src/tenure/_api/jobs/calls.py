@@ -13,7 +13,6 @@ from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message
 
-from tenure import errors
 from tenure._api.client_state import ClientState
 from tenure._api.jobs.checks import reword_rejection
 from tenure._api.jobs.listing import (
@@ -26,7 +25,19 @@ from tenure._api.jobs.listing import (
     parse_states,
 )
 from tenure._api.jobs.messages import MISSING_JOB, ShortTraceback, log_warning_once
+from tenure._api.jobs.options import (
+    HandlerOptions,
+    JobInfo,
+    JobOptions,
+    OccurrenceInfo,
+    given_options,
+    job_info,
+    job_spec,
+    occurrence_info,
+    wall_ms,
+)
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
+from tenure._base import errors
 from tenure._base.serialization import encode_value
 from tenure._jobs.begun_effects import DefaultTimeout
 from tenure._jobs.handler_specs import remember_spec
@@ -38,17 +49,6 @@ from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
 from tenure._session.older_sidecars import retry_if_supported
 from tenure.durations import LONGEST, Seconds, milliseconds, seconds
-from tenure.jobs import (
-    HandlerOptions,
-    JobInfo,
-    JobOptions,
-    OccurrenceInfo,
-    given_options,
-    job_info,
-    job_spec,
-    occurrence_info,
-    wall_ms,
-)
 from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
 from tenure.v1 import job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
 

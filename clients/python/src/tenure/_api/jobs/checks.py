@@ -13,10 +13,10 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from tenure import errors
 from tenure._api.jobs.cron import LEAP_YEAR, minutes_of_day
 from tenure._api.jobs.messages import format_duration, option_of, reword
 from tenure._api.jobs.zones import describe_unknown_zone, is_surely_unknown_zone
+from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._base.text import format_value
 from tenure.v1 import election_pb2, job_pb2

@@ -7,7 +7,7 @@ import re
 from functools import lru_cache
 from types import TracebackType
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Mark
 
 __all__ = ["MISSING_JOB", "ShortTraceback", "format_duration", "log_warning_once", "option_of", "reword"]

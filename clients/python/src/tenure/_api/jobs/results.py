@@ -11,10 +11,10 @@ from typing import Any
 
 import grpc.aio
 
-from tenure import errors
+from tenure._api.jobs.options import OccurrenceInfo, occurrence_info
+from tenure._base import errors
 from tenure._jobs.handlers import job_name
 from tenure._session.connection.connection import Connection
-from tenure.jobs import OccurrenceInfo, occurrence_info
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 __all__ = ["check_key", "read_result", "select_occurrence", "wait_for_outcome"]

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._base.runtime.loop import IOThread
 from tenure._base.runtime.scopes import wait_uninterrupted

@@ -33,8 +33,8 @@ from typing import Final
 
 import grpc
 
+from tenure._base.errors import ClientForkedError, ConnectError
 from tenure._base.runtime.host_process.forked_child import close_connections, detach_from_parent, endpoint_of
-from tenure.errors import ClientForkedError, ConnectError
 
 __all__ = ["Owner", "clients", "close_in_child", "keep_from_child", "mark_used"]
 

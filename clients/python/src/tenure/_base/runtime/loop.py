@@ -29,7 +29,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.escaping import EscapingFilter
 from tenure._base.raised import result_of
 from tenure._base.runtime import forks

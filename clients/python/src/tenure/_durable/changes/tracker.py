@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from weakref import ref
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._durable.changes.edits import Edit, Operation, compare, count
 from tenure._durable.changes.handles import Handle, Handles

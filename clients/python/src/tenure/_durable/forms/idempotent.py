@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
 from typing import Any, ParamSpec, TypeVar, cast
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, run_blocking
 from tenure._base.serialization import JsonSerializer, ResultSerializer, Serializer
 from tenure._durable.calls import Call
@@ -16,7 +16,7 @@ from tenure._durable.error_policy import ProofPolicy
 from tenure._durable.forms.older_error_policy import OlderErrorPolicy
 from tenure._durable.idempotency import EffectOptions, perform, reject_generator
 from tenure._session.records.attempts import Failure
-from tenure.dedup import (
+from tenure._session.records.dedup import (
     Attempt,
     BeginResult,
     Classify,

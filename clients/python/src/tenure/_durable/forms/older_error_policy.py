@@ -9,18 +9,18 @@ from __future__ import annotations
 import inspect
 import logging
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._durable.calls import Call
 from tenure._durable.error_policy import find_unconfirmed_write, is_proof, judge_declined, repeatable_failure
 from tenure._durable.library_errors.error_outcomes import outcome_of
 from tenure._session.records.attempts import Failure
-from tenure._stored_response import ErrorResponse, status_of
-from tenure.dedup import (
+from tenure._session.records.dedup import (
     Classify,
     ErrorOutcome,
     OwnerLoss,
 )
+from tenure._stored_response import ErrorResponse, status_of
 
 __all__ = ["OlderErrorPolicy"]
 

@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
 from tenure._base.serialization import ResultSerializer
@@ -24,7 +24,7 @@ from tenure._durable.idempotency import EffectOptions, InDoubt, owner_loss_of, r
 from tenure._durable.identity.arguments import captured_by, step_identity, summarize
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
-from tenure.dedup import Classify, ErrorOutcome
+from tenure._session.records.dedup import Classify, ErrorOutcome
 from tenure.fingerprint import fingerprint
 
 __all__ = ["bind_arguments", "once_effect", "once_policy", "run_step"]

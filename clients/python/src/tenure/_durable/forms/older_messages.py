@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call, call_id, current_call
 from tenure._durable.definitions import Definition, Identity

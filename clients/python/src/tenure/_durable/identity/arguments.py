@@ -16,7 +16,7 @@ from itertools import islice
 from types import MemberDescriptorType, NoneType
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.text import shorten
 from tenure._durable.codec.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._durable.databases.lazy_values import check_loadable, is_proxy, name_row, own_dict

@@ -17,9 +17,9 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final, Literal
 
+from tenure._base.errors import NotDone, RecordInProgress
 from tenure._base.marks import Mark
 from tenure._stored_response import ErrorResponse
-from tenure.errors import NotDone, RecordInProgress
 
 __all__ = [
     "IN_DOUBT",

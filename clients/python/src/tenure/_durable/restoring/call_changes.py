@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call
 from tenure._durable.changes.edits import Edit, Footprint, apply, is_present

@@ -26,7 +26,7 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted

@@ -62,8 +62,8 @@ class RunDeadline:
 
     async def _read_grace(self) -> None:
         """Wait until shortly before the run's timeout, and then fetch its job's grace period."""
+        from tenure._base.errors import TenureError
         from tenure._session.connection.session import GET_JOB
-        from tenure.errors import TenureError
         from tenure.v1 import job_pb2
 
         run = self._run

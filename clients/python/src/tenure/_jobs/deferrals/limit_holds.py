@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from tenure._durable.state import RunState
 from tenure._jobs.deferrals.deferrals import find_hold
 from tenure._jobs.handler_errors import Retry
-from tenure.limits import limit_of, try_hold
+from tenure._models.metering.limits import limit_of, try_hold
 
 __all__ = ["hold_limits"]
 

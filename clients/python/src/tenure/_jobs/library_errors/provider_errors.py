@@ -24,7 +24,7 @@ from traceback import walk_tb
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._jobs.library_errors.provider_names import Provider, identify_provider, is_model_request
 from tenure._jobs.library_errors.retry_after import (

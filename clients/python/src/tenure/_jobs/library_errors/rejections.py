@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._base.raised import first_error
 

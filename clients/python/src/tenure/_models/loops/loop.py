@@ -27,7 +27,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver, bind_work, call_either

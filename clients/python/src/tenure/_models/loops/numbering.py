@@ -19,7 +19,7 @@ import functools
 import threading
 from concurrent.futures import Future
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call, call_id
 from tenure._durable.identity.arguments import digest

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver, bind_work, call_either

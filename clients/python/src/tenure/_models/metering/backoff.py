@@ -15,17 +15,17 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.codec.credentials import mask_text
 from tenure._durable.state import RunState
 from tenure._jobs.account import account_of
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
+from tenure._models.metering.limits import limit_of, try_hold
 from tenure._models.providers.body_errors import BodyError
 from tenure._models.providers.outages import model_of
 from tenure._session.connection import causes
-from tenure.limits import limit_of, try_hold
 
 __all__ = ["Try"]
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
 from tenure._base.runtime.drivers import Driver
 from tenure._base.text import shorten
@@ -26,13 +26,13 @@ from tenure._jobs.account import Account, account_of
 from tenure._jobs.library_errors.provider_errors import classify_response
 from tenure._jobs.views import current_run
 from tenure._models.metering import prices
+from tenure._models.metering.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
+from tenure._models.metering.limits import Limit, limit_of, take_for_run, try_hold
 from tenure._models.metering.request_log import cause_of, current_logs
 from tenure._models.metering.requests import Assumptions, ModelRequest, as_object, read_request
 from tenure._models.metering.responses import stored_sizes
-from tenure.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
+from tenure._models.metering.usage import Price, max_cost, read_usage
 from tenure.durations import Seconds, seconds
-from tenure.limits import Limit, limit_of, take_for_run, try_hold
-from tenure.usage import Price, max_cost, read_usage
 from tenure.v1 import job_pb2
 
 __all__ = ["Call", "LimitUse", "Meter", "notice_websocket"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests

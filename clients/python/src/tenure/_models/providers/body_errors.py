@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._jobs.library_errors.provider_errors import causes_of, classify, judge_body_error
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._jobs.library_errors.retry_after import attribute, status_of

@@ -18,9 +18,9 @@ from urllib.parse import quote
 import grpc
 import grpc.aio
 
+from tenure._base.errors import ConnectError
 from tenure._base.runtime import forks
 from tenure._base.socket_id import read_socket_id
-from tenure.errors import ConnectError
 
 __all__ = ["DEFAULT_ADDRESS", "Address", "ProbeResult", "advice", "open_channel", "parse_addresses", "probe"]
 

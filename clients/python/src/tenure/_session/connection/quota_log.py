@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 
-from tenure import errors
+from tenure._base import errors
 
 __all__ = ["log_if_exhausted"]
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from tenure import errors
+from tenure._base import errors
 from tenure.v1 import job_pb2
 
 __all__ = ["RETRY_DELAY_S", "UNANSWERED", "persist"]

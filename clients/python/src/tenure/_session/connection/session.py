@@ -26,7 +26,7 @@ from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection import causes
 from tenure._session.connection.quota_log import log_if_exhausted
 from tenure.clock import Clock, ClusterClock, Validity

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import grpc
 import grpc.aio
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime import forks
 from tenure._session.connection import addresses
 from tenure._session.connection.quota_log import log_if_exhausted

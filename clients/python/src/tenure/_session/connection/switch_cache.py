@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection.session import Session
 from tenure._session.older_sidecars import Feature
 from tenure.clock import Clock

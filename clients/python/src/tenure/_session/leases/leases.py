@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection.connection import WAIT_MAX, Connection
 from tenure._session.connection.session import ACQUIRE, Session
 from tenure._session.leases.candidacy import Candidacy

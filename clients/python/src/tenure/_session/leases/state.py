@@ -27,7 +27,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.mailbox import Dispatcher, for_callback
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.text import shorten

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from tenure import errors
+from tenure._base import errors
 
 __all__ = ["Waits"]
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.text import shorten
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED

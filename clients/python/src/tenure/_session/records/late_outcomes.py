@@ -8,7 +8,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED
 from tenure._session.connection.session import Kind

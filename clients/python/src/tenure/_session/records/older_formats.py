@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 from functools import cache
 
-from tenure import errors
+from tenure._base import errors
 from tenure.v1 import job_pb2
 
 __all__ = ["KEY_SEPARATORS", "cancelled_error", "is_interrupted", "mark_interrupted", "old_key", "warn_of_old_schema"]

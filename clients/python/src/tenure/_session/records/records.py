@@ -13,13 +13,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime.loop import IOThread
 from tenure._session.connection.connection import WAIT_MAX, Connection
 from tenure._session.connection.session import BEGIN, Session
+from tenure._session.leases.lease import Lease
 from tenure._session.records.attempts import AttemptState, Owner, current_owner
-from tenure.dedup import (
+from tenure._session.records.dedup import (
     Attempt,
     BeginResult,
     Completed,
@@ -33,7 +34,6 @@ from tenure.dedup import (
 )
 from tenure.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
 from tenure.fingerprint import fingerprint as fingerprint_of
-from tenure.lease import Lease
 from tenure.v1 import dedup_pb2
 
 __all__ = ["Admission", "begin_in_thread", "begin_record", "give_up"]

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.text import shorten
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_STALLS, Session

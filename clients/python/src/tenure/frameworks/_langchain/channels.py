@@ -11,7 +11,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.config import get_config
 from langgraph.store.memory import InMemoryStore
 
-from tenure import errors
+from tenure._base import errors
 from tenure._durable.codec import codec
 from tenure._durable.identity.graph_arguments import SEND, list_configured
 from tenure.frameworks._langchain.messages import restore, store

@@ -21,7 +21,7 @@ from langgraph.config import get_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from langgraph.pregel import Pregel
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import IN_THREAD, call_either, run_blocking
 from tenure._durable.calls import current_call

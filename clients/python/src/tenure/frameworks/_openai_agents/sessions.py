@@ -16,7 +16,7 @@ from typing import Any
 
 import agents
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.prompts import Prompt

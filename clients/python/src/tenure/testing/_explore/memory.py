@@ -22,8 +22,8 @@ from dataclasses import dataclass, field
 from types import CodeType, FrameType
 from typing import Literal, NamedTuple
 
+from tenure._api.run import current
 from tenure._durable.calls import current_call
-from tenure.run import current
 from tenure.testing._explore.tripwire import is_user_file
 from tenure.testing._explore.variables import Snapshot, Variable, list_variables
 from tenure.testing._explore.world import FunctionSource, World

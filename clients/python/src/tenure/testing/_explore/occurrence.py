@@ -17,7 +17,8 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
-from tenure import errors
+from tenure._api.run import Run, SyncRun, current, state_of
+from tenure._base import errors
 from tenure._base.marks import HandedOver
 from tenure._base.runtime.django_connections import ConnectionScope, share_transactions
 from tenure._base.runtime.spawned import SpawnTracker
@@ -28,7 +29,6 @@ from tenure._jobs.reports import Reports
 from tenure._jobs.views import enter, make_asynchronous
 from tenure._models.loops.sharing import note_older_objects
 from tenure._session.connection import causes
-from tenure.run import Run, SyncRun, current, state_of
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from http.client import IncompleteRead
 from typing import Any, Literal, NamedTuple, get_args
 
+from tenure._api.run import NotNow
 from tenure._durable.calls import current_call
 from tenure._stored_response import ErrorResponse, StoredResponse
-from tenure.run import NotNow
 from tenure.testing._explore.result import ProblemKind
 from tenure.testing._explore.tripwire import Tripwire
 from tenure.testing._explore.world import Call, World

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from tenure._api.jobs.options import wall_ms
 from tenure._jobs.handlers import check_handler
 from tenure._session.connection.connection import Connection
-from tenure.jobs import wall_ms
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.checker import Checker, Keys, format_story
 from tenure.testing._explore.loop import SimulationLoop

@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc
 
-from tenure import errors
+from tenure._base import errors
 from tenure._session.older_sidecars import Feature
 from tenure.v1 import error_pb2
 

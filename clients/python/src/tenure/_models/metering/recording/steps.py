@@ -21,7 +21,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.runtime.drivers import Driver, bind_work
 from tenure._durable.calls import Call, call_id
 from tenure._durable.journal.entries import Outcome

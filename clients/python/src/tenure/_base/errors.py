@@ -15,7 +15,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from tenure._base.escaping import escape_lines
-from tenure._base.forwarding import forward_old_names
+from tenure._base.forwarding import publish_as
 from tenure._base.marks import Suspension
 from tenure.v1 import error_pb2
 
@@ -496,4 +496,4 @@ def _unpack(value: bytes) -> error_pb2.ErrorDetail | None:
     return None
 
 
-forward_old_names(__name__)
+publish_as("tenure.errors", __name__)

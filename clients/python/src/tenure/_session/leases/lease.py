@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any
 
-from tenure import errors
-from tenure._base.forwarding import forward_old_names
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import on_io_thread
 from tenure._base.runtime.scopes import BlockScope
@@ -248,4 +248,4 @@ class LeaseContext(NeedsAsyncWith):
         error.add_note(str(lost))
 
 
-forward_old_names(__name__)
+publish_as("tenure.lease", __name__)

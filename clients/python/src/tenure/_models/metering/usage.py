@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import NamedTuple
 
-from tenure import errors
+from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
-from tenure._base.forwarding import forward_old_names
+from tenure._base.forwarding import publish_as
 from tenure._base.notices import warn_once
 from tenure._models.metering import prices
 from tenure._models.metering.formats import Call, UnreadableUsage, read_calls
@@ -236,4 +236,4 @@ def _round_up(usd_micros: float) -> int:
     return math.ceil(usd_micros * (1 - 1e-15))
 
 
-forward_old_names(__name__)
+publish_as("tenure.usage", __name__)

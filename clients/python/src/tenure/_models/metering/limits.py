@@ -13,8 +13,8 @@ from contextlib import nullcontext
 from types import TracebackType
 from typing import Any
 
-from tenure import errors
-from tenure._base.forwarding import forward_old_names
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import IOThread
 from tenure._base.text import shorten
@@ -194,4 +194,4 @@ async def try_hold(limit: Limit, after: float, reason: str) -> None:
         log.warning("could not put limit %s on hold: %s", limit.name, error)
 
 
-forward_old_names(__name__)
+publish_as("tenure.limits", __name__)

@@ -27,12 +27,16 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
-from tenure import durations, errors
+from tenure import durations
 from tenure._api.agent_calls import AgentCalls
+from tenure._api.client import Client, ConnectOptions, read_options, state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
 from tenure._api.jobs.checks import election_spec
 from tenure._api.jobs.messages import ShortTraceback
-from tenure._base.forwarding import forward_old_names
+from tenure._api.jobs.options import HandlerOptions, JobOptions
+from tenure._api.sync import SyncClient, SyncLease
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.runtime import forks
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.scopes import wait_uninterrupted
@@ -40,11 +44,12 @@ from tenure._durable.forms.idempotent import Idempotency, decorate, decorate_syn
 from tenure._election.leaders import Leader, check_function, leader_name
 from tenure._jobs.handler_specs import remember_spec
 from tenure._jobs.handlers import Handler, Handlers, job_name, returns_awaitable
+from tenure._models.metering.limits import Limit
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import REACHABLE_POLL_S, Connection, Options
+from tenure._session.leases.lease import Lease, LeaseContext
 from tenure._session.leases.state import LeaseState
-from tenure.client import Client, ConnectOptions, read_options, state_of
-from tenure.dedup import (
+from tenure._session.records.dedup import (
     BeginResult,
     Classify,
     ErrorOutcome,
@@ -54,11 +59,7 @@ from tenure.dedup import (
     SyncBeginResult,
 )
 from tenure.durations import Seconds
-from tenure.jobs import HandlerOptions, JobOptions
-from tenure.lease import Lease, LeaseContext
-from tenure.limits import Limit
 from tenure.switches import Guard
-from tenure.sync import SyncClient, SyncLease
 
 __all__ = ["Agent", "IdempotentOptions", "LeaseOptions"]
 
@@ -754,4 +755,4 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
 
 
-forward_old_names(__name__)
+publish_as("tenure.agent", __name__)

@@ -18,9 +18,10 @@ from datetime import UTC, datetime
 from subprocess import CompletedProcess
 from typing import Any, TypeVar, overload
 
-from tenure import durations, errors
+from tenure import durations
 from tenure._api.wiring import create_run
-from tenure._base.forwarding import forward_old_names
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.marks import HandedOver
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
@@ -38,13 +39,13 @@ from tenure._jobs.commands.command import Command, StrPath
 from tenure._jobs.handler_errors import NotNow, Permanent, Retry
 from tenure._jobs.unawaited import CHECKPOINT_CALL, as_coroutine_function
 from tenure._jobs.views import state_of as state_of
+from tenure._models.metering.budgets import Reservation, amounts, warn_unreadable
+from tenure._models.metering.usage import Cost, Dollars, Price
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import CHECKPOINT, Session
-from tenure.budgets import Reservation, amounts, warn_unreadable
-from tenure.dedup import Classify, ErrorOutcome
+from tenure._session.records.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds
 from tenure.switches import enum_name
-from tenure.usage import Cost, Dollars, Price
 from tenure.v1 import job_pb2
 
 __all__ = ["NotNow", "Permanent", "Retry", "Run", "SyncRun"]
@@ -571,4 +572,4 @@ class SyncRun(Run):
 # The run whose handler is executing in this context.
 current: ContextVar[Run] = views.current
 
-forward_old_names(__name__)
+publish_as("tenure.run", __name__)

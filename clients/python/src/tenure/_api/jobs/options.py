@@ -10,14 +10,15 @@ from datetime import UTC, date, datetime, time, timedelta
 from typing import Any, Literal, TypedDict, cast, get_type_hints
 from zoneinfo import ZoneInfo
 
-from tenure import errors
 from tenure._api.jobs.messages import option_of
 from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.serialization import encode_value
 from tenure._base.text import format_value
+from tenure._models.metering.usage import NOTHING, Cost
 from tenure.durations import LONGEST, Seconds, milliseconds
 from tenure.switches import enum_name
-from tenure.usage import NOTHING, Cost
 from tenure.v1 import job_pb2
 from tenure.v1._job_ranges import INTERVAL_MS, RANGES
 
@@ -536,3 +537,6 @@ def job_info(message: job_pb2.Job) -> JobInfo:
         warnings=tuple(message.warnings),
         cost=Cost(message.cost.total.usd_micros, message.cost.total.tokens),
     )
+
+
+publish_as("tenure.jobs", __name__)

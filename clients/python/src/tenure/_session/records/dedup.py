@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from tenure._base.forwarding import forward_old_names
+from tenure._base.forwarding import publish_as
 from tenure._base.serialization import JsonSerializer, Serializer
 from tenure._session.records.attempts import AttemptState
 from tenure.durations import Seconds
@@ -163,4 +163,4 @@ def state_of(attempt: Attempt | SyncAttempt) -> AttemptState:
     return attempt._state
 
 
-forward_old_names(__name__)
+publish_as("tenure.dedup", __name__)

@@ -17,21 +17,24 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
-from tenure import durations, errors
+from tenure import durations
+from tenure._api.client import Client, ConnectOptions, abandon, connect
+from tenure._api.client import state_of as client_state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._api.jobs.messages import ShortTraceback
-from tenure._base.forwarding import forward_old_names
+from tenure._api.jobs.options import HandlerOptions
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.runtime import forks
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import for_callback
 from tenure._durable.forms.idempotent import Idempotency, decorate_sync
 from tenure._jobs.handlers import is_async
+from tenure._models.metering.limits import SyncLimit
 from tenure._session.connection.session import LeaseEvent
+from tenure._session.leases.lease import Lease, state_of
 from tenure._session.leases.state import LeaseState
-from tenure._session.records.records import begin_in_thread
-from tenure.client import Client, ConnectOptions, abandon, connect
-from tenure.client import state_of as client_state_of
-from tenure.dedup import (
+from tenure._session.records.dedup import (
     Classify,
     Completed,
     ErrorOutcome,
@@ -43,10 +46,8 @@ from tenure.dedup import (
     SyncAttempt,
     UnknownOutcome,
 )
+from tenure._session.records.records import begin_in_thread
 from tenure.durations import Seconds
-from tenure.jobs import HandlerOptions
-from tenure.lease import Lease, state_of
-from tenure.limits import SyncLimit
 from tenure.switches import SwitchState
 from tenure.values import Event, EventKind, TokenCheck
 
@@ -491,4 +492,4 @@ def _no_way_to_stop() -> None:
     """Do nothing, because a thread cannot be cancelled. The block must check ``lease.cancelled``."""
 
 
-forward_old_names(__name__)
+publish_as("tenure.sync", __name__)

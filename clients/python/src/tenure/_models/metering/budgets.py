@@ -12,14 +12,14 @@ import logging
 from contextvars import copy_context
 from types import TracebackType
 
-from tenure import errors
-from tenure._base.forwarding import forward_old_names
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.state import RunState
 from tenure._jobs.account import Account, account_of
 from tenure._models.metering.request_log import RequestLog, cause_of
+from tenure._models.metering.usage import Dollars, Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 from tenure.durations import Seconds, seconds
-from tenure.usage import Dollars, Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 
 __all__ = ["Account", "Reservation"]
 
@@ -227,4 +227,4 @@ def warn_unreadable(kind: str, problem: str) -> None:
     log.warning("cannot read the cost of a call from a %s: %s. Only its reservation counts, if any", kind, problem)
 
 
-forward_old_names(__name__)
+publish_as("tenure.budgets", __name__)

@@ -15,11 +15,12 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
 import grpc
 import grpc.aio
 
-from tenure import durations, errors
+from tenure import durations
 from tenure._api.client_state import ClientState
 from tenure._api.jobs.approvals import ApprovalRequest, list_approvals
 from tenure._api.jobs.calls import JobCalls, resolve_actor
-from tenure._base.forwarding import forward_old_names
+from tenure._base import errors
+from tenure._base.forwarding import publish_as
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks, loop
 from tenure._base.runtime.async_with import NeedsAsyncWith
@@ -28,14 +29,14 @@ from tenure._durable.codec import codec
 from tenure._durable.forms.idempotent import Idempotency, decorate
 from tenure._durable.records import admit_key
 from tenure._jobs.handlers import job_name
+from tenure._models.metering.limits import Limit, limit_of
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import CALL_MAX, Connection, Options
 from tenure._session.connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing
 from tenure._session.connection.unary import iterate_pages
+from tenure._session.leases.lease import Callback, Lease, LeaseContext
 from tenure._session.records.attempts import current_owner
-from tenure._session.records.doubts import EffectInDoubt, list_doubts
-from tenure._session.records.records import begin_record
-from tenure.dedup import (
+from tenure._session.records.dedup import (
     BeginResult,
     Classify,
     ErrorOutcome,
@@ -43,9 +44,9 @@ from tenure.dedup import (
     OwnerLoss,
     Serializer,
 )
+from tenure._session.records.doubts import EffectInDoubt, list_doubts
+from tenure._session.records.records import begin_record
 from tenure.durations import Seconds
-from tenure.lease import Callback, Lease, LeaseContext
-from tenure.limits import Limit, limit_of
 from tenure.v1 import (
     approval_pb2,
     approval_pb2_grpc,
@@ -641,4 +642,4 @@ class _Decorator:
         return decorate(self._idempotency, self._begin, function)
 
 
-forward_old_names(__name__)
+publish_as("tenure.client", __name__)
