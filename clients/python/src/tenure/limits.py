@@ -1,0 +1,10 @@
+"""The public path of _models/metering/limits.py."""
+
+from typing import TYPE_CHECKING
+
+from tenure._base.forwarding import re_export
+
+if TYPE_CHECKING:
+    from tenure._models.metering.limits import *  # noqa: F403
+
+re_export("tenure._models.metering.limits", __name__)
