@@ -1,7 +1,7 @@
 """Compare Tenure's jobs with DBOS on Postgres, Celery beat on Redis, and Temporal on its development server.
 
 Each product has its default settings, and runs the same small program (bench/programs) on three workers. The products
-take turns in each round, on new servers except in replay.
+alternate in each round, on new servers except in replay.
 
 burst     Many daily jobs are due in the same second. Lateness is the time from the due time to the handler's first
           line. CPU time and memory (PSS, at rest, with the jobs defined) cover all servers and workers.

@@ -1,7 +1,7 @@
 """Measure how long Tenure and etcd take to recover when the leader or a lock holder fails.
 
 Each product runs three local nodes with mutual TLS and the same TCP proxies between them. A majority syncs every write
-to disk. The products take turns, and each cluster is restored after every round.
+to disk. The products alternate, and each cluster is restored after every round.
 
 * Leader outage: the longest interval after the fault in which a surviving node completed no write. Only writes that
   started after the fault count. A small write is sent to each node every 15 ms, without waiting for earlier writes. A

@@ -1,6 +1,6 @@
 """Throughput and latency workloads.
 
-The products take turns in every round (A B A B), so that a slow period on the machine affects all of them. Each
+The products alternate in every round (A B A B), so that a slow period on the machine affects all of them. Each
 workload's docstring is its description in ``--list`` and in the report.
 """
 

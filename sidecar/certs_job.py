@@ -3,7 +3,7 @@
 The Helm chart runs this job at each installation and once a day. The chart creates the Secrets empty, so the job only
 needs permission to read and update them. Each Secret gets the same keys that cert-manager would write.
 
-A *holder* is the owner of one certificate: a tenant's agents or, if it has no tenant, a voter.
+Each certificate belongs to a tenant's agents or, if it has no tenant, a voter.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ EPOCH_MS = 1_800_000_000_000
 # Each command takes this long, which keeps the starts of runs below the default rate limit.
 COMMAND_MS = 5
 # Enough iterations of the event loop for a background task's proposal to be applied and answered.
-SETTLING_TURNS = 5
+SETTLING_ITERATIONS = 5
 
 # Measures the code in its ``with`` block, under the given name.
 Meter = Callable[[str], AbstractContextManager[object]]
@@ -119,7 +119,7 @@ class Node:
         """Measure one pass of a background task, with the commands that it proposes."""
         with self._measuring(name, ""):
             task()
-            for _ in range(SETTLING_TURNS):
+            for _ in range(SETTLING_ITERATIONS):
                 await asyncio.sleep(0)
 
     def sample_metrics(self) -> None:

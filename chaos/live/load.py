@@ -98,20 +98,20 @@ class Starts:
             self.dropped += 1
 
     async def to_end(self) -> int:
-        """Wait for a turn to continue an activity, and return the operation's scheduled start time."""
+        """Wait for permission to continue an activity, and return the operation's scheduled start time."""
         intended_us = None if self.over else await self._next(self._ending)
         return self._now_us() if intended_us is None else intended_us
 
     async def to_begin(self) -> int | None:
-        """Wait for a turn to start a new activity. Return its scheduled start time, or None if the load has stopped."""
+        """Wait until a new activity may start. Return its scheduled start time, or None if the load has stopped."""
         return None if self.over else await self._next(self._free)
 
     async def _next(self, waiting: deque[asyncio.Future[int | None]]) -> int | None:
         if self._late:
             return self._late.popleft()
-        turn: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        waiting.append(turn)
-        return await turn
+        permit: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+        waiting.append(permit)
+        return await permit
 
     def end(self) -> None:
         """Stop the load and wake all waiting clients, so that they finish their activities immediately."""

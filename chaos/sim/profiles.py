@@ -600,7 +600,7 @@ PROFILES: dict[str, Profile] = {
         seconds=(12, 16),
     ),
     "jobs-deploys": Profile(
-        "jobs that take turns for slots, on agents that hand their runs over and report outcomes late",
+        "jobs that get slots round-robin, on agents that hand their runs over and report outcomes late",
         replace(_JOBS, job_count=12, faults=(("kill", 10), ("snapshot", 10)), effects=True, deploys=True),
         seconds=(12, 16),
     ),

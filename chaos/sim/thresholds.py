@@ -37,7 +37,7 @@ CONSTANTS = {
     "coordination.switches.ENDED_MAX": 4,
     "coordination.tenants.BUILT_IN_QUOTAS.tokens": 6,
     "coordination.tenants.FIXED_LIMITS.tokens_max": 8,
-    "coordination.tenants.TURNS_MAX": 2,
+    "coordination.tenants.RANKS_MAX": 2,
     "extensions.access.audit.AGENT_PARTITION_MAX": 5,
     "extensions.access.audit.ALL_PARTITIONS_MAX": 20,
     "extensions.access.audit.DEFINITIONS_PARTITION_MAX": 5,

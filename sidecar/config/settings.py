@@ -169,7 +169,7 @@ class Settings:
         "",
         "URL for traces, such as http://localhost:4318, or env for the OTEL_ endpoint variables (needs the otel extra)",
     )
-    metrics_jobs_max: int = _number(1_000, 0, 100_000, "maximum jobs with their own metric series; tenants take turns")
+    metrics_jobs_max: int = _number(1_000, 0, 100_000, "maximum jobs with their own metric series; tenants alternate")
     tenants: tuple[str, ...] = _setting(parse_tenants, ("default",), "tenants that agents may use")
     require_deadline: bool = _setting(parse_bool, True, "reject requests without a deadline")
     # Timing.

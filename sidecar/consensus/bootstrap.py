@@ -5,7 +5,7 @@ entries that it acknowledged. The node cannot tell these cases apart, so its fir
 (``amnesiac_term``). While the store is marked, the node does not vote or campaign, and its responses do not count
 towards a quorum. The node becomes a voter in one of two ways:
 
-* Bootstrap. The node was started with ``bootstrap``, and *every* other node has reported an empty log since this
+* Bootstrap. The node was started with ``bootstrap``, and every other node has reported an empty log since this
   process started. No entry was ever acknowledged, so none was lost. The node may still have forgotten a vote, unless
   all other nodes are in term 0 (a candidate stores its term before it requests votes). If any is in a later term, the
   node waits for ``EMPTY_WAIT_ELECTIONS`` election timeouts. By then every campaign that it may have voted in has timed

@@ -1,6 +1,6 @@
 """The rules for membership changes. The leader makes each change, and followers forward requests to it.
 
-A *roster* is the list of members. Each change appends a new roster to the log.
+Each change appends a new roster (members.py) to the log.
 
 1. A change adds or removes at most one voter, and the previous roster must be committed. A majority of the old voters
    therefore always overlaps a majority of the new voters.
@@ -100,7 +100,7 @@ class Changes:
     ) -> None:
         """Create the tracker of membership changes.
 
-        ``complete(callback)`` must run the callback at the end of the node's current turn.
+        ``complete(callback)`` must run the callback at the end of the node's current cycle.
         """
         self._raft = raft
         self._clock = clock
@@ -162,7 +162,7 @@ class Changes:
     def advance(self) -> None:
         """Append the pending membership change to the log once that is safe, or fail the change at its deadline.
 
-        Call this in every turn, after Raft's tick. Otherwise the tick could commit the new entry before it is on disk.
+        Call this in every cycle, after Raft's tick. Otherwise the tick could commit the new entry before it is on disk.
         """
         pending = self._pending
         raft = self._raft

@@ -75,9 +75,9 @@ class Compaction:
         background: Background,
         complete: Callable[[Callable[[], None]], None],
     ) -> None:
-        """``background(work, done)`` must run ``work`` on another thread, and pass the result to ``done`` in a turn.
+        """``background(work, done)`` must run ``work`` on another thread, and pass the result to ``done`` in a cycle.
 
-        ``complete(callback)`` must run the callback at the end of the current turn.
+        ``complete(callback)`` must run the callback at the end of the current cycle.
         """
         self._settings = settings
         self._raft = raft

@@ -66,7 +66,7 @@ class Handover:
     ) -> None:
         """Create the tracker of leadership transfers.
 
-        ``complete(callback)`` must run the callback at the end of the node's current turn.
+        ``complete(callback)`` must run the callback at the end of the node's current cycle.
         """
         self._raft = raft
         self._clock = clock
@@ -143,7 +143,7 @@ class Handover:
             self._end(refusal.reason)
 
     def advance(self) -> None:
-        """Advance, finish or time out the current transfer. Call this in every turn."""
+        """Advance, finish or time out the current transfer. Call this in every cycle."""
         if self._request is None:
             return
         request = self._request
@@ -173,7 +173,7 @@ class Handover:
         self._complete(lambda: done(reason))
 
     def transfer_if_slow(self) -> None:
-        """Start a transfer if this leader's disk is slow and another voter's is fast. Call this in every turn."""
+        """Start a transfer if this leader's disk is slow and another voter's is fast. Call this in every cycle."""
         if not self._raft.leads():
             return
         raft = self._raft

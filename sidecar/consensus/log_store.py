@@ -1,4 +1,4 @@
-"""The log store of one node: SQLite in WAL mode, with one transaction per turn and the newest entries in memory.
+"""The log store of one node: SQLite in WAL mode, with one transaction per cycle and the newest entries in memory.
 
 Rules
   * A transaction is durable once COMMIT returns, because ``synchronous=FULL`` syncs the WAL first. After a failed
@@ -6,7 +6,7 @@ Rules
   * The event loop never waits for a write. A write updates the in-memory copy and is queued. ``take`` returns a
     function that commits the queued writes on another thread.
   * Older commands are kept only on disk, so that a long log needs little memory. They are read back after a restart, or
-    for a node that is far behind. That happens before a turn's commit starts, so a read does not wait for a sync.
+    for a node that is far behind. That happens before a cycle's commit starts, so a read does not wait for a sync.
   * A store is verified through a read-only connection before it is opened. If that fails, the store is left unchanged
     and the error explains what to do. Data is never erased, repaired or guessed.
 
@@ -194,7 +194,7 @@ class SqliteLogStore:
         self._voters = voters
         self._entries = _Entries()
         self._queue: list[_Operation] = []
-        self._dirty = False  # a change must be durable before this turn's messages are sent
+        self._dirty = False  # a change must be durable before this cycle's messages are sent
         self._changed = False  # there is any change, including one that can wait for a later transaction
         self._failed: str | None = None
         self._closed = False

@@ -1,14 +1,14 @@
-"""The asyncio driver of a node. It runs one turn at a time, whenever the node is woken or its next timer expires.
+"""The asyncio driver of a node. It runs one cycle at a time, whenever the node is woken or its next timer expires.
 
     loop = NodeLoop(clock)
     node = Node(..., wake=loop.wake, background=loop.background)
     await loop.run(node)        # returns after loop.stop(); raises if the node fails
 
 Disk syncs run on a dedicated thread, so the event loop keeps serving sockets and adds their frames to the node's inbox.
-The driver never busy-waits. It yields to the event loop after each turn, so a busy node cannot starve its transport.
+The driver never busy-waits. It yields to the event loop after each cycle, so a busy node cannot starve its transport.
 
-Callbacks drive the turns, because a task and an executor would add futures, locks and two event loop iterations to each
-commit.
+Callbacks drive the cycles, because a task and an executor would add futures, locks and two event loop iterations to
+each commit.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from sidecar.consensus.node import Node, Turn
+from sidecar.consensus.node import Cycle, Node
 from sidecar.consensus.ports import Clock
 
-# Longest sleep between turns. asyncio's timers stop while the machine is suspended, so a longer sleep would delay
+# Longest sleep between cycles. asyncio's timers stop while the machine is suspended, so a longer sleep would delay
 # overdue work after the machine resumes.
 SLEEP_MAX_S = 1.0
 
@@ -32,26 +32,26 @@ SLEEP_MAX_S = 1.0
 class NodeLoop:
     """Drives one node. Create and use it on the event loop's thread only."""
 
-    def __init__(self, clock: Clock, observe_turn: Callable[[float, float], None] | None = None) -> None:
+    def __init__(self, clock: Clock, observe_cycle: Callable[[float, float], None] | None = None) -> None:
         """Create the driver.
 
-        ``observe_turn(turn_s, sync_s)`` receives each turn's total duration and the time spent on its disk sync.
+        ``observe_cycle(cycle_s, sync_s)`` receives each cycle's total duration and the time spent on its disk sync.
         """
         self._clock = clock
-        self._observe_turn = observe_turn
+        self._observe_cycle = observe_cycle
         self._loop = asyncio.get_running_loop()
-        self._to_sync: queue.SimpleQueue[Turn | None] = queue.SimpleQueue()
+        self._to_sync: queue.SimpleQueue[Cycle | None] = queue.SimpleQueue()
         self._background_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
         self._finished: asyncio.Future[None] = self._loop.create_future()
-        self._sleep: asyncio.TimerHandle | None = None  # set while the node waits for its next turn
+        self._sleep: asyncio.TimerHandle | None = None  # set while the node waits for its next cycle
         self._began_s = 0.0
         self._sync_began_s = 0.0
         self._woken = True
         self._stopping = False
-        self.last_turn_s: float | None = None  # monotonic end time of the last turn, for the health check
+        self.last_cycle_s: float | None = None  # monotonic end time of the last cycle, for the health check
 
     def wake(self) -> None:
-        """Schedule a turn. Calls made before that turn starts are coalesced."""
+        """Schedule a cycle. Calls made before that cycle starts are coalesced."""
         self._woken = True
         if self._sleep is not None:
             self._sleep.cancel()
@@ -71,7 +71,7 @@ class NodeLoop:
         self._background_thread.submit(work).add_done_callback(on_finished)
 
     def stop(self) -> None:
-        """Make ``run`` return once the current turn has finished and its changes are durable."""
+        """Make ``run`` return once the current cycle has finished and its changes are durable."""
         self._stopping = True
         self.wake()
 
@@ -97,7 +97,7 @@ class NodeLoop:
                 self._sleep = None
 
     def _step(self, step: Callable[..., None], *arguments: object) -> None:
-        """Run one step of a turn unless ``run`` has ended. An exception from the step ends ``run``."""
+        """Run one step of a cycle unless ``run`` has ended. An exception from the step ends ``run``."""
         if not self._finished.done():
             try:
                 step(*arguments)
@@ -105,40 +105,40 @@ class NodeLoop:
                 self._finished.set_exception(error)
 
     def _begin(self) -> None:
-        """Start a turn, and pass it to the sync thread if it has writes."""
+        """Start a cycle, and pass it to the sync thread if it has writes."""
         self._sleep = None
         self._woken = False
         if self._stopping:
             self._finished.set_result(None)
             return
         self._began_s = time.perf_counter()
-        turn = self._node.begin_turn()
-        if turn.durable is None:
-            self._end(turn)
+        cycle = self._node.begin_cycle()
+        if cycle.durable is None:
+            self._end(cycle)
         else:
             self._sync_began_s = time.perf_counter()
-            self._to_sync.put(turn)
+            self._to_sync.put(cycle)
 
     def _sync(self) -> None:
-        """Run the sync thread: make each queued turn durable, and let the event loop finish it."""
-        while (turn := self._to_sync.get()) is not None:
-            assert turn.durable is not None
+        """Run the sync thread: make each queued cycle durable, and let the event loop finish it."""
+        while (cycle := self._to_sync.get()) is not None:
+            assert cycle.durable is not None
             try:
-                turn.durable()
+                cycle.durable()
             except BaseException as error:  # noqa: BLE001 - ``run`` raises it
                 self._loop.call_soon_threadsafe(self._step, self._finished.set_exception, error)
             else:
-                self._loop.call_soon_threadsafe(self._step, self._end, turn)
+                self._loop.call_soon_threadsafe(self._step, self._end, cycle)
 
-    def _end(self, turn: Turn) -> None:
-        """Finish a turn and schedule the next one."""
-        sync_s = 0.0 if turn.durable is None else time.perf_counter() - self._sync_began_s
-        due_s = self._node.end_turn(turn)
-        self.last_turn_s = self._clock.monotonic_s()
-        if self._observe_turn is not None:
-            self._observe_turn(time.perf_counter() - self._began_s, sync_s)
-        # A ``wake`` during this turn requests the next turn immediately.
-        delay_s = 0.0 if self._woken else due_s - self.last_turn_s
+    def _end(self, cycle: Cycle) -> None:
+        """Finish a cycle and schedule the next one."""
+        sync_s = 0.0 if cycle.durable is None else time.perf_counter() - self._sync_began_s
+        due_s = self._node.end_cycle(cycle)
+        self.last_cycle_s = self._clock.monotonic_s()
+        if self._observe_cycle is not None:
+            self._observe_cycle(time.perf_counter() - self._began_s, sync_s)
+        # A ``wake`` during this cycle requests the next cycle immediately.
+        delay_s = 0.0 if self._woken else due_s - self.last_cycle_s
         if delay_s <= 0:
             self._loop.call_soon(self._step, self._begin)
         else:

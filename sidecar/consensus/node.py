@@ -1,6 +1,6 @@
 """The consensus node: Raft's ready loop, independent of real clocks, sockets, disks and asyncio.
 
-The node works in *turns*. One turn does the following:
+The node works in *cycles*. One cycle does the following:
 
 1. Wait for a frame, a proposal or the next timer.
 2. Pass the received frames and one batch of proposals to Raft, and run its tick.
@@ -10,15 +10,15 @@ The node works in *turns*. One turn does the following:
 5. Sync the log store, outside the event loop, if it has unsynced writes (group commit).
 6. Send the remaining messages, and respond to clients unless step 4 already did.
 
-``begin_turn`` runs steps 2 to 4, ``Turn.durable`` is step 5, and ``end_turn`` is step 6. A message that promises an
-entry, a term or a vote is sent only in ``end_turn``, when that promise is durable. A leader's Append messages can be
-sent earlier, because they promise nothing about the leader's disk. Turns never overlap, and frames that arrive during a
-turn wait in the inbox. The leader's copy of an entry is therefore durable when it counts the acknowledgements.
+``begin_cycle`` runs steps 2 to 4, ``Cycle.durable`` is step 5, and ``end_cycle`` is step 6. A message that promises an
+entry, a term or a vote is sent only in ``end_cycle``, when that promise is durable. A leader's Append messages can be
+sent earlier, because they promise nothing about the leader's disk. Cycles never overlap, and frames that arrive during
+a cycle wait in the inbox. The leader's copy of an entry is therefore durable when it counts the acknowledgements.
 
 Requirements for the driver of a node (loop.py in production, the simulator in tests):
 
-1. Start a turn when ``wake`` was called or ``next_turn_s`` is reached. Call ``begin_turn``, ``Turn.durable`` and
-   ``end_turn``, in that order.
+1. Start a cycle when ``wake`` was called or ``next_cycle_s`` is reached. Call ``begin_cycle``, ``Cycle.durable`` and
+   ``end_cycle``, in that order.
 2. If any of the three raises, stop driving the node. The process should then exit.
 3. Call all of the node's methods, and the ``done`` callbacks of ``background``, from one thread.
 """
@@ -168,10 +168,10 @@ class StateCapture(msgspec.Struct, frozen=True):
     state: Captured
 
 
-class Turn(msgspec.Struct, eq=False):
-    """The work that the driver must do between ``begin_turn`` and ``end_turn``."""
+class Cycle(msgspec.Struct, eq=False):
+    """The work that the driver must do between ``begin_cycle`` and ``end_cycle``."""
 
-    durable: Callable[[], None] | None  # syncs the log store, on any thread; must return before ``end_turn``
+    durable: Callable[[], None] | None  # syncs the log store, on any thread; must return before ``end_cycle``
     answered: bool
 
 
@@ -211,7 +211,7 @@ class Node:
     ) -> None:
         """Load the snapshot and start ``transport``. Raise StoreError if the data on disk cannot be used.
 
-        ``wake()`` asks the driver to run a turn soon. ``background(work, done)`` must run ``work`` on another thread,
+        ``wake()`` asks the driver to run a cycle soon. ``background(work, done)`` must run ``work`` on another thread,
         and then call ``done`` on the node's thread with the result or exception. The node uses it to encode, write and
         load snapshots.
         """
@@ -241,13 +241,13 @@ class Node:
         self.frames_malformed = 0
         self.frames_dropped = 0
 
-        self._turn: Turn | None = None
+        self._cycle: Cycle | None = None
         self._failed: BaseException | None = None
-        # When the last turn started, when its disk sync started, and when the next turn is due.
+        # When the last cycle started, when its disk sync started, and when the next cycle is due.
         self._began_s = self._writes_since_s = self._promised_s = clock.monotonic_s()
         self._announced: tuple[Role, int, str | None] = (Role.FOLLOWER, -1, None)
         self._completions: list[Callable[[], None]] = []
-        # The arrival time and commit index of the leader's last message in this turn. The index may be beyond the end
+        # The arrival time and commit index of the leader's last message in this cycle. The index may be beyond the end
         # of this node's log, if this node is behind.
         self._leader_commit: tuple[float, int] | None = None
         self._current_s: float | None = None  # the last time at which the state was known to be up to date
@@ -269,7 +269,7 @@ class Node:
         # Slow down idle heartbeats only for peers above protocol 1. Release 0.1.0 uses protocol 1, and would conclude
         # from the longer interval that the leader has failed.
         self._raft.allows_idle_interval = lambda peer: self._versions.protocol_with(peer) > 1
-        # callbacks of finished background work, run in the next turn
+        # callbacks of finished background work, run in the next cycle
         self._finished: deque[Callable[[], None]] = deque()
         self._reads = Reads(self._raft, clock, settings.reads_max, self._complete)
         self._handover = Handover(self._raft, clock, wake, self._complete)
@@ -304,7 +304,7 @@ class Node:
         # The peers whose messages are accepted. Never iterate over this set, because set order differs between
         # processes.
         self._admitted_peers = set(settings.peers)
-        # Receives the peers that the transport should connect to. It is called within a turn, before that turn's disk
+        # Receives the peers that the transport should connect to. It is called within a cycle, before that cycle's disk
         # sync.
         self.on_contacts: Callable[[Contacts], None] = lambda contacts: None
         self._announce_members()
@@ -314,7 +314,7 @@ class Node:
     def replay_alone(self) -> int:
         """Apply the whole log if this node is the only voter. Return the entry of a mismatch, or 0.
 
-        Call this before the first turn. It writes nothing.
+        Call this before the first cycle. It writes nothing.
         """
         raft = self._raft
         if raft.commit_alone():
@@ -331,16 +331,16 @@ class Node:
         payload = with_roster(raft.roster, self._application.capture().encode(lambda: None))
         self._store.set_snapshot(raft.snapshots.write(index, raft.last_term(), self._store.term_at(-2), payload))
 
-    # ---- the turn --------------------------------------------------------------------------------------------------
+    # ---- the cycle --------------------------------------------------------------------------------------------------
 
-    def begin_turn(self) -> Turn:
-        """Run the part of a turn that comes before the disk sync.
+    def begin_cycle(self) -> Cycle:
+        """Run the part of a cycle that comes before the disk sync.
 
-        Any exception is fatal to the node, and every later turn raises it again.
+        Any exception is fatal to the node, and every later cycle raises it again.
         """
         if self._failed is not None:
             raise self._failed
-        assert self._turn is None, "the last turn has not ended"
+        assert self._cycle is None, "the last cycle has not ended"
         self._began_s = self._clock.monotonic_s()
         try:
             # These steps come before the tick, which sends the messages that they need and applies entries.
@@ -373,29 +373,29 @@ class Node:
             self._failed = error
             raise
         self._writes_since_s = self._clock.monotonic_s()
-        self._turn = Turn(durable, answered=sends_before_sync)
-        return self._turn
+        self._cycle = Cycle(durable, answered=sends_before_sync)
+        return self._cycle
 
-    def end_turn(self, turn: Turn) -> float:
-        """Finish a turn after its sync: send messages, respond to clients, and delete old snapshots.
+    def end_cycle(self, cycle: Cycle) -> float:
+        """Finish a cycle after its sync: send messages, respond to clients, and delete old snapshots.
 
-        Return the monotonic time at which the next turn is due.
+        Return the monotonic time at which the next cycle is due.
         """
-        assert turn is self._turn, "this is not the current turn"
-        self._turn = None
-        if turn.durable is not None:
+        assert cycle is self._cycle, "this is not the current cycle"
+        self._cycle = None
+        if cycle.durable is not None:
             self._raft.writes.record(self._clock.monotonic_s() - self._writes_since_s)
         try:
             self._send_all()
-            if not turn.answered:
+            if not cycle.answered:
                 self._answer()
             self._compaction.retain()
         except BaseException as error:
             self._failed = error
             raise
-        # If this turn took too long, or the next one starts long after ``_promised_s``, ``_feed`` assumes a pause.
+        # If this cycle took too long, or the next one starts long after ``_promised_s``, ``_feed`` assumes a pause.
         self._was_paused = self._is_late(self._began_s)
-        self._promised_s = max(self.next_turn_s(), self._clock.monotonic_s())
+        self._promised_s = max(self.next_cycle_s(), self._clock.monotonic_s())
         return self._promised_s
 
     def _answer(self) -> None:
@@ -410,11 +410,11 @@ class Node:
             self._application.withhold()
 
     def _complete(self, call: Callable[[], None]) -> None:
-        """Queue ``call`` to run at the end of this turn."""
+        """Queue ``call`` to run at the end of this cycle."""
         self._completions.append(call)
 
     def _run_in_background(self, work: Callable[[], object], done: Callable[[object | BaseException], None]) -> None:
-        """Run ``work`` on the background thread, and pass its result to ``done`` in the next turn after it ends."""
+        """Run ``work`` on the background thread, and pass its result to ``done`` in the next cycle after it ends."""
 
         def on_finished(result: object | BaseException) -> None:
             self._finished.append(lambda: done(result))
@@ -422,8 +422,8 @@ class Node:
 
         self._background(work, on_finished)
 
-    def next_turn_s(self) -> float:
-        """Return the monotonic time by which the next turn must start, even if no event arrives."""
+    def next_cycle_s(self) -> float:
+        """Return the monotonic time by which the next cycle must start, even if no event arrives."""
         if self._inbox or self._finished or self._completions or self._more_to_do():
             return self._clock.monotonic_s()
         due_s = min(self._raft.next_timer_s(), self._reads.next_deadline_s(), self._handover.deadline_s())
@@ -472,7 +472,7 @@ class Node:
     def _note_current(self) -> None:
         """Record the latest time at which this node's state was known to be up to date.
 
-        A follower is up to date if it has applied the commit index that the leader sent in this turn.
+        A follower is up to date if it has applied the commit index that the leader sent in this cycle.
         """
         # A leader's state was up to date at its last contact with a quorum. Record that time, so that the node can
         # report how stale its state is after it steps down.
@@ -594,7 +594,7 @@ class Node:
 
     def _announce_members(self) -> None:
         """Pass the current members to the version tracker and the transport."""
-        # Remember the latest and the committed roster, so that ``begin_turn`` notices when either changes.
+        # Remember the latest and the committed roster, so that ``begin_cycle`` notices when either changes.
         self._rosters: tuple[Roster, Roster] = (self._raft.roster, self.roster())
         self._versions.set_members((self.settings.node_id, *self._raft.peers()))
         self.on_contacts(self.contacts())
@@ -681,14 +681,14 @@ class Node:
         if isinstance(body, Append):
             # A heartbeat with the whole log committed means that the next one may come later (``slack_s``).
             self._leader_is_idle = not body.entries and body.commit_index == body.previous_index
-        elif isinstance(body, Appended) and self._needs_no_turn(peer, envelope.term, body):
+        elif isinstance(body, Appended) and self._needs_no_cycle(peer, envelope.term, body):
             self._raft.on_answer(peer, envelope, now_s)
             return
         self._inbox_bytes += len(frame)
         self._enqueue(_Message(peer, envelope, now_s))
 
-    def _needs_no_turn(self, peer: str, term: int, answer: Appended) -> bool:
-        """Return True if an acknowledgement can be recorded without running a turn.
+    def _needs_no_cycle(self, peer: str, term: int, answer: Appended) -> bool:
+        """Return True if an acknowledgement can be recorded without running a cycle.
 
         This applies to responses to heartbeats, and to late acknowledgements of committed entries. The inbox must be
         empty, so that messages stay in order.
@@ -823,7 +823,7 @@ class Node:
     def _describe_lost_quorum(self, now: float) -> str:
         """Return why this leader has lost contact with a quorum. Its own slow disk may be the cause."""
         usual_s = self._raft.writes.usual_s or 0.0
-        is_writing = self._turn is not None
+        is_writing = self._cycle is not None
         write_s = now - self._writes_since_s if is_writing else usual_s
         if is_slow(write_s, self._raft):
             return f"a disk write takes {write_s:.1f} s"
@@ -879,7 +879,7 @@ class Node:
         return True
 
     def broadcast(self, payload: bytes) -> None:
-        """Send a best-effort message, outside the log, to all connected peers in the next turn."""
+        """Send a best-effort message, outside the log, to all connected peers in the next cycle."""
         for peer in sorted(self._raft.connected_peers):
             self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, Broadcast(payload)))
 
@@ -906,7 +906,7 @@ class Node:
         """Wait until a linearizable read is safe, using Raft's ReadIndex protocol.
 
         ``done(True)`` means that this node has applied everything that was committed before this call. ``done(False)``
-        means that this could not be confirmed within an election timeout. ``done`` is called at the end of a turn,
+        means that this could not be confirmed within an election timeout. ``done`` is called at the end of a cycle,
         never from within this call.
         """
         self._wake()
@@ -920,14 +920,14 @@ class Node:
         """Transfer leadership to node ``to``, or to the most up-to-date voter if ``to`` is None.
 
         A follower forwards the request to the leader, which accepts no new entries during the transfer. ``done`` is
-        called at the end of a turn, with None on success or with the reason for the failure.
+        called at the end of a cycle, with None on success or with the reason for the failure.
         """
         self._handover.start(to, done)
 
     def change_members(self, change: Change, done: Decided) -> None:
         """Request a membership change. The caller must first check that the cluster's feature level allows it.
 
-        ``done`` receives the leader's verdict at the end of a turn. It is never called if the verdict is lost, or if
+        ``done`` receives the leader's verdict at the end of a cycle. It is never called if the verdict is lost, or if
         this node forwards another change before the verdict arrives.
         """
         self._changes.start(change, done)
@@ -957,7 +957,7 @@ class Node:
         return index
 
     def capture_state(self) -> StateCapture | str:
-        """Capture the current state, or return the reason why that is not possible. Call this between turns."""
+        """Capture the current state, or return the reason why that is not possible. Call this between cycles."""
         raft = self._raft
         index = raft.applied_index()
         term = raft.term_at(index)
@@ -973,7 +973,7 @@ class Node:
         self._compaction.on_state_dropped = lambda: self._background(collect, lambda result: None)
 
     def take_snapshot(self, done: Callable[[int, int, str | None], None]) -> None:
-        """Take a snapshot now, and call ``done(index, size_bytes, error)`` at the end of a turn."""
+        """Take a snapshot now, and call ``done(index, size_bytes, error)`` at the end of a cycle."""
         if reason := self.describe_distrust():
             self._complete(lambda: done(0, 0, reason))
         elif waiting := self._raft.restored.describe_wait():

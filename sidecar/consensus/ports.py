@@ -43,7 +43,7 @@ class Role(IntEnum):
 
 
 class Application(Protocol):
-    """The replicated application, as the node sees it. All calls but ``load`` come from the node's turn."""
+    """The replicated application, as the node sees it. All calls but ``load`` come from the node's cycle."""
 
     def apply(self, index: int, payload: bytes) -> None:
         """Apply a committed entry. Entries arrive in log order, once per process. An exception stops the node."""
@@ -58,13 +58,13 @@ class Application(Protocol):
         """
 
     def next_entry(self) -> bytes | None:
-        """Return the next entry to append, or None. The leader calls this once per turn.
+        """Return the next entry to append, or None. The leader calls this once per cycle.
 
         The entry must not be larger than ``entry_bytes_max``.
         """
 
     def settle(self) -> None:
-        """Respond to clients and publish events for the entries applied in this turn, which are now durable."""
+        """Respond to clients and publish events for the entries applied in this cycle, which are now durable."""
 
     def withhold(self) -> None:
         """Note that the state may be wrong. The node calls this in place of ``settle``."""
@@ -298,7 +298,7 @@ SILENT_RELEASE = Introduction()
 
 
 class PeerEvents(Protocol):
-    """Callbacks from a transport to the node. They run on the node's thread, between turns, and may request a turn."""
+    """Callbacks from a transport to the node. They run on the node's thread between cycles, and may request a cycle."""
 
     def introduction(self) -> Introduction:
         """Return the version information to send to a peer that is connecting."""
@@ -341,4 +341,4 @@ class PeerTransport(Protocol):
 
     def connected(self, peer: str) -> bool: ...
     def flush(self) -> None:
-        """Send the frames queued in this turn, with one write per peer."""
+        """Send the frames queued in this cycle, with one write per peer."""

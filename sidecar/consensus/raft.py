@@ -8,13 +8,13 @@ name the rows of that list.
 
 Rules
 
-1. A turn receives messages, calls ``tick``, syncs the store, and then sends messages. This file only queues messages in
-   ``outbox``. If a leader has queued nothing but appends, node.py sends them before the sync, because they promise
+1. A cycle receives messages, calls ``tick``, syncs the store, and then sends messages. This file only queues messages
+   in ``outbox``. If a leader has queued nothing but appends, node.py sends them before the sync, because they promise
    nothing about the leader's disk.
 2. The term and the vote change only through ``LogStore.set_term``. Entries change only through the log store.
 3. Entries at or below the commit index never change. A request to change one is a broken invariant and stops the node.
 4. A leader commits an entry of its own term once a majority of voters has it on disk. A follower may store the entry
-   before the leader does. But its acknowledgement is counted in a later turn, when the leader's sync has finished.
+   before the leader does. But its acknowledgement is counted in a later cycle, when the leader's sync has finished.
 5. A message with a newer term makes this node a follower in that term. There are two exceptions. Pre-vote requests
    never raise the term, and vote requests are ignored while this node is in contact with a leader (leader stickiness).
 6. A leader steps down when a quorum of voters stops responding. It serves a read only after a quorum has acknowledged a
@@ -27,10 +27,9 @@ Rules
 
 bootstrap.py describes how a node becomes a voter, and members.py describes membership changes.
 
-Terms: a *roster* is a member list in the log, and ``members`` holds the other voters. A *round* is one numbered pass of
-a leader over its followers, and a response *echoes* the round of its request. The round being built is ``round + 1``. A
-follower's *match* is the index up to which its log equals the leader's, and its *standing* is its voting status. The
-store addresses entries by *position*, which is the index minus ``first_index()``.
+Terms: ``members`` holds the other voters. A response *echoes* the round (messages.py) of its request. The round being
+built is ``round + 1``. A follower's *match* is the index up to which its log equals the leader's, and its *standing* is
+its voting status. The store addresses entries by *position*, which is the index minus ``first_index()``.
 """
 
 from __future__ import annotations
@@ -94,12 +93,12 @@ from sidecar.consensus.restored import Lineage
 
 logger = logging.getLogger("tenure.consensus")
 
-APPLY_ENTRIES_PER_TURN = 512
-# Maximum size of the entries that one turn applies. This is about 2,000 requests, which take 50 ms, or half a heartbeat
-# interval.
-APPLY_BYTES_PER_TURN = 256 << 10
-# A small entry can take long too, such as a tick that ends many occurrences. So a turn also stops after this time.
-APPLY_S_PER_TURN = 0.05
+APPLY_ENTRIES_PER_CYCLE = 512
+# Maximum size of the entries that one cycle applies. This is about 2,000 requests, which take 50 ms, or half a
+# heartbeat interval.
+APPLY_BYTES_PER_CYCLE = 256 << 10
+# A small entry can take long too, such as a tick that ends many occurrences. So a cycle also stops after this time.
+APPLY_S_PER_CYCLE = 0.05
 ROUNDS_REMEMBERED = 4_096
 NO_ANSWER = 0  # round number of a message that only carries the commit index and needs no response
 # Longest delay before a follower receives a new commit index. It usually arrives sooner, with the next entry.
@@ -192,7 +191,7 @@ class Raft(Library):
         # The voters that granted the current pre-vote. Never iterate over this set, because set order differs between
         # processes.
         self._pre_votes: set[str] | None = None
-        self._transfer_campaign = False  # the leader has asked this node to take over in this turn
+        self._transfer_campaign = False  # the leader has asked this node to take over in this cycle
         self._elect_self = False  # this node is the only voter, and becomes the leader after the tick
         self._leader_seen_s: float | None = None
         self._followed: str | None = None
@@ -246,7 +245,7 @@ class Raft(Library):
             appendEntriesPeriod=self.settings.heartbeat_s,
             # Make a leader step down after one election timeout without a quorum. pysyncobj's default is 30 s (hole e).
             leaderFallbackTimeout=self.settings.election_min_s,
-            appendEntriesUseBatch=True,  # one pass over the followers per turn, see replicate()
+            appendEntriesUseBatch=True,  # one pass over the followers per cycle, see replicate()
             appendEntriesBatchSizeBytes=self.settings.append_bytes_max,
             commandsWaitLeader=False,
             dynamicMembershipChange=False,  # pysyncobj's own membership changes are unsafe (hole l)
@@ -442,7 +441,7 @@ class Raft(Library):
         """Append the application's next entry, if this node is the leader. This replaces pysyncobj's command queue.
 
         The tick calls this after it has advanced the commit index. The new entry therefore cannot be committed before
-        the next turn, when it is on disk. This holds even in a single-node cluster.
+        the next cycle, when it is on disk. This holds even in a single-node cluster.
         """
         self.on_role_checked()
         if not (self.leads() and self.take_entries):
@@ -461,7 +460,7 @@ class Raft(Library):
         """Apply a bounded batch of committed entries.
 
         The bound lets a node keep responding to its leader while it replays a long log. A follower that has just
-        received entries postpones applying by one turn, so that the leader gets the acknowledgement sooner.
+        received entries postpones applying by one cycle, so that the leader gets the acknowledgement sooner.
 
         pysyncobj's own version applies an entry twice if one of its callbacks raises.
         """
@@ -475,9 +474,9 @@ class Raft(Library):
         if self._applies_later:
             return
 
-        until_s = self.clock.monotonic_s() + APPLY_S_PER_TURN
+        until_s = self.clock.monotonic_s() + APPLY_S_PER_CYCLE
         size_bytes = 0
-        stop = min(committed, self.last_index(), applied + APPLY_ENTRIES_PER_TURN) + 1
+        stop = min(committed, self.last_index(), applied + APPLY_ENTRIES_PER_CYCLE) + 1
         for entry in self._read_entries(applied + 1, stop):
             if len(entry.command) >= LARGE_ENTRY_BYTES and self.leads():
                 # Send the commit index first, so that the followers apply this large entry in parallel.
@@ -487,7 +486,7 @@ class Raft(Library):
             self._apply(entry.command)
             self.applied = entry.index
             size_bytes += len(entry.command)
-            if size_bytes >= APPLY_BYTES_PER_TURN or self.clock.monotonic_s() >= until_s:
+            if size_bytes >= APPLY_BYTES_PER_CYCLE or self.clock.monotonic_s() >= until_s:
                 break
 
     def _apply(self, command: bytes) -> None:
@@ -690,7 +689,7 @@ class Raft(Library):
         # There is a leader, so abandon the preparations for an election.
         self._fast_until_s = 0.0
         self._pre_votes = None
-        # Keep the election deadline if the leader asked this node to take over earlier in this turn. Restarting the
+        # Keep the election deadline if the leader asked this node to take over earlier in this cycle. Restarting the
         # timer would postpone that election.
         if not self._transfer_campaign:
             self.election_deadline_s = now + self.election_timeout_s()
@@ -759,7 +758,7 @@ class Raft(Library):
             return
         self._pre_votes.add(peer)
         if self._is_quorum(self._pre_votes):
-            self.election_deadline_s = -math.inf  # expire the timer, so that this turn's tick starts the election
+            self.election_deadline_s = -math.inf  # expire the timer, so that this cycle's tick starts the election
 
     def _after_stale_term(self) -> None:
         """Schedule a new pre-vote soon, because a peer reported that this node's term was out of date."""
@@ -919,10 +918,10 @@ class Raft(Library):
     def _answer(self, peer: str, *, accepted: bool, match: int, retry_from: int) -> None:
         self._send(peer, Appended(accepted, match, retry_from, self._bootstrap.standing()), self._answering_round)
 
-    # ---- replication: one pass per turn, pipelined and bounded (holes d, j, k4, N1, N2) ----------------------------
+    # ---- replication: one pass per cycle, pipelined and bounded (holes d, j, k4, N1, N2) ----------------------------
 
     def send_heartbeat(self) -> None:
-        """Record that pysyncobj's heartbeat timer has expired. ``replicate`` sends the messages later in the turn."""
+        """Record that pysyncobj's heartbeat timer has expired. ``replicate`` sends the messages later in the cycle."""
         self._heartbeat_due = True
 
     def _plan_heartbeat(self) -> None:
@@ -943,7 +942,7 @@ class Raft(Library):
             self.heartbeat_due_s = now + self.settings.heartbeat_s
 
     def want_round(self) -> int:
-        """Request a round of messages to all followers in this turn, and return the round's number.
+        """Request a round of messages to all followers in this cycle, and return the round's number.
 
         ``confirmed_round`` shows when a quorum has acknowledged that round.
         """
@@ -1349,7 +1348,7 @@ class Raft(Library):
     def _repair(self, meta: SnapshotMeta, swap: Callable[[], None]) -> None:
         """Replace a diverged state with the leader's snapshot. The log, the term and the commit index do not change.
 
-        The snapshot also becomes this node's stored snapshot, in the same transaction as the rest of this turn.
+        The snapshot also becomes this node's stored snapshot, in the same transaction as the rest of this cycle.
         """
         swap()
         self.store.set_snapshot(meta)

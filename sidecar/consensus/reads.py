@@ -41,7 +41,7 @@ class Reads:
     ) -> None:
         """Create the empty queues.
 
-        ``complete(callback)`` must run the callback at the end of the node's current turn.
+        ``complete(callback)`` must run the callback at the end of the node's current cycle.
         """
         self._raft = raft
         self._clock = clock
@@ -91,7 +91,7 @@ class Reads:
         else:
             self._applying.extend((reply.index, read) for read in reads)
 
-    # ---- work in each turn -----------------------------------------------------------------------------------------
+    # ---- work in each cycle -----------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start all new reads as one batch.

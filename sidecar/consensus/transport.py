@@ -16,8 +16,7 @@ Limits
   write queue overflows is disconnected and has to catch up. If too many inbound handshakes are pending, the oldest is
   dropped, so that slow clients cannot lock out real peers.
 
-A ``Link`` is the lasting state for one peer, and ``link.current`` is its active connection. A peer's *incarnation* is a
-number that increases with each of its restarts.
+A ``Link`` is the lasting state for one peer, and ``link.current`` is its active connection.
 """
 
 from __future__ import annotations

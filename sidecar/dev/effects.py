@@ -1,8 +1,8 @@
 """Checks whether agents did the work of each scheduled occurrence twice, never or partially.
 
-``tenure dev`` and the chaos tests share this checker, which also works for user-written agents. An *effect* is a change
-that an agent makes to the outside world, such as an email, a row or a file. Agents append their effects, in order, to a
-file that all replicas share. Each line is a JSON object with the fields of ``Effect``:
+``tenure dev`` and the chaos tests share this checker, which also works for user-written agents. Agents append their
+effects, such as emails, rows or files, in order, to a file that all replicas share. Each line is a JSON object with the
+fields of ``Effect``:
 
     {"job": "report", "due_ms": 1766030400000, "token": 17, "part": 0, "parts": 4}
 

@@ -1,7 +1,7 @@
 """TCP proxies between nodes, which can be partitioned, slowed down and reset without root privileges.
 
 Node i reaches node j only through the link i->j, so the links determine the network that the nodes see. A partition
-*holds* (blocks) the traffic in one or both directions.
+blocks the traffic in one or both directions.
 
 1. A held direction delivers nothing: no data, no end of stream and no reset. New connections hang, as they do when a
    network drops packets. A refused connection would give the node more information than a real partition does.

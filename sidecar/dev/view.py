@@ -1,6 +1,6 @@
 """Displays the cluster as a full-screen live view, or as plain lines if there is no terminal.
 
-``facts`` is the status that ``control.describe`` returns. The *holder* is the agent that is running the selected job.
+``facts`` is the status that ``control.describe`` returns.
 """
 
 from __future__ import annotations

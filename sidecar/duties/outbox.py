@@ -15,9 +15,8 @@ Grouping
   6. Grouping only delays notifications, which stay in the outbox until they are delivered. So the leader's memory is
      enough for it, and a new leader merely sends sooner.
 
-A *subject* is what a notification is about, such as a job or a budget. *News* is one kind of event about a subject. A
-*stream* holds a target's notifications that are planned together, and its *pace* is the gap to its next message. A
-*lane* holds one job's notifications for one target.
+*News* is one kind of event about a subject (formats/wording.py). A
+*stream* holds a target's notifications that are planned together, and its *pace* is the gap to its next message.
 """
 
 from __future__ import annotations
@@ -255,27 +254,29 @@ def _order_across_targets(
     failing = {row.target for row in pending if row.trouble}
     # Each job's notifications so far, by target and by whether they are recoveries.
     earlier: dict[Subject, dict[tuple[str, bool], list[Notification]]] = {}
-    waiting: set[tuple[Subject, str]] = set()  # the lanes whose further notifications must wait (rule 1)
+    waiting: set[tuple[Subject, str]] = set()  # the subjects and targets whose further notifications must wait (rule 1)
     for row in pending:
         is_exempt = not (row.job or row.election) or row.approval or receivers[row.target] in PAGERS  # from rule 2
         if is_exempt:
             free.append(row)
             continue
-        lane = (row.subject, row.target)
-        lanes = earlier.setdefault(row.subject, {})
+        destination = (row.subject, row.target)
+        by_target = earlier.setdefault(row.subject, {})
         # Rule 2: a recovery waits for the job's earlier failures at other targets, and the other way round.
         ahead = [
-            rows for (target, is_ending), rows in lanes.items() if target != row.target and is_ending != row.is_ending
+            rows
+            for (target, is_ending), rows in by_target.items()
+            if target != row.target and is_ending != row.is_ending
         ]
         # Rule 3: the notification may overtake those ahead of it only if all of them are stuck.
-        if lane in waiting or not all(_is_stuck(rows[0], failing, now_ms) for rows in ahead):
-            waiting.add(lane)
+        if destination in waiting or not all(_is_stuck(rows[0], failing, now_ms) for rows in ahead):
+            waiting.add(destination)
         else:
             free.append(row)
             if ahead:
                 overtakes[row.number] = [each.number for rows in ahead for each in rows]
-                waiting.add(lane)  # The rest is planned once the overtaken ones are gone.
-        lanes.setdefault((row.target, row.is_ending), []).append(row)
+                waiting.add(destination)  # The rest is planned once the overtaken ones are gone.
+        by_target.setdefault((row.target, row.is_ending), []).append(row)
     return free, overtakes
 
 

@@ -3,8 +3,6 @@
     poll -> is this node the leader, and can its clock be trusted?
          -> machine.jobs_to_settle(wall time) -> a plan for each job -> one SettleDue -> the log
 
-To *settle* a job is to record each of its due times up to now, either as an occurrence or as missed.
-
 Rules:
 
 1. All essential state is replicated: the time through which each job is settled, and its next due time. The core
@@ -49,12 +47,12 @@ JOBS_MAX = 200
 DUE_TIMES_MAX = 1_000
 # A tenant with at most this many due jobs is scheduled before tenants with more.
 FEW_JOBS = 8
-# For TURNS_S after that, the other tenants' proposals are this small and follow one another. Applying a full proposal
-# takes tens of milliseconds, in which the runs that have just started could not report anything.
-TURN_JOBS = 4
-TURNS_S = 0.1
+# For ROTATION_S after that, the other tenants' proposals are this small and follow one another. Applying a full
+# proposal takes tens of milliseconds, in which the runs that have just started could not report anything.
+ROTATION_JOBS = 4
+ROTATION_S = 0.1
 # The least time between two such periods, so that small tenants cannot slow down a large one for long.
-TURNS_PAUSE_S = 0.5
+ROTATION_PAUSE_S = 0.5
 PROPOSE_TIMEOUT_MS = 5_000
 # Poll at least this often even if nothing is due, because the wall clock can jump.
 POLL_S = 0.5
@@ -108,7 +106,7 @@ class Scheduler:
         # Wall time minus monotonic time at the last poll. A change in this value reveals a clock jump.
         self._drift_ms: int | None = None
         self._measure_until_s = 0.0  # the end of the scheduling pause that follows a clock jump
-        self._turns_until_s = -math.inf  # the end of the period in which proposals stay small (rule 3)
+        self._rotation_until_s = -math.inf  # the end of the period in which proposals stay small (rule 3)
         self._schedule: Callable[[float], None] = lambda when_s: None
 
     def attach(self, schedule: Callable[[float], None]) -> None:
@@ -270,19 +268,19 @@ class Scheduler:
         jobs = [job for job in behind if (job.tenant, job.name) not in skipped]
         jobs_of = Counter(job.tenant for job in jobs)
 
-        # Rule 3: tenants with few due jobs go first. Then the others take turns, one small proposal at a time.
+        # Rule 3: tenants with few due jobs go first. Then the others alternate, one small proposal at a time.
         of_small_tenants = [job for job in jobs if jobs_of[job.tenant] <= FEW_JOBS]
         is_mixed = 0 < len(of_small_tenants) < len(jobs)  # both small and busy tenants have due jobs
-        if is_mixed and now_s >= self._turns_until_s + TURNS_PAUSE_S:
-            self._turns_until_s = now_s + TURNS_S
-        in_turns = now_s < self._turns_until_s
-        if in_turns and not of_small_tenants and self._in_flight:
-            return False  # the previous turn has not finished
+        if is_mixed and now_s >= self._rotation_until_s + ROTATION_PAUSE_S:
+            self._rotation_until_s = now_s + ROTATION_S
+        is_rotating = now_s < self._rotation_until_s
+        if is_rotating and not of_small_tenants and self._in_flight:
+            return False  # the previous proposal has not finished
 
         if of_small_tenants:
             batch = of_small_tenants[:JOBS_MAX]
-        elif in_turns:
-            batch = jobs[:TURN_JOBS]
+        elif is_rotating:
+            batch = jobs[:ROTATION_JOBS]
         else:
             batch = jobs[:JOBS_MAX]
         settlements, is_proposal_full = self._build_settlements(batch, wall_ms)
@@ -290,7 +288,7 @@ class Scheduler:
             return False
         self._propose(settlements)
 
-        if is_mixed or in_turns:
+        if is_mixed or is_rotating:
             return False  # the next poll follows when this proposal has finished
         more_may_be_due = len(behind) >= JOBS_MAX + len(skipped)  # the query reached its limit
         return is_proposal_full or more_may_be_due

@@ -1,4 +1,4 @@
-"""Lock-free metrics for hot paths: each gRPC call and each turn of the Raft loop.
+"""Lock-free metrics for hot paths: each gRPC call and each cycle of the Raft loop.
 
 Only the event loop updates these metrics, so they do not need the locks that prometheus_client uses.
 """

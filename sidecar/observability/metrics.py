@@ -76,8 +76,8 @@ class Metrics:
         self.leader_contact = self._gauge(
             "raft_leader_contact_seconds", "time since a leader confirmed this node's state; -1 if never"
         )
-        self.turn_seconds = self._histogram(
-            "raft_turn_seconds", "duration of a turn of the Raft loop, including the disk sync", FAST_SECONDS
+        self.cycle_seconds = self._histogram(
+            "raft_turn_seconds", "duration of a cycle of the Raft loop, including the disk sync", FAST_SECONDS
         )
         self.state_differs = self._gauge("state_differs", "1 while this node's state differs from the majority's")
         self.state_differed = self._gauge(
@@ -87,7 +87,7 @@ class Metrics:
 
     def _register_log(self) -> None:
         self.sync_seconds = self._histogram(
-            "log_sync_seconds", "duration of the disk sync, in turns that needed one", FAST_SECONDS
+            "log_sync_seconds", "duration of the disk sync, in cycles that needed one", FAST_SECONDS
         )
         self.log_bytes = self._gauge("log_bytes", "total size of the log entries")
         self.log_entries = self._gauge("log_entries", "entries in the log")
@@ -187,8 +187,8 @@ class Metrics:
 
     # ---- Recording events ----
 
-    def turn_done(self, turn_s: float, sync_s: float) -> None:
-        self.turn_seconds.observe(turn_s)
+    def cycle_done(self, cycle_s: float, sync_s: float) -> None:
+        self.cycle_seconds.observe(cycle_s)
         if sync_s:
             self.sync_seconds.observe(sync_s)
 

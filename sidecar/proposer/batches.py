@@ -3,9 +3,9 @@
 Each Raft entry holds one ``Batch``. Tags and field order are part of the log format: add new ones, but never reuse
 them.
 
-An item is identified by its *origin* and a sequence number. The origin names the proposing node and its *incarnation*,
-a number that increases with each restart. For each origin, all numbers up to ``floor`` count as applied, and the bitmap
-``above`` marks the applied numbers after it.
+An item is identified by its *origin* and a sequence number. The origin names the proposing node and its incarnation
+(consensus/handshake.py). For each origin, all numbers up to ``floor`` count as applied, and the bitmap ``above`` marks
+the applied numbers after it.
 """
 
 from __future__ import annotations

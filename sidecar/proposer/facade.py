@@ -32,7 +32,7 @@ class AsyncProposer(Proposer):
     _timer: asyncio.Handle | None = None
 
     def start(self, node: FacadeNode, wake: Callable[[], None]) -> None:
-        """Attach the proposer to its node. Call this once, from the event loop, before the node's first turn."""
+        """Attach the proposer to its node. Call this once, from the event loop, before the node's first cycle."""
         self._running_loop = asyncio.get_running_loop()
         self._barrier_node = node
         self.attach(node, wake, self._set_timer)

@@ -18,7 +18,7 @@ IN_FLIGHT_FREE = 64
 class Pressure:
     """Moving averages of proposal latency and event loop lag, in integer milliseconds.
 
-    The averages react quickly, but a single late turn does not cause shedding.
+    The averages react quickly, but a single late cycle does not cause shedding.
     """
 
     def __init__(self, latency_max_ms: int, lag_max_ms: int) -> None:

@@ -1,6 +1,6 @@
 """The proposer, which takes a request through Raft from ``submit`` to its ``done`` callback.
 
-    on the leader:  submit -> queue -> next_entry (one stamped batch per turn) -> log
+    on the leader:  submit -> queue -> next_entry (one stamped batch per cycle) -> log
     on a follower:  submit -> outbound -> poll -> node.forward -> the leader's queue -> next_entry -> log
     once committed: apply (on EVERY node, in log order) -> the origin node stages the result -> settle -> done
 
@@ -226,7 +226,7 @@ class Proposer:
         self._rates = Rates()
         self._deadlines = Deadlines()
         self._renewals = RenewalWindow()
-        # Results and events of the entries applied in this turn. ``settle`` delivers them.
+        # Results and events of the entries applied in this cycle. ``settle`` delivers them.
         self._staged: dict[int, Result] = {}
         self._work_applied = 0
         self._unapplied: list[int] = []
@@ -269,7 +269,7 @@ class Proposer:
     def attach(self, node: ProposerNode, wake: Callable[[], None], schedule: Callable[[float], None]) -> None:
         """Connect the proposer to its node.
 
-        ``wake()`` must trigger a turn of the node soon. ``schedule(when_s)`` must arrange for ``poll`` to be called at
+        ``wake()`` must trigger a cycle of the node soon. ``schedule(when_s)`` must arrange for ``poll`` to be called at
         that monotonic time.
         """
         self._node = node
@@ -360,7 +360,7 @@ class Proposer:
     ) -> Callable[[], None]:
         """Subscribe to committed events, and return a function that unsubscribes.
 
-        After each turn that has an event of one of ``kinds``, ``subscriber`` receives the turn's events in revision
+        After each cycle that has an event of one of ``kinds``, ``subscriber`` receives the cycle's events in revision
         order. ``on_gap`` is called if a snapshot skipped events that are no longer retained. The subscriber must then
         read the state again.
         """
@@ -581,7 +581,7 @@ class Proposer:
                 own = _renewal_outcome(session, outcome)
                 for renewal in renewals:
                     self._resolve(renewal, own)
-            # The renewals and their proposal refer to each other. Break that cycle, so that they are freed without
+            # The renewals and their proposal refer to each other. Break that link, so that they are freed without
             # waiting for the garbage collector.
             part.clear()
 
@@ -606,7 +606,7 @@ class Proposer:
         self._close_window(now_s)
         if self._leading:
             if self._own_command_due_s(now_s) <= now_s:
-                # Start a turn, in which ``next_entry`` takes the leader's own command (Tick or SetLimits).
+                # Start a cycle, in which ``next_entry`` takes the leader's own command (Tick or SetLimits).
                 self._wake()
         else:
             self._resend(now_s)
@@ -827,7 +827,7 @@ class Proposer:
         self._stamped_ms = now_ms
         self._observer.batch_proposed(len(items), size)
         if self._queue:
-            # The batch is full, so request another turn for the rest.
+            # The batch is full, so request another cycle for the rest.
             self._wake()
         # The checksum of a state that may be wrong would stop the nodes whose state is right.
         checksum = None if self._node.describe_difference() else self._checksums.latest()
@@ -963,7 +963,7 @@ class Proposer:
         self._events.clear()
 
     def settle(self) -> None:
-        """Deliver the results of the entries applied in this turn, then publish their events."""
+        """Deliver the results of the entries applied in this cycle, then publish their events."""
         self._is_withholding = False
         staged = self._staged
         self._staged = {}

@@ -93,7 +93,7 @@ class Assembly:
             observer=self.metrics,
         )
         snapshots.allows_older_nodes = lambda: proposer.machine.level < Feature.LARGE_SNAPSHOTS
-        self.loop = NodeLoop(self.clock, self.metrics.turn_done)
+        self.loop = NodeLoop(self.clock, self.metrics.cycle_done)
         self.node = Node(
             node_settings(settings),
             proposer,

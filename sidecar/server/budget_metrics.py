@@ -12,9 +12,9 @@ from tenure.v1 import budget_pb2
 
 from sidecar.core.kernel.costs import Unit
 from sidecar.core.machine import Machine
+from sidecar.server.fairness import take_fairly
 from sidecar.server.job_metrics import LABELS as JOB_LABELS
 from sidecar.server.job_metrics import jobs_with_series
-from sidecar.server.turns import take_in_turns
 from sidecar.services.translate import budget_views
 
 BUDGETS_MAX = 200
@@ -55,8 +55,8 @@ class BudgetMetrics(Collector):
         skipped = CounterMetricFamily("tenure_budget_skipped", "occurrences skipped by the budget", labels=LABELS)
         tenants = {tenant for tenant, _ in machine.budgets.table}
         budgets = budget_views.budgets(machine, tenants, self._wall_ms())
-        # The tenants take turns, so that one with many budgets cannot use up all series.
-        for budget in take_in_turns(budgets, lambda budget: budget.tenant, BUDGETS_MAX):
+        # The tenants alternate, so that one with many budgets cannot use up all series.
+        for budget in take_fairly(budgets, lambda budget: budget.tenant, BUDGETS_MAX):
             labels = (budget.tenant, budget.name, budget.spec.owner)
             waiting.add_metric(labels, budget.waiting)
             skipped.add_metric(labels, budget.skipped_total)

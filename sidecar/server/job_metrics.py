@@ -20,7 +20,7 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.scheduling.expected import expected_ms
-from sidecar.server.turns import take_in_turns
+from sidecar.server.fairness import take_fairly
 
 LABELS = ("tenant", "job_name", "owner")
 OUTCOMES = ("succeeded", "failed", "skipped", "missed", "cancelled")
@@ -146,7 +146,7 @@ class JobMetrics(Collector):
 
 def jobs_with_series(machine: Machine, jobs_max: int) -> list[Job]:
     """Return the jobs that get series of their own: the oldest ones of each tenant."""
-    return take_in_turns(machine.all_jobs(), lambda job: job.tenant, jobs_max)
+    return take_fairly(machine.all_jobs(), lambda job: job.tenant, jobs_max)
 
 
 def _sample_job(machine: Machine, job: Job) -> JobSample:

@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 
 from sidecar.core.jobs.limits.shared_limits import used_in_minute
 from sidecar.core.machine import Machine
-from sidecar.server.turns import take_in_turns
+from sidecar.server.fairness import take_fairly
 
 LIMITS_MAX = 200
 LABELS = ("tenant", "limit")
@@ -49,8 +49,8 @@ class LimitMetrics(Collector):
             ratios = {kind: count / most for kind, (count, most) in used.items() if most}
             if ratios:
                 rows.append(LimitSample((row.tenant, row.name), ratios, row.held_until_ms > now_ms))
-        # The first label is the tenant. Tenants take turns, so that one of them cannot use up all series.
-        self._rows = take_in_turns(rows, lambda row: row.labels[0], LIMITS_MAX)
+        # The first label is the tenant. Tenants alternate, so that one of them cannot use up all series.
+        self._rows = take_fairly(rows, lambda row: row.labels[0], LIMITS_MAX)
 
     def describe(self) -> Iterator[Metric]:
         """Return no metrics. Prometheus calls this at registration, before any state exists."""

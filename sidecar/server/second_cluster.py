@@ -23,7 +23,7 @@ POLL_S = 0.1
 
 
 class SecondClusterGuard:
-    """Call ``start`` on the event loop, before the node's first turn."""
+    """Call ``start`` on the event loop, before the node's first cycle."""
 
     def __init__(self, settings: Settings, others: OtherClusters, proposer: Proposer, clock: Clock) -> None:
         self._node_id = settings.node_id

@@ -147,7 +147,7 @@ def limit_command(
 class TakeCall:
     """A TakeFromLimit call that waits in the limit's queue.
 
-    If the limit is on hold when the call's turn comes, the call joins the queue again.
+    If the limit is on hold when the call is next, the call joins the queue again.
     """
 
     def __init__(

@@ -261,14 +261,14 @@ class Host:
         else:
             done(result)
 
-    def turn(self) -> None:
+    def cycle(self) -> None:
         assert self.node is not None
         self.run_background()
         self.woken = False
-        turn = self.node.begin_turn()
-        if turn.durable is not None:
-            turn.durable()
-        self.node.end_turn(turn)
+        cycle = self.node.begin_cycle()
+        if cycle.durable is not None:
+            cycle.durable()
+        self.node.end_cycle(cycle)
 
     def due(self) -> bool:
         if self.node is None or self.paused:
@@ -276,7 +276,7 @@ class Host:
         return (
             self.woken
             or bool(self.tasks and not self.hold_background)
-            or self.node.next_turn_s() <= self.cluster.clock.now_s
+            or self.node.next_cycle_s() <= self.cluster.clock.now_s
         )
 
     def silent(self, peer: str) -> None:
@@ -438,16 +438,16 @@ class Cluster:
 
     # ---- time
 
-    def settle(self, turns_max: int = 10_000) -> None:
-        """Turns until nobody has anything to do at this moment."""
+    def settle(self, cycles_max: int = 10_000) -> None:
+        """Run cycles until nobody has anything to do at this moment."""
         self._arrive()
-        for _ in range(turns_max):
+        for _ in range(cycles_max):
             due = [host for host in self.hosts.values() if host.due()]
             if not due:
                 return
             for host in due:
                 if host.due():
-                    host.turn()
+                    host.cycle()
         raise AssertionError("the nodes never come to rest: a loop without progress")
 
     def run(self, milliseconds: int, step_ms: int = 5) -> None:

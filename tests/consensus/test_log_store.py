@@ -118,7 +118,7 @@ def test_incarnations_of_node_and_its_peers_survive_restart(tmp_path: Path) -> N
     empty.set_amnesiac_term(0)
     empty.sync()
     empty.set_met("n2", 7)
-    assert empty.dirty  # what the peer says next is looked at in a turn that ends with a sync
+    assert empty.dirty  # what the peer says next is looked at in a cycle that ends with a sync
     empty.close()
     no_voter = SqliteLogStore(tmp_path, IDENTITY)
     assert no_voter.continues == 0 and no_voter.met == {"n2": 7}

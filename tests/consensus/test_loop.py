@@ -57,7 +57,7 @@ class LoopTransport:
 class Member:
     def __init__(self, name: str, peers: tuple[str, ...], network: LoopNetwork) -> None:
         clock = SystemClock()
-        self.turns = 0
+        self.cycles = 0
         self.loop = NodeLoop(clock, self._count)
         self.application = ListApplication()
         self.store = MemoryStore()
@@ -83,9 +83,9 @@ class Member:
         )
         self.task = asyncio.create_task(self.loop.run(self.node))
 
-    def _count(self, turn_s: float, sync_s: float) -> None:
-        assert turn_s >= sync_s >= 0
-        self.turns += 1
+    def _count(self, cycle_s: float, sync_s: float) -> None:
+        assert cycle_s >= sync_s >= 0
+        self.cycles += 1
 
     def propose(self, payload: bytes) -> None:
         self.application.to_propose.append(payload)
@@ -148,7 +148,7 @@ def test_three_nodes_replicate_compact_and_stop(run: Runner, size: int) -> None:
             await eventually(lambda number=number: len(leader.application.applied) > number)  # type: ignore[misc]
         await eventually(lambda: all(len(member.application.applied) == 30 for member in members))
         await eventually(lambda: all(member.store.snapshot for member in members))
-        assert leader.loop.last_turn_s is not None
+        assert leader.loop.last_cycle_s is not None
         await stop(members)
 
     run(main())
@@ -159,13 +159,13 @@ def test_an_idle_node_sleeps(run: Runner) -> None:
     async def main() -> None:
         members = await cluster(3)
         raft = leader_of(members).node._raft
-        before = [member.turns for member in members]
+        before = [member.cycles for member in members]
         round_before = raft.round
         await eventually(lambda: raft.round >= round_before + 25)
         rounds = raft.round - round_before + 2
-        for member, turns in zip(members, before, strict=True):
-            # A leader: one turn for each heartbeat and each of two answers; a follower one for each heartbeat.
-            assert member.turns - turns <= 4 * rounds
+        for member, cycles in zip(members, before, strict=True):
+            # A leader: one cycle for each heartbeat and each of two answers; a follower one for each heartbeat.
+            assert member.cycles - cycles <= 4 * rounds
         await stop(members)
 
     run(main())
@@ -219,16 +219,16 @@ def test_cancellation_waits_for_running_sync(run: Runner) -> None:
     run(main())
 
 
-async def test_busy_node_yields_after_each_turn() -> None:
+async def test_busy_node_yields_after_each_cycle() -> None:
     loop = NodeLoop(SystemClock())
     order = []
 
-    def end_turn(_: object) -> float:
-        order.append("turn")
+    def end_cycle(_: object) -> float:
+        order.append("cycle")
         asyncio.get_running_loop().call_soon(order.append, "other")
-        if order.count("turn") == 3:
+        if order.count("cycle") == 3:
             loop.stop()
         return 0.0
 
-    await loop.run(Mock(begin_turn=lambda: Mock(durable=None), end_turn=end_turn))
-    assert order == ["turn", "other"] * 3
+    await loop.run(Mock(begin_cycle=lambda: Mock(durable=None), end_cycle=end_cycle))
+    assert order == ["cycle", "other"] * 3

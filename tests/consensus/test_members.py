@@ -237,10 +237,10 @@ def test_sole_voter_persists_term_before_contacting_learner():
     learner(cluster, "n2")
     cluster.restart("n1", peers=())
     cluster.log.clear()
-    turn = cluster["n1"].node.begin_turn()
+    cycle = cluster["n1"].node.begin_cycle()
     assert cluster["n1"].raft.leads() and not cluster.log
-    turn.durable()
-    cluster["n1"].node.end_turn(turn)
+    cycle.durable()
+    cluster["n1"].node.end_cycle(cycle)
     assert cluster.log
 
 

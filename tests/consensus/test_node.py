@@ -32,7 +32,7 @@ from sidecar.consensus.messages import (
     decode,
     encode,
 )
-from sidecar.consensus.node import NodeSettings, Turn
+from sidecar.consensus.node import Cycle, NodeSettings
 from sidecar.consensus.ports import Role, StoreError
 from tests.consensus.harness import Cluster
 
@@ -70,16 +70,16 @@ def test_acknowledgement_is_sent_only_after_sync() -> None:
     leader.application.to_propose.append(b"x")
     cluster.log.clear()
     assert leader.node is not None
-    leaders_turn = leader.node.begin_turn()
-    assert leaders_turn.durable is not None
+    leaders_cycle = leader.node.begin_cycle()
+    assert leaders_cycle.durable is not None
     assert [item[1] for item in cluster.sent(Append)] == [host.name for host in followers]
     follower = followers[0]
     assert follower.node is not None
-    turn = follower.node.begin_turn()
-    assert turn.durable is not None
+    cycle = follower.node.begin_cycle()
+    assert cycle.durable is not None
     assert not cluster.sent(Appended)
-    turn.durable()
-    follower.node.end_turn(turn)
+    cycle.durable()
+    follower.node.end_cycle(cycle)
     assert cluster.sent(Appended)
     assert leader.node.status().commit_index < leader.node.status().last_index, "its own copy is not durable yet"
 
@@ -100,10 +100,10 @@ def test_failed_sync_stops_node_without_acknowledging() -> None:
     follower = cluster.followers()[0]
     follower.store.disk.full = True
     leader.application.to_propose.append(b"x")
-    leader.turn()
+    leader.cycle()
     cluster.log.clear()
     with pytest.raises(StoreError):
-        follower.turn()
+        follower.cycle()
     assert not cluster.log
 
 
@@ -114,9 +114,9 @@ def test_exception_in_apply_stops_node_permanently() -> None:
     follower.application.raise_at = b"bad"
     with pytest.raises(RuntimeError, match="cannot apply"):
         cluster.propose(b"bad", leader)
-    follower.application.raise_at = None  # it would go well now, but some of that turn may have been done
+    follower.application.raise_at = None  # it would go well now, but some of that cycle may have been done
     with pytest.raises(RuntimeError, match="cannot apply"):
-        follower.turn()
+        follower.cycle()
 
 
 def test_invalid_settings_are_rejected() -> None:
@@ -215,7 +215,7 @@ def test_read_is_retried_when_leader_is_busy() -> None:
         leader.node.read_barrier(busy.append)
     results: list[bool] = []
     reader.node.read_barrier(results.append)
-    reader.turn()  # its question arrives before the leader's own reads are answered
+    reader.cycle()  # its question arrives before the leader's own reads are answered
     cluster.run(300)
     assert busy == [True] * 5
     refusals = [envelope for _, _, envelope in cluster.sent(ReadReply) if envelope.body == ReadReply(1, 0)]
@@ -359,7 +359,7 @@ def test_successor_campaigns_only_once_caught_up() -> None:
     assert results == [None] and target.raft.leads()
 
 
-def test_transfer_is_not_lost_to_heartbeat_in_same_turn() -> None:
+def test_transfer_is_not_lost_to_heartbeat_in_same_cycle() -> None:
     """A heartbeat that arrives together with the word to take over says no more than that word does."""
     cluster = Cluster(3)
     leader = cluster.leader()
@@ -603,22 +603,23 @@ def test_failed_snapshot_write_is_reported_and_retried() -> None:
     assert host.store.snapshot is not None
 
 
-# ---- few turns, and what matters first -------------------------------------------------------------------------------
+# ---- few cycles, and what matters first
+# -------------------------------------------------------------------------------
 
 
 def test_redundant_responses_do_not_wake_leader() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
-    turns = leader.application.settled
+    cycles = leader.application.settled
     cluster.run(1_000)
-    assert leader.application.settled - turns <= 11, "answers to heartbeats need no turns of their own"
+    assert leader.application.settled - cycles <= 11, "answers to heartbeats need no cycles of their own"
     leader.application.to_propose.append(b"x")
     leader.woken = True
-    turns = leader.application.settled
+    cycles = leader.application.settled
     cluster.settle()
     assert leader.application.applied == [b"x"]
-    assert leader.application.settled - turns == 2, "propose, and apply at the first answer; the second one waits"
+    assert leader.application.settled - cycles == 2, "propose, and apply at the first answer; the second one waits"
 
 
 def test_disconnected_follower_does_not_wake_leader() -> None:
@@ -628,9 +629,9 @@ def test_disconnected_follower_does_not_wake_leader() -> None:
     cluster.isolate(away.name)
     cluster.propose(b"x", leader)
     cluster.run(500)
-    turns = leader.application.settled
+    cycles = leader.application.settled
     cluster.run(1_000)
-    assert leader.application.settled - turns <= 11
+    assert leader.application.settled - cycles <= 11
 
 
 def test_commit_index_is_piggybacked_unless_agents_wait() -> None:
@@ -680,7 +681,7 @@ def test_a_follower_acknowledges_before_it_applies() -> None:
         cluster.settle()
         cluster.release(leader.name, follower.name)
         cluster.log.clear()
-        follower.turn()
+        follower.cycle()
         assert cluster.sent(Appended, follower.name)
         assert follower.application.applied == []
     cluster.settle()
@@ -694,15 +695,15 @@ def test_results_do_not_wait_for_sync_of_later_entries() -> None:
     assert leader.node is not None
     for payload in (b"x", b"y"):
         leader.application.to_propose.append(payload)
-    leader.turn()
+    leader.cycle()
     for follower in followers:
-        follower.turn()
+        follower.cycle()
     settled = leader.application.settled
-    turn = leader.node.begin_turn()
-    assert turn.durable is not None, "the second entry is to be written"
+    cycle = leader.node.begin_cycle()
+    assert cycle.durable is not None, "the second entry is to be written"
     assert (leader.application.applied, leader.application.settled) == ([b"x"], settled + 1)
-    turn.durable()
-    leader.node.end_turn(turn)
+    cycle.durable()
+    leader.node.end_cycle(cycle)
     assert leader.application.settled == settled + 1
 
 
@@ -777,33 +778,33 @@ def test_a_paused_leader_finds_its_successor_and_follows() -> None:
 
 
 def test_a_slow_disk_changes_no_leader() -> None:
-    """300 ms for each sync, turns as long: answers are late, but nobody is silent."""
+    """300 ms for each sync, cycles as long: answers are late, but nobody is silent."""
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
     term = leader.raft.term()
-    open_turns: dict[str, tuple[Turn, float]] = {}
+    open_cycles: dict[str, tuple[Cycle, float]] = {}
     for step in range(1_500):
         cluster.clock.now_s += 0.01
         if step % 20 == 0:
             leader.application.to_propose.append(b"%d" % step)
         for host in cluster.running():
             assert host.node is not None
-            if host.name in open_turns:
-                turn, ready_s = open_turns[host.name]
+            if host.name in open_cycles:
+                cycle, ready_s = open_cycles[host.name]
                 if cluster.clock.now_s < ready_s:
                     continue
-                assert turn.durable is not None
-                turn.durable()
-                host.node.end_turn(turn)
-                del open_turns[host.name]
+                assert cycle.durable is not None
+                cycle.durable()
+                host.node.end_cycle(cycle)
+                del open_cycles[host.name]
             if host.due() or host.application.to_propose:
                 host.woken = False
-                turn = host.node.begin_turn()
-                if turn.durable is None:
-                    host.node.end_turn(turn)
+                cycle = host.node.begin_cycle()
+                if cycle.durable is None:
+                    host.node.end_cycle(cycle)
                 else:
-                    open_turns[host.name] = turn, cluster.clock.now_s + 0.3
+                    open_cycles[host.name] = cycle, cluster.clock.now_s + 0.3
     assert leader.raft.leads()
     assert leader.raft.term() == term
     assert len(leader.application.applied) > 20
@@ -940,10 +941,10 @@ def test_a_leader_sends_nothing_but_entries_before_its_sync():
     leader.application.to_propose.append(b"x")
     leader.inject(follower.name, Hello(1, True), term=leader.raft.term())
     cluster.log.clear()
-    turn = leader.node.begin_turn()
+    cycle = leader.node.begin_cycle()
     assert not cluster.sent(Hello)
-    turn.durable()
-    leader.node.end_turn(turn)
+    cycle.durable()
+    leader.node.end_cycle(cycle)
     assert cluster.sent(Hello)
 
 
@@ -971,7 +972,7 @@ def test_follower_ignores_vote_requests_for_minimum_election_timeout() -> None:
     for silent_ms, expected in ((799.7, term), (800.3, term + 1)):
         cluster.clock.now_s = seen_s + silent_ms / 1000
         follower.inject(other.name, VoteRequest(raft.last_index(), term, False), term=term + 1)
-        follower.turn()
+        follower.cycle()
         assert raft.term() == expected
 
 

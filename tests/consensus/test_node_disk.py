@@ -119,7 +119,7 @@ def held(folder: Path, name: str) -> list[bytes]:
 
 
 def test_data_directory_is_consistent_throughout_repair(tmp_path: Path) -> None:
-    """A copy after each turn: what a crash would leave. It holds the old state or the right one."""
+    """A copy after each cycle: what a crash would leave. It holds the old state or the right one."""
     cluster = Cluster(3, boot=False, snapshot_chunk_bytes=64)
     for name in cluster.names:
         put_on_disk(cluster, name, tmp_path)
@@ -139,21 +139,21 @@ def test_data_directory_is_consistent_throughout_repair(tmp_path: Path) -> None:
     follower.hold_background = False
 
     found: list[list[bytes]] = []
-    turn = follower.turn
+    cycle = follower.cycle
 
-    def turn_and_copy() -> None:
-        turn()
+    def cycle_and_copy() -> None:
+        cycle()
         copy = tmp_path / f"copy{len(found)}"
         shutil.copytree(tmp_path / follower.name, copy / follower.name)
         found.append(held(copy, follower.name) if follower.store.snapshot else [b"damaged"])
 
-    follower.turn = turn_and_copy  # type: ignore[method-assign]
+    follower.cycle = cycle_and_copy  # type: ignore[method-assign]
     cluster.run_until(lambda: follower.application.restored == 1 and cluster.converged())
     assert follower.node.status().ready
     right = leader.application.applied
-    turns_until_right = found.index(right)
-    assert turns_until_right > 0 and set(map(tuple, found[turns_until_right:])) == {tuple(right)}
-    assert all(b"damaged" in state for state in found[:turns_until_right])
+    cycles_until_right = found.index(right)
+    assert cycles_until_right > 0 and set(map(tuple, found[cycles_until_right:])) == {tuple(right)}
+    assert all(b"damaged" in state for state in found[:cycles_until_right])
     for name in cluster.names:
         end(cluster, name)
 

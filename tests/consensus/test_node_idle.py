@@ -58,7 +58,7 @@ def test_new_entry_ends_idle_mode_on_both_sides():
         cluster.hold(follower.name, leader.name)
     cluster.propose(b"x")
     assert leader.node.slack_s(one.name) == one.node.slack_s(leader.name) == 0
-    assert leader.node.next_turn_s() <= cluster.clock.now_s + 0.101
+    assert leader.node.next_cycle_s() <= cluster.clock.now_s + 0.101
 
 
 def test_keepalive_interval_is_not_extended_without_leader():

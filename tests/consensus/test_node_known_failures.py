@@ -67,19 +67,19 @@ def test_a_restart_replays_no_more_than_the_log_that_is_kept() -> None:
 
 
 def test_long_replay_does_not_block_node() -> None:
-    """R10, R11: what it applies in one turn is bounded by size, too, and between two turns it answers."""
+    """R10, R11: what it applies in one cycle is bounded by size, too, and between two cycles it answers."""
     cluster = Cluster(1)
     host = cluster.leader()
     for _ in range(40):
         cluster.propose(bytes(100 << 10), host)
     cluster.restart(host.name)
-    turns = 0
+    cycles = 0
     while len(host.application.applied) < 40:
         before = len(host.application.applied)
-        host.turn()
-        turns += 1
+        host.cycle()
+        cycles += 1
         assert len(host.application.applied) - before <= 3
-    assert turns >= 14
+    assert cycles >= 14
 
 
 def test_stalled_leader_costs_one_election_and_no_lease() -> None:

@@ -49,7 +49,7 @@ def follower_of(cluster: Cluster, term: int = 1) -> Host:
     for peer in cluster.names:
         if peer != host.name:
             host.events.peer_connected(peer)
-    host.turn()
+    host.cycle()
     return host
 
 
@@ -70,7 +70,7 @@ def log_of(host: Host) -> list[tuple[int, int]]:
 
 def give(host: Host, peer: str, body: Any, *, term: int, round_number: int = 1) -> None:
     host.inject(peer, body, term=term, round_number=round_number)
-    host.turn()
+    host.cycle()
 
 
 def answers(cluster: Cluster, kind: type) -> list[Any]:
@@ -100,18 +100,18 @@ def test_nodes_hash_alike_in_every_process() -> None:
     assert Member("n1") == Member("n1") != Member("n2")
 
 
-# ---- hole a, b: see the log store's tests; what the adaptor and the order of a turn contribute ----------------------
+# ---- hole a, b: see the log store's tests; what the adaptor and the order of a cycle contribute ----------------------
 
 
 def test_vote_is_durable_before_it_is_sent() -> None:
     cluster, host = lone()
     host.inject("n2", VoteRequest(1, 0, False), term=5)
     assert host.node is not None
-    turn = host.node.begin_turn()
+    cycle = host.node.begin_cycle()
     assert not cluster.sent(Vote)
-    assert turn.durable is not None
-    turn.durable()
-    host.node.end_turn(turn)
+    assert cycle.durable is not None
+    cycle.durable()
+    host.node.end_cycle(cycle)
     assert cluster.sent(Vote)
     after = host.store.reopen(0)
     assert (after.term, after.vote) == (5, "n2")
@@ -150,7 +150,7 @@ def test_conflict_with_committed_entry_stops_node() -> None:
     give(host, "n2", Append(1, 0, 3, entries(1, 1)), term=1)
     host.inject("n3", Append(1, 0, 3, entries(2, 2)), term=2)
     with pytest.raises(BrokenInvariant, match="contradicts the committed entry 2"):
-        host.turn()
+        host.cycle()
 
 
 def test_conflict_with_committed_previous_entry_stops_node() -> None:
@@ -158,7 +158,7 @@ def test_conflict_with_committed_previous_entry_stops_node() -> None:
     give(host, "n2", Append(1, 0, 3, entries(1, 1)), term=1)
     host.inject("n3", Append(3, 2, 1, entries(2)), term=2)
     with pytest.raises(BrokenInvariant, match="contradicts the committed entry 3"):
-        host.turn()
+        host.cycle()
 
 
 def test_commit_index_stays_within_matched_entries() -> None:
@@ -492,9 +492,9 @@ def test_library_commands_are_rejected_on_wire_and_in_log(kind: int) -> None:
     _, host = lone()
     host.store.append(Entry(2, 1, command))
     host.inject("n2", Append(2, 1, 2), term=1)
-    host.turn()  # acknowledges, and applies in the next
+    host.cycle()  # acknowledges, and applies in the next
     with pytest.raises(BrokenInvariant, match="unknown kind"):
-        host.turn()
+        host.cycle()
 
 
 def test_other_library_messages_are_rejected() -> None:
@@ -551,7 +551,7 @@ def test_read_is_confirmed_only_by_voters_and_real_rounds(standing: VotingStatus
     assert leader.node is not None
     results: list[bool] = []
     leader.node.read_barrier(results.append)
-    leader.turn()
+    leader.cycle()
     raft = leader.raft
 
     def answer(says: VotingStatus, round_number: int) -> None:
@@ -594,7 +594,7 @@ def test_entry_is_never_applied_twice() -> None:
     with pytest.raises(RuntimeError):
         cluster.propose(b"7", leader)
     with pytest.raises(RuntimeError):
-        leader.turn()  # fail-stop: nothing is applied again, nothing is skipped
+        leader.cycle()  # fail-stop: nothing is applied again, nothing is skipped
     assert leader.application.applied == []
 
 
@@ -609,7 +609,7 @@ def test_entry_larger_than_batch_is_rejected() -> None:
     leader = cluster.leader()
     leader.application.to_propose.append(b"x" * 101)
     with pytest.raises(BrokenInvariant, match="at most 100"):
-        leader.turn()
+        leader.cycle()
 
 
 # ---- holes k1, k2, k3, k4, k5, n: snapshots -------------------------------------------------------------------------
@@ -656,7 +656,7 @@ def test_the_stored_commit_index_is_a_hint_kept_within_the_log(hint: int, expect
     host.store = stored([(1, 0)] + [(index, 1) for index in range(2, 6)], commit=hint)
     host.boot()
     assert host.raft.commit_index() == expected
-    host.turn()
+    host.cycle()
     assert host.raft.applied_index() == expected
 
 
@@ -721,7 +721,7 @@ def test_corrupt_snapshot_is_neither_acknowledged_nor_installed() -> None:
     cluster.run(200)
     before = log_of(away)
     away.hold_background = False
-    away.turn()
+    away.cycle()
     assert log_of(away) == before
     assert away.application.restored == 0
     assert away.store.snapshot is None
@@ -776,8 +776,8 @@ def test_old_snapshot_is_acknowledged_but_not_installed() -> None:
     give(host, "n2", chunk_of(newer, payload), term=1)
     give(host, "n2", Append(6, 1, 10, entries(1, 1, 1, 1)), term=1)
     host.hold_background = False
-    host.turn()
-    host.turn()
+    host.cycle()
+    host.cycle()
     assert host.application.restored == 0
     assert host.raft.applied_index() == 10
 
@@ -792,7 +792,7 @@ def loading(index: int = 9) -> tuple[Cluster, Host]:
     return cluster, host
 
 
-def test_snapshot_is_loaded_outside_turns_and_acknowledged_after_swap() -> None:
+def test_snapshot_is_loaded_outside_cycles_and_acknowledged_after_swap() -> None:
     cluster, host = loading()
     assert host.node is not None
     collect = Mock()
@@ -802,7 +802,7 @@ def test_snapshot_is_loaded_outside_turns_and_acknowledged_after_swap() -> None:
     assert host.application.loaded == 0
     host.run_first_background()
     assert (host.application.loaded, host.application.applied) == (1, [])
-    host.turn()
+    host.cycle()
     assert (host.application.loaded, host.application.applied) == (1, [b"loaded"])
     assert [answer.match for answer in answers(cluster, Appended)] == [9]
     collect.assert_not_called()
@@ -815,7 +815,7 @@ def test_entries_acknowledged_during_load_survive_the_swap() -> None:
     give(host, "n3", Append(1, 0, 1, entries(1, 1, 2, 2)), term=2)
     assert [answer.match for answer in answers(cluster, Appended)] == [5]
     host.run_first_background()
-    host.turn()
+    host.cycle()
     assert host.application.applied == [b"loaded"]
     assert (log_of(host)[-1], host.raft.term(), host.raft.commit_index()) == ((5, 2), 2, 3)
 
@@ -828,7 +828,7 @@ def test_second_snapshot_waits_until_the_first_is_loaded() -> None:
         give(host, "n2", second, term=1)
         assert len(host.tasks) == 1
         host.run_first_background()
-        host.turn()
+        host.cycle()
         assert (host.raft.applied_index(), host.application.applied) == (index, [state])
 
 
@@ -839,7 +839,7 @@ def test_node_elected_during_load_keeps_its_own_state() -> None:
     give(host, "n3", Vote(), term=2)
     assert host.raft.leads()
     host.run_first_background()
-    host.turn()
+    host.cycle()
     assert host.raft.leads() and host.application.restored == 0 and host.raft.incoming is None
 
 
@@ -863,14 +863,14 @@ def test_slow_local_snapshot_does_not_replace_newer_received_one() -> None:
     assert host.node is not None
     host.hold_background = True
     host.node.take_snapshot(lambda index, size, error: None)
-    host.turn()
+    host.cycle()
     payload = b"".join(host.application.capture().encode())
     newer = cluster["n2"].snapshots.write(9, 1, 1, [payload])
     give(host, "n2", chunk_of(newer, payload), term=1)
     host.tasks.rotate(1)  # the received one is verified first
     host.hold_background = False
-    host.turn()
-    host.turn()
+    host.cycle()
+    host.cycle()
     assert host.store.snapshot is not None
     assert host.store.snapshot.index == 9
     assert host.raft.applied_index() == 9
@@ -895,7 +895,7 @@ def test_library_cannot_change_configured_voters() -> None:
     library: Any = host.raft
     with pytest.raises(Exception, match="dynamicMembershipChange is disabled"):
         library.addNodeToCluster("evil:1")
-    host.turn()
+    host.cycle()
     assert sorted(node.id for node in library.otherNodes) == ["n2", "n3"]
     assert len(host.store) == 1
 
@@ -918,7 +918,7 @@ def candidate(size: int) -> tuple[Cluster, Host]:
     cluster, host = lone(size)
     while not cluster.sent(PreVoteRequest):
         cluster.clock.now_s += 0.1
-        host.turn()
+        host.cycle()
     for peer in cluster.names[1:]:
         give(host, peer, PreVote(host.raft.term() + 1), term=host.raft.term())
         if host.raft.role() is Role.CANDIDATE:
@@ -939,7 +939,7 @@ def test_two_leaders_of_one_term_stop_the_node() -> None:
     leader = cluster.leader()
     leader.inject(cluster.followers()[0].name, Append(1, 0, 1), term=leader.raft.term())
     with pytest.raises(BrokenInvariant, match="both lead term"):
-        leader.turn()
+        leader.cycle()
 
 
 # ---- the page about it ----------------------------------------------------------------------------------------------
@@ -1066,8 +1066,8 @@ def test_heartbeats_alone_restart_a_snapshot_transfer_that_has_stalled():
     cluster.log.clear()
     for _ in range(8):
         cluster.clock.now_s += 0.15
-        leader.turn()
-        other.turn()
+        leader.cycle()
+        other.cycle()
     assert len(cluster.sent(SnapshotChunk)) == 1
 
 
@@ -1091,7 +1091,7 @@ def test_a_snapshot_is_logged_as_installed_only_if_it_replaced_the_state(overtak
     if overtaken:
         give(host, "n2", Append(1, 0, 4, entries(1, 1, 1)), term=1)
     host.hold_background = False
-    host.turn()
+    host.cycle()
     assert ("replaced by the leader's snapshot" in caplog.text) != overtaken
 
 

@@ -23,7 +23,7 @@ from tests.consensus.harness import CapturedList, Cluster, Host
 from tests.consensus.test_members import ask, learner
 
 SAVED = b"saved"
-# Short timeouts keep the number of simulated turns low.
+# Short timeouts keep the number of simulated cycles low.
 TIMING = {"heartbeat_ms": 50, "election_min_ms": 200, "election_max_ms": 300}
 LONG_MS = 2_000  # several times the wait of a node that has lost its store
 

@@ -74,8 +74,8 @@ def test_restart_before_upgrade_trims_alike():
 
 
 @pytest.mark.parametrize(("level", "kept"), [(5, 0), (LEVEL, RECORDS)])
-def test_turn_is_not_forgotten_while_assigning(level, kept, monkeypatch):
-    monkeypatch.setattr(tenants, "TURNS_MAX", 1)
+def test_rank_is_not_forgotten_while_assigning(level, kept, monkeypatch):
+    monkeypatch.setattr(tenants, "RANKS_MAX", 1)
     node = Node(level)
     node.do(c.SetLimits(limits=c.Limits(starts_per_second_max=1)))
     for tenant in "tuv":
@@ -85,10 +85,10 @@ def test_turn_is_not_forgotten_while_assigning(level, kept, monkeypatch):
     node.define("shadow", mode=Mode.SHADOW, priority=1)
     node.trigger("shadow")
     node.now_ms += 2_000
-    node.do(c.Tick())  # u starts, which displaces the turn of t. v is held back.
+    node.do(c.Tick())  # u starts, which displaces the rank of t. v is held back.
     node.take_snapshot()
     node.write()
-    assert len(node.machine.collect_state()[tenants.TURNS]) == 1
+    assert len(node.machine.collect_state()[tenants.RANKS]) == 1
     node.restart()
     assert count_records(node.machine) == kept
 

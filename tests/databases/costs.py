@@ -1,6 +1,6 @@
 """The cost of the guarantees: ``python -m tests.databases.costs``, after ``make test-databases``.
 
-The ways that are compared take turns, so that other load on the machine meets all of them alike.
+The ways that are compared alternate, so that other load on the machine meets all of them alike.
 """
 
 import asyncio

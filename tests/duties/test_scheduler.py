@@ -267,8 +267,8 @@ def test_small_tenant_does_not_wait_behind_busy_tenants(cluster, monkeypatch) ->
     monkeypatch.setattr(leading.scheduler, "_settle", lambda now_s, ms: settle(now_s + len(proposed) / 100, ms))
     cluster.until_wall(first_ms + 2_000)
     assert proposed[0] == ["quiet"] * 2
-    assert proposed[1][:4] == ["a-noisy", "b-noisy"] * 2, "then they take turns"
-    assert len(proposed[1]) == len(proposed[2]) == scheduler.TURN_JOBS, "in entries that delay nobody"
+    assert proposed[1][:4] == ["a-noisy", "b-noisy"] * 2, "then they alternate"
+    assert len(proposed[1]) == len(proposed[2]) == scheduler.ROTATION_JOBS, "in entries that delay nobody"
     assert max(map(len, proposed)) > 100, "but only for a moment"
     assert sum(map(len, proposed)) == 322
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.process
 
 DEADLINE_S = 60.0
 TTL_MS = 10_000
-# Six nodes start on a machine that may have two cores: a leader that waits for its turn must not lose its place.
+# Six nodes start on a machine that may have two cores: a leader that waits for a core must not lose its place.
 PATIENT = {"heartbeat_ms": 200, "election_min_ms": 3_000, "election_max_ms": 5_000}
 
 

@@ -84,7 +84,7 @@ def test_every_node_reads_its_own_write(cluster: ProposingCluster) -> None:
     cluster.run_until(cluster.agree)
 
 
-def test_commands_in_one_turn_share_one_entry(cluster: ProposingCluster) -> None:
+def test_commands_in_one_cycle_share_one_entry(cluster: ProposingCluster) -> None:
     leader = cluster.lead()
     before = leader.applied_index()
     calls = [leader.submit(open_session(suffix=str(number)), f"open-{number}") for number in range(500)]
@@ -331,19 +331,19 @@ def test_result_of_applied_command_is_delivered_after_deadline() -> None:
     call = host.submit(open_session(), "open", timeout_ms=100)
     assert host.node is not None
     for _ in range(3):  # append, commit and apply
-        turn = host.node.begin_turn()
+        cycle = host.node.begin_cycle()
         if host.proposer._staged:
             break
-        if turn.durable is not None:
-            turn.durable()
-        host.node.end_turn(turn)
+        if cycle.durable is not None:
+            cycle.durable()
+        host.node.end_cycle(cycle)
     assert host.proposer._staged
     cluster.clock.now_s += 1
     host.proposer.poll()  # while the disk is waited for
     assert not call.done
-    if turn.durable is not None:
-        turn.durable()
-    host.node.end_turn(turn)
+    if cycle.durable is not None:
+        cycle.durable()
+    host.node.end_cycle(cycle)
     assert isinstance(call.result, SessionOpened)
 
 
@@ -427,7 +427,7 @@ def test_proposer_sheds_load_during_loop_lag_and_recovers() -> None:
     host = cluster.lead()
     calls = [host.submit(open_session(), f"first-{number}") for number in range(IN_FLIGHT_FREE + 1)]
     host.proposer.pressure.note_lag(500)
-    assert host.proposer.shedding() == 0, "one late turn is no overload"
+    assert host.proposer.shedding() == 0, "one late cycle is no overload"
     for _ in range(5):
         host.proposer.pressure.note_lag(500)
     assert host.proposer.shedding() > 0

@@ -40,12 +40,12 @@ class SchedulingHost(ProposingHost):
     def due(self) -> bool:
         return super().due() or self._look_due()
 
-    def turn(self) -> None:
+    def cycle(self) -> None:
         if self._look_due():
             self.look_s = NEVER
             self.scheduler.poll()
         if super().due():
-            super().turn()
+            super().cycle()
 
     def job(self, name: str) -> Job:
         job = self.machine.job("default", name)

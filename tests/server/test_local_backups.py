@@ -22,7 +22,7 @@ async def start_backup(cluster, host, monkeypatch):
 
 
 def restart_alone(size):
-    """Commit three entries, crash all nodes, and start the leader without running a turn."""
+    """Commit three entries, crash all nodes, and start the leader without running a cycle."""
     cluster = Cluster(size)
     host = cluster.leader()
     for payload in (b"a", b"b", b"c"):
@@ -37,9 +37,9 @@ def restart_alone(size):
 @pytest.mark.parametrize(("size", "saved"), [(1, [b"a", b"b", b"c"]), (3, [b"a", b"b"])])
 async def test_backup_waits_for_the_log_after_a_crash(size, saved, monkeypatch):
     cluster, host = restart_alone(size)
-    monkeypatch.setattr("sidecar.consensus.raft.APPLY_ENTRIES_PER_TURN", 1)
+    monkeypatch.setattr("sidecar.consensus.raft.APPLY_ENTRIES_PER_CYCLE", 1)
     while host.application.applied != saved[:-1]:
-        host.turn()
+        host.cycle()
     task = await start_backup(cluster, host, monkeypatch)
     cluster.run(100)
     assert await task == saved
@@ -77,6 +77,6 @@ async def test_backup_waits_only_for_a_complete_snapshot(is_complete, monkeypatc
         cluster.run_until(lambda: host.raft.incoming and (host.raft.incoming.missing_bytes == 0) == is_complete)
         cluster.isolate(host.name)
         task = await start_backup(cluster, host, monkeypatch)
-    host.turn()
+    host.cycle()
     cluster.settle()
     assert len(await task) == (10 if is_complete else 0)

@@ -29,7 +29,7 @@ from tests.support.waiting import eventually
 
 
 class Source:
-    """A machine that is written to directly, and tells its subscribers, as the proposer does after each turn."""
+    """A machine that is written to directly, and tells its subscribers, as the proposer does after each cycle."""
 
     def __init__(self, events_max: int = 10_000) -> None:
         self.machine = Machine()
@@ -55,7 +55,7 @@ class Source:
         return self.machine.apply(Stamp(self.now_ms, self.now_ms), Request(command=command))[1]
 
     def write(self, count: int = 1, tenant: str = "default") -> None:
-        """Events of one turn."""
+        """Events of one cycle."""
         events = [e for _ in range(count) for e in self.apply(OpenSession(tenant=tenant, suffix="x", ttl_ms=3_600_000))]
         for subscriber in self.subscribers:
             subscriber(events)

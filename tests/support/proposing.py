@@ -80,12 +80,12 @@ class ProposingHost(Host):
     def due(self) -> bool:
         return super().due() or self._poll_due()
 
-    def turn(self) -> None:
+    def cycle(self) -> None:
         if self._poll_due():
             self.poll_s = NEVER
             self.proposer.poll()
         if super().due():
-            super().turn()
+            super().cycle()
 
     # ---- shorthands
 

@@ -1,4 +1,4 @@
-"""Clients of different releases take turns at one occurrence, and no effect or step happens twice."""
+"""Clients of different releases alternate at one occurrence, and no effect or step happens twice."""
 
 from __future__ import annotations
 

@@ -22,10 +22,10 @@ from chaos.sim.checkers.budgets import BudgetChecker
 from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.limits import LimitChecker
 from chaos.sim.checkers.progress import IN_DOUBT, OccurrenceKey, Progress, ProgressChecker
+from chaos.sim.checkers.rotation import RotationChecker
 from chaos.sim.checkers.sick_workers import SickWorkerChecker
 from chaos.sim.checkers.sweeps import SweepChecker
 from chaos.sim.checkers.tenants import TenantChecker
-from chaos.sim.checkers.turns import TurnChecker
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
     ApplyFile,
@@ -192,7 +192,7 @@ class JobChecker:
         self.progress = ProgressChecker(self)
         self.accepted = AcceptedWorkChecker(self)
         self._sweeps = SweepChecker(world.checkers)
-        self._turns = TurnChecker(self)
+        self._rotation = RotationChecker(self)
         self._sick_workers = SickWorkerChecker(self)
 
     @property
@@ -377,7 +377,7 @@ class JobChecker:
     def _on_job_deleted(self, host: str, stamp: Stamp, event: Event) -> None:
         key = (event.tenant, event.subject)
         model = self.jobs.pop(key)
-        self._turns.on_job_deleted(key)
+        self._rotation.on_job_deleted(key)
         self.reach("job deleted")
         self._check_all_settled(host, key, model, stamp.wall_ms, "none")
         self._settled_before[key] = max(self._settled_before.get(key, 0), model.settled_ms)
@@ -583,7 +583,7 @@ class JobChecker:
             self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session}")
         self.progress.on_run_assigned(host, key, event)
         if self._level >= 5:
-            self._turns.on_run_assigned(host, key, event, claimed=claimed)
+            self._rotation.on_run_assigned(host, key, event, claimed=claimed)
         self._check_start_rate(host, event)
         self._limits.on_run_started(host, event, self.jobs[key[:2]].spec.limits)
         if event.token <= self._last_token:

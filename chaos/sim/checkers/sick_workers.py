@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from chaos.sim.checkers.backoff import find_handler
-from chaos.sim.checkers.turns import Queues
+from chaos.sim.checkers.rotation import Queues
 from sidecar.core.commands import FailRun
 from sidecar.core.jobs.runs import standings
 from sidecar.core.kernel.events import Event, Kind

@@ -82,9 +82,9 @@ class TenantChecker:
         mine = self._last_start.get(tenant, 0)
         for other, before in self._starts[self._last_change.get(tenant, 0) :]:
             if check_fairness and other != tenant:
-                self._checkers.world.reach("a tenant waited for its turn")
+                self._checkers.world.reach("a tenant waited in the rotation")
                 if before > mine:
-                    self._checkers.violation("turns", host, f"{other} started a run while it was {tenant}'s turn")
+                    self._checkers.violation("rotation", host, f"{other} started a run while {tenant} was next")
         self._starts.append((tenant, mine))
         self._last_start[tenant] = len(self._starts)
 

@@ -59,8 +59,8 @@ NOT_COMPARED = {
     "Occurrences.changed": "a load marks every job, and ``find_startable`` shows a missing mark",
     "SharedLimits.opened": "``find_startable`` shows a missing mark",
     "Runs._by_key": "it is a cache that is built on demand",
-    "Tenants._turns": "a load renumbers the turns, and the digest covers their order",
-    "Tenants._last_turn": "it numbers the turns",
+    "Tenants._ranks": "a load renumbers the ranks, and the digest covers their order",
+    "Tenants._last_rank": "it numbers the ranks",
     "LimitQueues._arrivals": "it numbers the requests, and the digest covers their order",
     "LimitQueues._entries": "a load renumbers the requests",
     "LimitQueues._queues": "a load renumbers the requests, and events show the order of their grants",
@@ -80,7 +80,7 @@ UNORDERED = {
     "Records._decorated[]", "Records._doubts", "Records._effects", "Records._path_holds", "Records._running",
     "Records.retained", "Requests._operations", "Requests._tenant_of", "Requests.used", "RunCosts._of_occurrence",
     "RunCosts._rankings", "Runs._by_job", "ScopeIndex._borrowers", "ScopeIndex._borrowers[]", "ScopeIndex._by_scope",
-    "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._groups", "StepSpace._sizes",
+    "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._cohorts", "StepSpace._sizes",
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
     "Elections._by_tenant",
     # Commands sort or count their entries, or take an extreme without ties.
@@ -306,7 +306,7 @@ def _has_frozen_fault(machine: Machine) -> bool:
         return False
     if machine._starts.held_back:
         actors = [row.actor for row in machine._switches.table.values() if row.set_ms == machine.stamp.cluster_ms]
-        if CLUSTER_ACTOR in actors or len(machine._context.part(tenants.Tenants)._turns) >= tenants.TURNS_MAX:
+        if CLUSTER_ACTOR in actors or len(machine._context.part(tenants.Tenants)._ranks) >= tenants.RANKS_MAX:
             return True
     if machine.level < Feature.SWEEPS:
         return False

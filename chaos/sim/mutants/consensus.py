@@ -14,7 +14,7 @@ from sidecar.consensus.bootstrap import Bootstrap
 from sidecar.consensus.library import StoreJournal
 from sidecar.consensus.members import Contacts, Rosters
 from sidecar.consensus.messages import Append, SnapshotChunk, VoteRequest
-from sidecar.consensus.node import Node, Turn
+from sidecar.consensus.node import Cycle, Node
 from sidecar.consensus.progress import Progress
 from sidecar.consensus.raft import Raft
 from sidecar.proposer import Proposer
@@ -24,18 +24,18 @@ from sidecar.proposer import Proposer
 
 @register_mutant("power", breaks="sent-before-durable acked-lost")
 def acknowledge_before_fsync() -> Patches:
-    """Delay each disk sync by one turn of the node's loop, so that messages report state that is not yet on disk."""
-    begin_turn = Node.begin_turn
+    """Delay each disk sync by one cycle of the node's loop, so that messages report state that is not yet on disk."""
+    begin_cycle = Node.begin_cycle
 
-    def sync_late(self: Node) -> Turn:
-        turn = begin_turn(self)
-        if turn.durable is not None:
+    def sync_late(self: Node) -> Cycle:
+        cycle = begin_cycle(self)
+        if cycle.durable is not None:
             late = vars(self).get("late", lambda: None)
-            vars(self)["late"] = turn.durable
-            turn.durable = late
-        return turn
+            vars(self)["late"] = cycle.durable
+            cycle.durable = late
+        return cycle
 
-    yield Node, "begin_turn", sync_late
+    yield Node, "begin_cycle", sync_late
 
 
 @register_mutant("elections", breaks="double-vote")

@@ -63,10 +63,10 @@ def tell_nobody_of_an_interrupt() -> Patches:
 # ---- tenants ---------------------------------------------------------------------------------------------------------
 
 
-@register_mutant("jobs", breaks="turns")
+@register_mutant("jobs", breaks="rotation")
 def start_runs_by_priority_alone() -> Patches:
     """Start runs by priority alone, so that one tenant's urgent jobs starve the other tenants."""
-    yield Tenants, "turn", lambda self, tenant: 0
+    yield Tenants, "rank", lambda self, tenant: 0
 
 
 @register_mutant("jobs", breaks="share")

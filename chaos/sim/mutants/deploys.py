@@ -1,4 +1,4 @@
-"""Mutants of hand-overs, late outcomes and turns."""
+"""Mutants of hand-overs, late outcomes and rotation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def stay_held_after_a_late_outcome() -> Patches:
     yield LateOutcomes, "_continue_occurrence", lambda self, before: None
 
 
-@register_mutant("jobs-deploys", breaks="job-turns")
+@register_mutant("jobs-deploys", breaks="job-rotation")
 def serve_a_backlog_first() -> Patches:
     """Start occurrences in the order of their arrival, so that one job's backlog starves the others."""
     yield Jobs, "record_start", lambda self, key, token: None

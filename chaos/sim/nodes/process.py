@@ -1,9 +1,8 @@
 """Runs the production ``Node`` class on a simulated network, disk and clock.
 
-``NodeRunner`` replaces the asyncio loop that drives the node in a real sidecar. One iteration of that loop is a *turn*.
-The runner calls ``begin_turn``, waits for the simulated disk to make the turn's writes durable, and then calls
-``end_turn``. Turns never overlap. ``RegisterProcess`` runs the small test application from ``register.py``
-on such a node.
+``NodeRunner`` replaces the asyncio loop that drives the node in a real sidecar. In each cycle, the runner calls
+``begin_cycle``, waits for the simulated disk to make the cycle's writes durable, and then calls ``end_cycle``. Cycles
+never overlap. ``RegisterProcess`` runs the small test application from ``register.py`` on such a node.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from chaos.sim.world.world import Host, ProcessStopped, World
 from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
 from sidecar.consensus.messages import Append, Change, Envelope, Roster, Vote, VoteRequest, decode
-from sidecar.consensus.node import Node, StateCapture, Turn
+from sidecar.consensus.node import Cycle, Node, StateCapture
 from sidecar.consensus.ports import SILENT_RELEASE, Application, Introduction, PeerEvents, Role, StoreError
 
 _LISTEN_MS = 1_500  # how long a bootstrap node listens for an existing cluster; several restarts of a peer fit into it
@@ -86,7 +85,7 @@ def describe_frame(frame: bytes) -> str:
 
 
 class NodeRunner:
-    """Drives one ``Node``, one loop iteration (turn) at a time."""
+    """Drives one ``Node``, one cycle at a time."""
 
     def __init__(self, host: Host, application: Callable[[SimLogStore], Application], version: Version) -> None:
         """Create the node.
@@ -102,7 +101,7 @@ class NodeRunner:
         self._turning = False
         self._wake_at_us: int | None = None
         self._wake_number = 0
-        self._between_turns: list[Callable[[], None]] = []
+        self._between_cycles: list[Callable[[], None]] = []
         bootstrap_nodes = list(world.hosts)[: shape.founders or None]
         is_bootstrap_node = host.name in bootstrap_nodes
         # Operators normally remove ``bootstrap`` once the voters have changed.
@@ -151,15 +150,15 @@ class NodeRunner:
     def _on_sent(self, peer: str, envelope: Envelope) -> None:
         self.host.world.raft.on_send(self.watched, peer, envelope)
 
-    # ---- turns
+    # ---- cycles
 
     def wake(self) -> None:
-        self._schedule_turn(self.host.world.between(*self.host.world.shape.cpu_us))
+        self._schedule_cycle(self.host.world.between(*self.host.world.shape.cpu_us))
 
-    def _schedule_turn(self, delay_us: int) -> None:
-        """Schedule a turn after ``delay_us``, unless an earlier turn is already scheduled."""
+    def _schedule_cycle(self, delay_us: int) -> None:
+        """Schedule a cycle after ``delay_us``, unless an earlier cycle is already scheduled."""
         if self._turning:
-            # A turn is in progress, and turns must not overlap. Only note that another turn is wanted. ``_finish``
+            # A cycle is in progress, and cycles must not overlap. Only note that another cycle is wanted. ``_finish``
             # schedules it.
             delay_us = 0
         at_us = self.host.world.now_us + delay_us
@@ -174,34 +173,34 @@ class NodeRunner:
     def _fire(self, number: int) -> None:
         if number == self._wake_number and not self._turning:
             self._wake_at_us = None
-            self._turn()
+            self._cycle()
 
-    def _turn(self) -> None:
+    def _cycle(self) -> None:
         self._turning = True
-        turn = stop_on_store_error(self.node.begin_turn)
+        cycle = stop_on_store_error(self.node.begin_cycle)
         self.host.world.raft.after_step(self.watched, self._read_state())
-        if turn.durable is None:
-            self._finish(turn)
+        if cycle.durable is None:
+            self._finish(cycle)
         else:
-            self.host.after(self.host.world.between(*self.host.disk.sync_us), lambda: self._sync(turn))
+            self.host.after(self.host.world.between(*self.host.disk.sync_us), lambda: self._sync(cycle))
 
-    def _sync(self, turn: Turn) -> None:
-        assert turn.durable is not None
-        stop_on_store_error(turn.durable)
+    def _sync(self, cycle: Cycle) -> None:
+        assert cycle.durable is not None
+        stop_on_store_error(cycle.durable)
         # The sync thread has finished. The node's thread is notified a little later, unless the host crashes first.
-        self.host.after(self.host.world.between(*self.host.world.shape.cpu_us), lambda: self._finish(turn))
+        self.host.after(self.host.world.between(*self.host.world.shape.cpu_us), lambda: self._finish(cycle))
 
-    def _finish(self, turn: Turn) -> None:
-        stop_on_store_error(lambda: self.node.end_turn(turn))
+    def _finish(self, cycle: Cycle) -> None:
+        stop_on_store_error(lambda: self.node.end_cycle(cycle))
         self._turning = False
-        waiting = self._between_turns
-        self._between_turns = []
+        waiting = self._between_cycles
+        self._between_cycles = []
         for action in waiting:
             action()
         if self._wake_at_us is not None:
             self._wake_at_us = None
             self.wake()
-        self._schedule_turn(max(self.host.clock.until_us(self.node.next_turn_s()), 10))
+        self._schedule_cycle(max(self.host.clock.until_us(self.node.next_cycle_s()), 10))
 
     # ---- background threads
 
@@ -212,13 +211,13 @@ class NodeRunner:
                 outcome = work()
             except Exception as error:  # noqa: BLE001 - the port hands every error to ``done``
                 outcome = error
-            self._run_between_turns(lambda: done(outcome))
+            self._run_between_cycles(lambda: done(outcome))
 
         self.host.after(self.host.world.between(*self.host.world.shape.background_us), run)
 
-    def _run_between_turns(self, action: Callable[[], None]) -> None:
+    def _run_between_cycles(self, action: Callable[[], None]) -> None:
         if self._turning:
-            self._between_turns.append(lambda: stop_on_store_error(action))
+            self._between_cycles.append(lambda: stop_on_store_error(action))
         else:
             stop_on_store_error(action)
             self.wake()

@@ -46,6 +46,7 @@ RENAMED = {
     "NameCluster": "SetClusterName", "IdentifyCluster": "SetClusterIdentity",
     "Scope": "DefaultTargets", "Change": "AuditEntry", "Step": "TimelineEntry", "Question": "ApprovalRequest",
 }  # fmt: skip
+RENAMED_IN_NODE = {"begin_turn": "begin_cycle", "end_turn": "end_cycle", "next_turn_s": "next_cycle_s"}
 
 
 class Version:
@@ -63,6 +64,9 @@ class Version:
         proposer = module("proposer")
         duty = module("duties.scheduler" if level >= 2 else "scheduling.scheduler")
         self.Node = node.Node
+        for old, new in RENAMED_IN_NODE.items():
+            if hasattr(node.Node, old):
+                setattr(node.Node, new, getattr(node.Node, old))
         self.NodeSettings = node.NodeSettings
         # Node settings that announce the version to peers. Release 0.1.0 announces nothing.
         self.version_settings: dict[str, Any] = {"level": level, "release": RELEASES[level]} if level >= 2 else {}

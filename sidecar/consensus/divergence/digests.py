@@ -90,7 +90,7 @@ class Digests:
         background: Background,
         protocol_with: Callable[[str], int],
     ) -> None:
-        """``background(work, done)`` must run ``work`` on another thread, and pass the result to ``done`` in a turn."""
+        """``background(work, done)`` must run ``work`` on another thread and pass its result to ``done`` in a cycle."""
         self._raft = raft
         self._application = application
         self._clock = clock
@@ -290,7 +290,7 @@ class Digests:
     # ---- repair ----------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Request or advance a comparison or its repair. Call this in every turn, before entries are applied."""
+        """Request or advance a comparison or its repair. Call this in every cycle, before entries are applied."""
         if self._open is not None:
             self._advance(self._open)
         has_given_up = self._raft.state_is_wrong and not self._repairs_left

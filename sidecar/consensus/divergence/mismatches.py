@@ -126,7 +126,7 @@ class Mismatches:
     # ---- requesting a comparison -----------------------------------------------------------------------------------
 
     def advance(self, *, is_computing: bool, can_be_repaired: bool) -> None:
-        """Request a comparison when one is due, and end the wait for a verdict. Call this before the turn's tick."""
+        """Request a comparison when one is due, and end the wait for a verdict. Call this before the cycle's tick."""
         mismatch = self._mismatch
         if mismatch is None:
             return

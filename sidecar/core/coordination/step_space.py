@@ -9,8 +9,8 @@ Rules
   * Everything here is derived from the steps and their occurrences.
 
 Terms
-  * A *group* is the occurrences of one tenant and job that have the same ``Need`` for their steps. With ``Need.NONE``,
-    only the names of steps remain, and a tenant has a single group.
+  * A *cohort* is the occurrences of one tenant and job that have the same ``Need`` for their steps. With ``Need.NONE``,
+    only the names of steps remain, and a tenant has a single cohort.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Need(IntEnum):
     RUN = 3  # it is unfinished
 
 
-Group = tuple[str, Need, str]  # tenant, need, job. The job is "" for Need.NONE.
+Cohort = tuple[str, Need, str]  # tenant, need, job. The job is "" for Need.NONE.
 
 
 class StepSpace:
@@ -46,34 +46,34 @@ class StepSpace:
         tenants = context.part(Tenants)
         self.bytes = tenants.usage["step_bytes"]
         self._unfinished = Usage(tenants, "step_bytes")
-        self._groups: dict[ProgressKey, Group] = {}
-        self._sizes: dict[Group, int] = {}
-        self._by_age: dict[Group, Sorted[tuple[int, ProgressKey]]] = {}
-        # For each tenant, its groups that may be evicted: need, negated size, job.
+        self._cohorts: dict[ProgressKey, Cohort] = {}
+        self._sizes: dict[Cohort, int] = {}
+        self._by_age: dict[Cohort, Sorted[tuple[int, ProgressKey]]] = {}
+        # For each tenant, its cohorts that may be evicted: need, negated size, job.
         self._by_size: dict[str, Sorted[tuple[Need, int, str]]] = {}
 
     def add(self, occurrence: ProgressKey, need: Need, size: int) -> None:
         tenant, job, due_ms, _ = occurrence
-        group = (tenant, need, "" if need is Need.NONE else job)
-        self._groups[occurrence] = group
-        self._by_age.setdefault(group, Sorted()).add((due_ms, occurrence))
+        cohort = (tenant, need, "" if need is Need.NONE else job)
+        self._cohorts[occurrence] = cohort
+        self._by_age.setdefault(cohort, Sorted()).add((due_ms, occurrence))
         self.grow(occurrence, size)
 
     def remove(self, occurrence: ProgressKey, size: int) -> None:
         self.grow(occurrence, -size)
-        group = self._groups.pop(occurrence)
+        cohort = self._cohorts.pop(occurrence)
         _, _, due_ms, _ = occurrence
-        self._by_age[group].remove((due_ms, occurrence))
-        if not self._by_age[group]:
-            del self._by_age[group], self._sizes[group]
+        self._by_age[cohort].remove((due_ms, occurrence))
+        if not self._by_age[cohort]:
+            del self._by_age[cohort], self._sizes[cohort]
 
     def grow(self, occurrence: ProgressKey, growth: int) -> None:
-        """Add ``growth`` bytes, which may be negative, to an occurrence's group, and update the order of eviction."""
-        group = self._groups[occurrence]
-        tenant, need, job = group
-        before = self._sizes.get(group, 0)
+        """Add ``growth`` bytes, which may be negative, to an occurrence's cohort, and update the order of eviction."""
+        cohort = self._cohorts[occurrence]
+        tenant, need, job = cohort
+        before = self._sizes.get(cohort, 0)
         after = before + growth
-        self._sizes[group] = after
+        self._sizes[cohort] = after
         self.bytes.add(tenant, growth)
         if need is Need.RUN:
             self._unfinished.add(tenant, growth)
@@ -117,7 +117,7 @@ class StepSpace:
             has_evictable_steps = owner in self._by_size
             if not has_evictable_steps or used[owner] < used.get(tenant, 0):
                 continue
-            # The owner's first group has the lowest need, and among those the largest size.
+            # The owner's first cohort has the lowest need, and among those the largest size.
             need, _, job = next(iter(self._by_size[owner]))
             if need is Need.NONE or may_evict_needed_steps:
                 _, oldest = next(iter(self._by_age[owner, need, job]))

@@ -8,7 +8,7 @@ Rules
     it uses less than a quarter of the remaining reserve. One tenant that fills a limit therefore does not block the
     others, and many small tenants fit into the reserve.
   * A new quota applies from the next request on. The tenant keeps what it already has.
-  * Tenants take turns starting runs (``turn``). Priorities apply only within a tenant.
+  * Tenants start runs round-robin (``rank``). Priorities apply only within a tenant.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from sidecar.core.kernel.snapshot import Saved, Table, Value
 # may draw on the reserve while its total usage is at most the unused reserve divided by this number.
 RESERVE_PART = 4
 # The most tenants for which the time of their last run start is stored.
-TURNS_MAX = 1_000
+RANKS_MAX = 1_000
 
 # For each kind of resource: the field of ``Limits`` that bounds it, and the reason and message of the rejection.
 KINDS = {
@@ -89,9 +89,9 @@ QUOTAS = Table(14, list[Quotas], since=Feature.QUOTAS)
 # A tenant that has started no run for this long may use the reserved part of the start rate (start_rate.py).
 QUIET_MS = 500
 
-Turn = tuple[str, int]  # a tenant, and the cluster time at which its last run started
+LastStart = tuple[str, int]  # a tenant, and the cluster time at which its last run started
 # Ordered by last start, oldest first.
-TURNS = Value[list[Turn]](10, list[Turn], [], since=Feature.QUOTAS)
+RANKS = Value[list[LastStart]](10, list[LastStart], [], since=Feature.QUOTAS)
 
 
 class Usage:
@@ -209,9 +209,9 @@ class Tenants(Part):
         super().__init__(context)
         self.quotas = {row.tenant: row for row in context.stored.rows(QUOTAS)}
         # For each tenant: the sequence number and cluster time of its last run start.
-        turns = context.stored.value(TURNS)
-        self._turns = {tenant: (number, at_ms) for number, (tenant, at_ms) in enumerate(turns, 1)}
-        self._last_turn = len(self._turns)
+        ranks = context.stored.value(RANKS)
+        self._ranks = {tenant: (number, at_ms) for number, (tenant, at_ms) in enumerate(ranks, 1)}
+        self._last_rank = len(self._ranks)
         # Derived: each part reports its own usage to these counters.
         self.usage = {kind: Usage(self, kind) for kind in KINDS}
         self._update_event_quotas()
@@ -222,7 +222,7 @@ class Tenants(Part):
     def collect_state(self) -> Saved:
         return {
             QUOTAS: list(self.quotas.values()),
-            TURNS: [(tenant, at_ms) for tenant, (_, at_ms) in self._turns.items()],
+            RANKS: [(tenant, at_ms) for tenant, (_, at_ms) in self._ranks.items()],
         }
 
     @property
@@ -231,7 +231,7 @@ class Tenants(Part):
 
     @property
     def fairness_enabled(self) -> bool:
-        """True if small tenants have a capacity reserve and tenants take turns starting runs."""
+        """True if small tenants have a capacity reserve and tenants start runs round-robin."""
         return self._context.has(Feature.QUOTAS)
 
     def set_quotas(self, command: SetQuotas) -> Done:
@@ -264,34 +264,34 @@ class Tenants(Part):
                     return most
         return built_in
 
-    # ---- turns ---------------------------------------------------------------------------------------------------
+    # ---- ranks ---------------------------------------------------------------------------------------------------
 
-    def turn(self, tenant: str) -> int:
+    def rank(self, tenant: str) -> int:
         """Return a tenant's position in the order in which tenants start runs. The lowest position goes next.
 
         The position is 0 if no recent start of the tenant is stored.
         """
-        position, _ = self._turns.get(tenant, (0, 0))
+        position, _ = self._ranks.get(tenant, (0, 0))
         return position
 
     def has_been_quiet(self, tenant: str) -> bool:
         """Return whether the tenant has started no run for ``QUIET_MS``, and so may use the start rate's reserve."""
-        if tenant not in self._turns:
+        if tenant not in self._ranks:
             return True
-        _, started_ms = self._turns[tenant]
+        _, started_ms = self._ranks[tenant]
         return started_ms + QUIET_MS <= self._context.now_ms
 
     def record_start(self, tenant: str) -> None:
-        """Move a tenant that has started a run to the end of the order of turns."""
+        """Move a tenant that has started a run to the end of the rotation."""
         if not self.fairness_enabled:
             return
-        self._turns.pop(tenant, None)
-        self._last_turn += 1
-        self._turns[tenant] = (self._last_turn, self._context.now_ms)
+        self._ranks.pop(tenant, None)
+        self._last_rank += 1
+        self._ranks[tenant] = (self._last_rank, self._context.now_ms)
         if not self._context.has(Feature.PROMPT_STARTS):
             self.remove_expired(is_tick=False)
 
     def remove_expired(self, *, is_tick: bool) -> None:
-        """Forget the oldest turns. That moves their tenants to the front, so it must not happen while assigning."""
-        while len(self._turns) > TURNS_MAX:
-            del self._turns[next(iter(self._turns))]
+        """Forget the oldest starts. That moves their tenants to the front, so it must not happen while assigning."""
+        while len(self._ranks) > RANKS_MAX:
+            del self._ranks[next(iter(self._ranks))]

@@ -120,8 +120,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     trusted_notify: Annotated[str, Since(Feature.STRICT_APPROVALS)] = ""
     # If an agent has shortened ``approval.within``, the earlier value. Requests to exceed a budget still use it.
     within_floor_ms: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
-    # The cluster time and the fencing token of the job's latest run. They decide its next turn (runs/starts.py).
-    last_start: Annotated[tuple[int, int], Since(Feature.JOB_TURNS)] = (0, 0)
+    # The cluster time and the fencing token of the job's latest run. They decide its queue time (runs/starts.py).
+    last_start: Annotated[tuple[int, int], Since(Feature.JOB_ROTATION)] = (0, 0)
 
     @property
     def follows_zone(self) -> bool:
@@ -651,7 +651,7 @@ class Jobs(Part):
         self.table[key] = job
 
     def record_start(self, key: Key, token: int) -> None:
-        if self._context.has(Feature.JOB_TURNS):
+        if self._context.has(Feature.JOB_ROTATION):
             self.table[key] = replace(self.table[key], last_start=(self._context.now_ms, token))
 
     def count(self, key: Key, outcome: str, count: int) -> None:

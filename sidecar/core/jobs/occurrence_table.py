@@ -15,8 +15,6 @@ Rules
 
 Terms
   * ``sequence`` is 0 for a scheduled occurrence. Only triggers and backfills have another one.
-  * A ``parked`` occurrence waits for a pause or a drain to end. One that is *set aside* has a ``wait`` for an approval
-    or a budget.
   * ``question`` is an open approval request (``ApprovalRequest``).
   * A row that ``awaits_actions`` waits for the approval of calls of its last run. It takes none of the job's slots.
   * A ``resumable`` row has ended, and still has the payload and the checkpoint that a retry needs.
@@ -119,7 +117,7 @@ class OccurrenceTable(Part, ABC):
         self.table: dict[OccurrenceKey, Occurrence] = {}
         self._records.occurrences = self.table
         self.trimmed = Trimmed()
-        # The jobs that have sweeps, in the order of their turns. Each list is shared with the job's ``backlog``.
+        # The jobs that have sweeps, in round-robin order. Each list is shared with the job's ``backlog``.
         self.sweeps: dict[Key, list[Sweep]] = {}
         for saved in context.stored.rows(SWEEPS):
             self.sweeps.setdefault(saved.job, []).append(saved.loaded())

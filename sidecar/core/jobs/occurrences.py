@@ -1172,7 +1172,7 @@ class Occurrences(OccurrenceTable):
         return self._slice.ends_ms if self.sweeps else None
 
     def _sweep_slice(self, _: tuple[()]) -> None:
-        """Update the next rows. Jobs take turns, so that a long backlog does not delay the others."""
+        """Update the next rows. Jobs alternate, so that a long backlog does not delay the others."""
         self._begin_slice()
         left = sweeps.ROWS_PER_SLICE
         for key in list(islice(self.sweeps, left)):

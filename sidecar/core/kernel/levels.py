@@ -112,7 +112,7 @@ class Feature(IntEnum):
     OUTAGES = 5
     UNORDERED_PAYLOADS = 5
     HAND_OVERS = 5
-    JOB_TURNS = 5
+    JOB_ROTATION = 5
     LATE_OUTCOMES = 5
     LEASE_SWITCHES = 5
     OWN_DEADLINES = 5

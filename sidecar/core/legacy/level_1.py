@@ -16,7 +16,7 @@ Features that level 1 lacks
     never holds the occurrence.
   * OVERLAP_WAITS: a trigger with a payload follows the overlap policy and the job's starting deadline, an overlapping
     occurrence is skipped immediately, and a timeout is retried even if the next occurrence is due.
-  * QUOTAS: there are no quotas, reserve or turns, so only the cluster's limits apply. The start rate has no reserve.
+  * QUOTAS: there are no quotas, reserve or rotation, so only the cluster's limits apply. The start rate has no reserve.
   * STORED_LEVEL: snapshots are written as format 1, so that release 0.1.0 can read them.
   * UNIQUE_KEYS: the cluster has no name, and occurrences do not record the format of their effect keys.
 

@@ -9,7 +9,7 @@ Features that level 4 lacks
     reported one by its end.
   * HAND_OVERS: every attempt whose worker stops is disturbed.
   * JOB_SCOPE: an effect is known only to its own occurrence.
-  * JOB_TURNS: a job's latest start is not stored, so occurrences of equal priority start by their ready time.
+  * JOB_ROTATION: a job's latest start is not stored, so occurrences of equal priority start by their ready time.
   * JOURNAL: the step store has no pages, and no attempt is restarted at no cost.
   * KEY_WORDS: only its whole key finds a trigger. That stays so for these occurrences after the upgrade.
   * LATE_OUTCOMES: a record whose session has ended takes no report. That stays so for these records after the upgrade.

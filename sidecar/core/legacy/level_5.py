@@ -7,7 +7,7 @@ Features that level 5 lacks
     order, so a node that has loaded one can diverge when it trims several outcomes at once.
   * PROMPT_STARTS: an apply can leave work that could start. Only a node that loads a snapshot starts it at once, and
     diverges. This happens to a retry when a drain replaces a pause in sweeps. It also happens to work that waits behind
-    another job for the start rate, if assigning pauses that job for its failures, or forgets a tenant's turn.
+    another job for the start rate, if assigning pauses that job for its failures, or forgets a tenant's rank.
   * REPLICA_BACKOFF: the least busy worker gets each run, however often it has failed.
   * STALLS: a client cannot report that it is stuck.
   * ZONE_UPDATES: new time zone rules reset the next due times only of cron schedules.

@@ -2,7 +2,7 @@
 
 The opaque page token names the last item returned, so adding or removing other items does not shift later pages.
 
-A token is valid only for its *scope*: the name of the list and the request's filters.
+A token is valid only for the list and the filters that it was issued for.
 """
 
 from __future__ import annotations

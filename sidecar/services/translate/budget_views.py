@@ -1,7 +1,7 @@
 """Builds API messages for budgets and costs from this node's state.
 
-A cap's *account* is the spending in its current window, and ``opened`` is the state's revision when that window began.
-A run with a later revision counts in the window. A *spender* is a job that has spent from the budget.
+``opened`` is the state's revision when a cap's current window began.
+A run with a later revision counts in the window.
 """
 
 from __future__ import annotations

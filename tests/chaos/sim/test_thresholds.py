@@ -192,7 +192,7 @@ NAMED = {
     "core/testdata/paid.txt": ["jobs.occurrence_table.LARGE_BYTES"],
     "core/testdata/requests.txt": ["request_retention_ms"],
     "core/testdata/switched.txt": ["coordination.switches.ENDED_MAX"],
-    "core/testdata/tenants.txt": ["coordination.tenants.TURNS_MAX"],
+    "core/testdata/tenants.txt": ["coordination.tenants.RANKS_MAX"],
 }
 
 

@@ -24,7 +24,7 @@ from sidecar.consensus.messages import (
     first_protocol,
 )
 from sidecar.consensus.node import NodeStatus
-from sidecar.consensus.raft import APPLY_ENTRIES_PER_TURN, APPLY_S_PER_TURN
+from sidecar.consensus.raft import APPLY_ENTRIES_PER_CYCLE, APPLY_S_PER_CYCLE
 from tests.consensus.harness import COMPARE, CapturedList, Cluster, Host
 
 OLD: dict[str, Any] = {"protocols": (1, 1)}
@@ -202,30 +202,30 @@ def test_diverged_follower_is_repaired_and_keeps_its_log() -> None:
     assert not [body for body in cluster.bodies(Appended) if not body.accepted]  # its log was never in doubt
 
 
-def test_slow_entries_are_applied_in_separate_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_entries_are_applied_in_separate_cycles(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = filled()
     application = cluster.leader().application
     apply = application.apply
-    applied_by_turn = [0]
+    applied_by_cycle = [0]
 
     def apply_slowly(index: int, payload: bytes) -> None:
         apply(index, payload)
-        applied_by_turn[-1] += 1
-        cluster.clock.now_s += APPLY_S_PER_TURN
+        applied_by_cycle[-1] += 1
+        cluster.clock.now_s += APPLY_S_PER_CYCLE
 
     monkeypatch.setattr(application, "apply", apply_slowly)
-    monkeypatch.setattr(application, "settle", lambda: applied_by_turn.append(0))
+    monkeypatch.setattr(application, "settle", lambda: applied_by_cycle.append(0))
     cluster.drop = lambda *frame: True  # so that the entries commit together
     application.to_propose.extend((b"a", b"b", b"c"))
     cluster.run_until(lambda: not application.to_propose)
     cluster.drop = lose_nothing
-    cluster.run_until(lambda: sum(applied_by_turn) == 3)
-    assert max(applied_by_turn) == 1
+    cluster.run_until(lambda: sum(applied_by_cycle) == 3)
+    assert max(applied_by_cycle) == 1
 
 
 def test_replay_after_repair_notifies_no_waiters() -> None:
     cluster, follower, _, _ = wants_a_state()
-    cluster.leader().application.to_propose.extend(b"%d" % number for number in range(APPLY_ENTRIES_PER_TURN + 50))
+    cluster.leader().application.to_propose.extend(b"%d" % number for number in range(APPLY_ENTRIES_PER_CYCLE + 50))
     cluster.run_until(lambda: not cluster.leader().application.to_propose and cluster_has_applied_all(cluster))
     application = follower.application
     before = len(application.applied)
@@ -442,7 +442,7 @@ def test_repair_uses_state_captured_before_leader_was_corrupted() -> None:
     cluster.drop = lose_nothing
     cluster.run_until(lambda: not differing(cluster))
     assert follower.application.applied == right(cluster)
-    compare(cluster, 2)  # and now it is the leader's turn
+    compare(cluster, 2)  # and now the leader is next
     cluster.run_until(lambda: repaired(cluster))
     assert leader.application.applied == right(cluster)
 
@@ -536,21 +536,21 @@ def test_a_snapshot_that_is_finished_after_the_repair_is_dropped() -> None:
     assert follower.application.applied == right(cluster)
 
 
-def run_until_in_a_turn(cluster: Cluster, host: Host, reached: Callable[[], bool]) -> None:
-    """The turn in which it happens does not end, and nothing of it is synced."""
+def run_until_in_a_cycle(cluster: Cluster, host: Host, reached: Callable[[], bool]) -> None:
+    """The cycle in which it happens does not end, and nothing of it is synced."""
     assert host.node is not None
     for _ in range(5_000):
         for other in cluster.running():
             if other is not host and other.due():
-                other.turn()
+                other.cycle()
         if host.due():
             host.run_background()
-            turn = host.node.begin_turn()
+            cycle = host.node.begin_cycle()
             if reached():
                 return
-            if turn.durable is not None:
-                turn.durable()
-            host.node.end_turn(turn)
+            if cycle.durable is not None:
+                cycle.durable()
+            host.node.end_cycle(cycle)
         cluster.clock.now_s += 0.001
     raise AssertionError(f"it never happened: {cluster.describe()}")
 
@@ -570,7 +570,7 @@ def test_a_crash_at_any_step_leaves_a_node_that_can_be_repaired(moment: str, kee
         "right": lambda: raft.replacements > 0 and not status(follower).differs,
     }
     compare(cluster)
-    run_until_in_a_turn(cluster, follower, steps[moment])
+    run_until_in_a_cycle(cluster, follower, steps[moment])
     cluster.crash(follower.name, keep=keep)
     cluster.restart(follower.name)
     cluster.run_until(lambda: all(status(host).ready for host in cluster.running()))

@@ -94,14 +94,14 @@ def test_work_per_run_start_does_not_grow_with_waiting_tenants() -> None:
         opened = apply(c.OpenSession(tenant=tenant, suffix="w", connection="c"))
         assert isinstance(opened, results.SessionOpened)
         apply(c.ServeJobs(tenant=tenant, session=opened.session, jobs=("*",), slots=1))
-    turn = machine._tenants.turn
+    rank = machine._tenants.rank
     asked = []
 
     def counted(tenant):
         asked.append(tenant)
-        return turn(tenant)
+        return rank(tenant)
 
-    machine._workers.assignment._turn = counted
+    machine._workers.assignment._rank = counted
     settlements = tuple(
         c.Settlement(
             tenant=tenant,
@@ -144,13 +144,13 @@ class Backlog(World):
 
 @pytest.mark.parametrize(("level", "order"), [(4, "aaabbc"), (5, "abcaba")])
 @pytest.mark.parametrize("slots", [1, 9])
-def test_jobs_of_equal_priority_take_turns(level, order, slots):
+def test_jobs_of_equal_priority_alternate(level, order, slots):
     world = Backlog("aaabbc", level)
     world.serve(world.session, jobs=("*",), slots=slots, plain_keys=True)
     assert world.finish(6) == order
 
 
-def test_priority_precedes_turns():
+def test_priority_precedes_rotation():
     world = Backlog("aa")
     world.queue("bb", priority=1)
     assert world.finish(4) == "abba"
@@ -162,7 +162,7 @@ def test_new_jobs_do_not_starve_an_old_one():
     assert world.finish(4) == "aabc"
 
 
-def test_turns_start_with_the_upgrade():
+def test_rotation_starts_with_the_upgrade():
     world = Backlog("aaaab", level=4)
     world.upgrade(5)
     assert world.finish(5) == "aabaa"

@@ -38,7 +38,7 @@ def served(machine, tenants, **options):
 
 
 @pytest.mark.parametrize("bounds", [{"requests_max": 24}, {"tokens_max": 240}])
-def test_tenants_take_turns_and_use_full_capacity(bounds):
+def test_tenants_alternate_and_use_full_capacity(bounds):
     grants = served(fleet(**bounds), "a" * 40 + "b" * 6 + "c" * 2, a={"priority": 100})
     assert "".join(tenant for _, tenant in grants) == "aa" + "bcbc" + "ab" * 4 + "a" * 34
     own = fleet()

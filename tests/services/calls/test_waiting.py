@@ -1,6 +1,7 @@
 """Calls that nobody wants any more, and repeats of calls whose answer was lost.
 
-They meet the real state machine, behind a log that the test holds back at will."""
+They meet the real state machine, behind a log that the test holds back at will.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ SHED = Failed(failure=Failure.OVERLOADED, definite=True, message="too much to do
 
 
 class Log:
-    """A proposer whose log is applied in order, one request a turn. ``outcomes`` come in place of the next ones;
+    """A proposer whose log is applied in order, one request a cycle. ``outcomes`` come in place of the next ones;
     a doubtful request is in the log all the same."""
 
     def __init__(self) -> None:
@@ -67,7 +68,7 @@ class Log:
         self.proposed.append(command)
         outcome = self.outcomes.pop(0) if self.outcomes else None
 
-        def turn() -> None:
+        def cycle() -> None:
             if outcome is None:
                 done(self.apply(command, key, recall=recall))
                 return
@@ -76,9 +77,9 @@ class Log:
             done(outcome)
 
         if self.held_back is None:
-            asyncio.get_running_loop().call_soon(turn)
+            asyncio.get_running_loop().call_soon(cycle)
         else:
-            self.held_back.append(turn)
+            self.held_back.append(cycle)
         return 1
 
     def session(self, suffix: str = "a") -> str:
@@ -167,11 +168,11 @@ async def test_cancelled_operation_is_granted_at_most_once(order: tuple[int, int
     old.give_up()
     old.drop()
     _, answers = calls.acquire(session, operation(session), given_up=True)
-    turns = [log.held_back[:1], log.held_back[1:]]
+    cycles = [log.held_back[:1], log.held_back[1:]]
     log.held_back = None
     for copy in order:
-        for turn in turns[copy]:
-            turn()
+        for cycle in cycles[copy]:
+            cycle()
         await eventually(lambda: not log.holders())
     assert await answer_of(answers) == "WAIT_CANCELLED"
     assert len(log.granted()) <= 1
@@ -202,10 +203,10 @@ async def test_indefinite_acquire_is_undone_without_second_grant() -> None:
     log.held_back.pop(0)()
     assert len(in_doubt) == 1 and log.holders()
     _, answers = calls.acquire(session, operation(session), given_up=True)
-    turns = log.held_back
+    cycles = log.held_back
     log.held_back = None
-    for turn in turns:
-        turn()
+    for cycle in cycles:
+        cycle()
     assert await answer_of(answers) == "WAIT_CANCELLED"
     assert len(log.granted()) == 1 and not log.holders()
 
@@ -235,8 +236,8 @@ async def test_cancel_does_not_undo_grant_reported_to_another_call() -> None:
     log.held_back = None
     _, answers = calls.acquire(session, named("second"))
     assert (await answer_of(answers)).already_held
-    for turn in cancel:
-        turn()
+    for cycle in cancel:
+        cycle()
     assert log.holders() == [session]
 
 

@@ -9,7 +9,6 @@ Rules
   * No claim stops an occurrence for which a person has decided about the effect.
 
 Terms
-  * A *scope* identifies one effect across all occurrences of a job: (tenant, job, the end of the record's key).
   * An action has an ``actor`` only if a person has rejected it.
 """
 

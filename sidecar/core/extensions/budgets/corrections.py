@@ -14,8 +14,6 @@ Terms
   * ``booked`` is the cost that counts in the budgets. ``reported`` is the part of it that also counts for the
     occurrence and the job.
   * ``in_doubt`` is the unconfirmed part of a cost, which may not have been billed. ``causes`` gives the reasons.
-  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
-    negative.
   * An occurrence's ``steps`` are its timeline entries, not the stored steps of its handler.
 """
 

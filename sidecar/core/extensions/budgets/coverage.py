@@ -19,8 +19,6 @@ Terms
   * ``run.allowance`` is the total that the holder may spend. It is ``change.allowed`` while a change is under way, and
     otherwise ``share.granted``.
   * A budget's *terms* are the settings that matter to an active run, such as its caps.
-  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
-    negative.
 """
 
 from __future__ import annotations

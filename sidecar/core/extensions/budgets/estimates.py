@@ -17,8 +17,6 @@ Rules
 Terms
   * A *free* job is one that an operator has declared to cost nothing. ``despite_free`` is the cost of its last run.
   * ``in_doubt`` is the unconfirmed part of a cost, which may not have been billed. ``causes`` gives the reasons.
-  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
-    negative.
 """
 
 from __future__ import annotations

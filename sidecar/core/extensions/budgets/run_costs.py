@@ -325,7 +325,7 @@ class RunCosts(JobListener):
 
 
 def _most_expensive_first(rows: list[RunCost]) -> list[str]:
-    """Return the ids of the runs that had a cost. Money and model tokens cannot be compared, so they take turns."""
+    """Return the ids of the runs that had a cost. Money and model tokens cannot be compared, so they alternate."""
     peaks = [(row, _peak(row)) for row in rows]
     by_money = sorted(((peak.usd_micros, row.revision, row.run) for row, peak in peaks), reverse=True)
     by_tokens = sorted(((peak.tokens, row.revision, row.run) for row, peak in peaks), reverse=True)

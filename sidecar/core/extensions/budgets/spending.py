@@ -20,8 +20,6 @@ Terms
   * A request for a larger allowance has two totals: ``needed`` to continue at all, and ``wanted`` if the budgets allow
     it.
   * ``in_doubt`` is the unconfirmed part of a cost, which may not have been billed. ``causes`` gives the reasons.
-  * A ``Cost`` has two *units*, money and model tokens. Its arithmetic treats them separately, and a difference is never
-    negative.
 """
 
 from __future__ import annotations

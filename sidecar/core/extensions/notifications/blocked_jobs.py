@@ -14,8 +14,6 @@ Rules
 Terms
   * A *watch* is a job's row here. ``check_ms`` is when its wait becomes long, or 0 if nothing waits. ``dropped`` notes
     an occurrence that was dropped for overlap while none ran. ``causes`` have already been reported.
-  * A ``parked`` occurrence waits for a pause or a drain to end. One that is *set aside* has a ``wait`` for an approval
-    or a budget.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ Rules
     trusts the tenant.
   * After a hold, the limit ramps up: it admits one start or request in the first second, then two, then four.
   * A limit with no maximums and no trusted tenants is stored only during a hold and the following ramp-up.
-  * ``Assignment`` picks the next waiting run. Tenants take turns, and priority applies within a tenant.
+  * ``Assignment`` picks the next waiting run. Tenants alternate, and priority applies within a tenant.
   * Limits that exist only for a hold do not count against the number of limits that an operator can set.
 
 Terms
@@ -405,7 +405,7 @@ def _taken_with(fleet: SharedLimit, wants: TakeFromLimit, step: int) -> tuple[tu
     """
     asked = ((wants.requests, fleet.requests_max), (wants.tokens, fleet.tokens_max))
     fractions = [amount * WHOLE // most for amount, most in asked if most]
-    # Every request counts at least 1, so that tenants take turns even at a limit without maximums.
+    # Every request counts at least 1, so that tenants alternate even at a limit without maximums.
     part = max([1, *fractions])
 
     # Drop the tenants that have taken nothing in the last minute.

@@ -1,8 +1,8 @@
 """Matches ready occurrences with free workers. The rules are at the top of starts.py and workers.py.
 
-All data here is derived from the replicated tables. Each apply ends with a *round* of matching. After a round, an
+All data here is derived from the replicated tables. Each apply ends with a *pass* of matching. After a pass, an
 occurrence that may start is left waiting only if no matching worker has a free slot, or if the start rate or a shared
-limit holds it back. So the next round checks only what has changed: jobs whose occurrences changed, workers that gained
+limit holds it back. So the next pass checks only what has changed: jobs whose occurrences changed, workers that gained
 a free slot, and queues that a shared limit no longer blocks.
 
 Terms
@@ -12,9 +12,9 @@ Terms
     for other workers.
   * A *head* is the first occurrence of a lane. A queue is a heap of heads. Stale entries are skipped when they reach
     the top of the heap.
-  * A *candidate* is a queue's head that competes for the next start. The tenant with the lowest *turn* goes first.
+  * A *candidate* is a queue's head that competes for the next start. The tenant with the lowest rank goes first.
   * A *side queue* holds the heads that a free replica did not get because it backs off (standings.py), so that they do
-    not block its other handlers. Its heads share a handler and a stake, so the first one speaks for all. Every round
+    not block its other handlers. Its heads share a handler and a stake, so the first one speaks for all. Every pass
     checks the side queues. A job that changes or becomes *urgent* is offered in its ordinary queues again.
   * ``Free`` is the sort key of a worker with a free slot: its load, its last assignment and its session.
 """
@@ -72,7 +72,7 @@ class Assignment:
         self._limits = context.part(SharedLimits)
         self._job = context.part(Jobs).table.get
         self._session = context.part(Sessions).table.get
-        self._turn = context.part(Tenants).turn  # the tenant with the lowest value starts the next run
+        self._rank = context.part(Tenants).rank  # the tenant with the lowest value starts the next run
         self.groups = Groups()
         self._group_of: dict[str, Group] = {}
         self._polled: dict[GroupKey, None] = {}
@@ -85,7 +85,7 @@ class Assignment:
         self._count = 0
         # The queues that are blocked by each shared limit.
         self._limited: dict[Key, dict[QueueKey, None]] = {}
-        # The queues for which the current round of matching has found no free worker.
+        # The queues for which the current pass of matching has found no free worker.
         self._no_free_worker: dict[QueueKey, None] = {}
         # The side queues, and the time at which each of their jobs becomes urgent.
         self.side_queues: dict[QueueKey, None] = {}
@@ -183,7 +183,7 @@ class Assignment:
         """Return the occurrence that a queue entry refers to, or None if the entry is stale.
 
         An entry is stale if its occurrence is no longer first in its job's ready list, may not start, or now has
-        another turn or other requirements for a worker.
+        another queue time or other requirements for a worker.
         """
         index = self._occurrences.by_job.get((head.tenant, head.job))
         if index is None or not index.ready:
@@ -200,7 +200,7 @@ class Assignment:
 
         job = self._job(index.key)
         # The head's other fields are the row's key, by which it was found.
-        if job is None or head[:3] != (-row.priority, _turn_of(row, job), row.ready_ms):
+        if job is None or head[:3] != (-row.priority, _queue_time(row, job), row.ready_ms):
             return None
         if demand.side is not None:
             if demand.side[1] is not stake_of(row, job):
@@ -262,7 +262,7 @@ class Assignment:
         group.queues_max.pop(demand, None)
         return None
 
-    # ---- assignment rounds -------------------------------------------------------------------------------------------
+    # ---- assignment passes -------------------------------------------------------------------------------------------
 
     def offer(self) -> None:
         """Update the queues with the jobs and shared limits that have changed since the last call."""
@@ -304,13 +304,13 @@ class Assignment:
         self._dirty.clear()
 
         while self._candidates:
-            turn, head, tie_breaker, key = self._candidates[0]
+            rank, head, tie_breaker, key = self._candidates[0]
             if self._candidate_of.get(key) != head:  # The queue has a newer entry.
                 heapq.heappop(self._candidates)
                 continue
-            current_turn = self._turn(head.tenant)
-            if current_turn > turn:  # The tenant has started a run since, so the entry moves back.
-                heapq.heapreplace(self._candidates, (current_turn, head, tie_breaker, key))
+            current_rank = self._rank(head.tenant)
+            if current_rank > rank:  # The tenant has started a run since, so the entry moves back.
+                heapq.heapreplace(self._candidates, (current_rank, head, tie_breaker, key))
                 continue
 
             _, demand = key
@@ -369,7 +369,7 @@ class Assignment:
         if not is_already_candidate:
             self._candidate_of[key] = head
             self._count += 1  # a unique tie-breaker, so that the heap never compares queue keys
-            heapq.heappush(self._candidates, (self._turn(head.tenant), head, self._count, key))
+            heapq.heappush(self._candidates, (self._rank(head.tenant), head, self._count, key))
         return head
 
     def is_idle(self) -> bool:
@@ -383,15 +383,15 @@ class Assignment:
             or self.side_queues
         )
 
-    def begin_round(self) -> None:
+    def begin_pass(self) -> None:
         self._no_free_worker.clear()
         if self.side_queues:
             self._recheck_side_queues()
         if not self._candidates:
             return
-        # Sort the candidates again, because the order of tenants may have changed since the last round. ``Tenants``
+        # Sort the candidates again, because the order of tenants may have changed since the last pass. ``Tenants``
         # remembers a limited number of run starts, and a tenant whose last start it has forgotten moves to the front.
-        self._candidates = [(self._turn(head.tenant), head, count, key) for _, head, count, key in self._candidates]
+        self._candidates = [(self._rank(head.tenant), head, count, key) for _, head, count, key in self._candidates]
         heapq.heapify(self._candidates)
 
     def on_assigned(self, session: str) -> None:
@@ -508,7 +508,7 @@ class Assignment:
             self._urgencies.arm(job_key, at_ms)
 
     def _recheck_side_queues(self) -> None:
-        """Mark the side queues for this round, and forget the empty ones."""
+        """Mark the side queues for this pass, and forget the empty ones."""
         for group_key, demand in list(self.side_queues):
             group = self.groups.table.get(group_key)
             if group is None or self._head(group, demand) is None:
@@ -582,10 +582,10 @@ def _failed_at(row: Occurrence) -> dict[str, bool]:
 
 def _head_of(row: Occurrence, job: Job) -> Head:
     """Return the sort key of a ready occurrence."""
-    return Head(-row.priority, _turn_of(row, job), row.ready_ms, row.due_ms, row.tenant, row.job, row.sequence)
+    return Head(-row.priority, _queue_time(row, job), row.ready_ms, row.due_ms, row.tenant, row.job, row.sequence)
 
 
-def _turn_of(row: Occurrence, job: Job) -> tuple[int, int]:
+def _queue_time(row: Occurrence, job: Job) -> tuple[int, int]:
     """Return the occurrence's ready time or its job's latest start (time, fencing token), whichever is later.
 
     So each start sends a job to the back of the queue, and its backlog cannot starve other jobs.

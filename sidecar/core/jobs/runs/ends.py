@@ -15,7 +15,7 @@ Rules
     run that hangs does not also make the job skip its next occurrence.
   * An attempt whose worker was stopped or lost does not count against ``attempts_max``. Such attempts are called
     disturbed, and have their own limit (``DISTURBED_MAX``).
-  * An attempt that its worker *hands over* counts against no limit, and the occurrence keeps its place in the queue. If
+  * A hand-over counts against no limit, and the occurrence keeps its place in the queue. If
     the worker still takes runs, it could get the same one back forever, so the attempt is merely disturbed. An
     at-most-once run is never handed over.
   * An attempt is also disturbed if it timed out and its holder reports that it never started the work.
@@ -28,7 +28,7 @@ Rules
     nothing yet. Otherwise its outcome is unknown, and an operator can continue it.
   * An attempt that asks for the approval of actions does not count either. It asks for nothing if it was interrupted
     or has left an effect in doubt. If all its actions are already decided, it is an ordinary failure.
-  * An attempt that has only replayed is *restarted*: it does not count, and the next one starts at once,
+  * An attempt that has only replayed does not count, and the next one starts at once,
     whatever the retry policy. After ``RESTARTS_MAX`` in a row, the report is an ordinary failure or deferral.
     An attempt is also restarted if other occurrences were first with all of its requests (job_scope.py).
   * A success counts the effects that are not done in its reason: those that are retryable or failed, and those that

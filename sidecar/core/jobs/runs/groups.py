@@ -17,7 +17,7 @@ class Head(NamedTuple):
     """The sort key of a ready occurrence."""
 
     negated_priority: int
-    turn: tuple[int, int]
+    queue_time: tuple[int, int]
     ready_ms: int
     due_ms: int
     tenant: str

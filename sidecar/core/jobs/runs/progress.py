@@ -1,7 +1,7 @@
 """The progress of an occurrence: its checkpoint, and the link from its steps and effects to its runs.
 
 Rules
-  * An idempotency record is an *effect* of an occurrence if two conditions hold. The session that begins the record is
+  * An idempotency record is linked to an occurrence if two conditions hold. The session that begins the record is
     running that occurrence, and the record's key starts with the occurrence's idempotency key and a separator. Clients
     need not declare the link, so these rules hold for clients of every release.
   * An effect is in doubt while its outcome is unknown. Its occurrence is then held instead of finishing. holds.py

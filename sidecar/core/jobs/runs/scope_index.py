@@ -5,8 +5,8 @@ Rules
     keys are equal. So a job that is deleted and created again still knows its effects.
   * The index has every effect of an occurrence that can continue, because a deploy may add job scope to it. Of other
     occurrences, it has only the effects with job scope, unless they are free to be tried as new.
-  * A record outlasts its retention while another occurrence that can continue has received its outcome (a *loan*), or
-    has tried the same effect without success. Loans count against ``record_bytes_max``.
+  * A record outlasts its retention while another occurrence that can continue has received its outcome (a loan, see
+    job_scope.py), or has tried the same effect without success. Loans count against ``record_bytes_max``.
 
 Terms
   * A *scope* is that identity of an effect: (tenant, job, the end of the record's key).

@@ -3,7 +3,7 @@
 Rules
   * A replica is *failing* at a handler once ``FAILURES_MIN`` different occurrences in a row have failed or timed out
     there. Its next success ends that. ends.py decides which ends count.
-  * A failing replica backs off only while it has a *substitute*: another replica that could run the occurrence, is not
+  * A failing replica backs off only while another replica could run the occurrence, is not
     stuck, draining or failing, and has succeeded at the handler or is running it.
   * It then gets one run of the handler at a time, each a delay after its last failure. Retries wait longer (``Stake``),
     so first attempts go first.
@@ -106,7 +106,7 @@ class Standings(JobListener):
             self._put(replace(row, polled_ms=polled_ms))
 
     def on_run_ended(self, run: Run, end: RunEnd) -> None:
-        # Evicting at a start could end a backoff in the middle of a round, after its side queue was checked.
+        # Evicting at a start could end a backoff in the middle of a pass, after its side queue was checked.
         rows = self.table.get(run.session)
         if rows is not None and len(rows) > HANDLERS_MAX:
             self._unindex(rows.pop(next(iter(rows))))

@@ -8,10 +8,11 @@ Rules
     clock, the job's shared limits, and the conditions of extensions (``StartChecks``).
   * The worker must match the job's selector and canary. workers.py says which of several workers is chosen.
   * If the idempotency record is already completed, no run starts. If its outcome is unknown, the occurrence is held.
-  * Occurrences start in order of priority, turn, ready time, due time, tenant, job and sequence. An occurrence that
-    cannot start does not block other jobs.
-  * An occurrence's *turn* is its ready time or its job's latest start, whichever is later. So each start sends a job to
-    the back of the queue, and neither a backlog nor a stream of new jobs can starve another job of equal priority.
+  * Occurrences start in order of priority, queue time, ready time, due time, tenant, job and sequence. An occurrence
+    that cannot start does not block other jobs.
+  * An occurrence's *queue time* is its ready time or its job's latest start, whichever is later. So each start sends a
+    job to the back of the queue, and neither a backlog nor a stream of new jobs can starve another job of equal
+    priority.
   * A session that polls for runs follows the same rules, but has no slots.
   * An occurrence of a shadow job is matched with a worker and then ends without a run.
   * An at-most-once run is marked as delivered before it is sent to its holder. If the holder is lost before that, the
@@ -87,7 +88,7 @@ class RunStarts(Part):
         self.held_back = False
         if self._assignment.is_idle():
             return
-        self._assignment.begin_round()
+        self._assignment.begin_pass()
         # Each pass starts, delays or ends its occurrence, so ``next`` moves on to another one.
         while True:
             pair = self._assignment.next()

@@ -9,7 +9,7 @@ from typing import TypeVar
 Item = TypeVar("Item")
 
 
-def take_in_turns(items: Iterable[Item], tenant_of: Callable[[Item], str], limit: int) -> list[Item]:
+def take_fairly(items: Iterable[Item], tenant_of: Callable[[Item], str], limit: int) -> list[Item]:
     """Return up to ``limit`` items: the first of each tenant, then the second of each, and so on."""
     by_tenant: dict[str, list[Item]] = {}
     for item in items:

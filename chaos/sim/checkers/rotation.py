@@ -1,4 +1,4 @@
-"""The checker for turns between the jobs of one tenant (feature level 5).
+"""The checker for the rotation of the jobs of one tenant (feature level 5).
 
 A start is unfair if the same job has already started a run while another job was waiting, and that job could take the
 slot now. The checker judges only waits that nothing but a lack of slots explains.
@@ -20,7 +20,7 @@ class Queues(Jobs, Protocol):
     def has_slot(self, session: str, job: str) -> bool: ...
 
 
-class TurnChecker:
+class RotationChecker:
     def __init__(self, jobs: Queues) -> None:
         self._jobs = jobs
         self._started_ms: dict[tuple[str, str], int] = {}
@@ -31,7 +31,7 @@ class TurnChecker:
     def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event, *, claimed: bool) -> None:
         previous_ms = self._started_ms.get(key[:2], 0)
         self._started_ms[key[:2]] = event.cluster_ms
-        if claimed:  # A claim uses up its job's turn, but takes no slot.
+        if claimed:  # A claim sends its job to the back, but takes no slot.
             return
         for job in self._jobs.jobs:
             if job[0] != key[0] or job == key[:2] or not self._jobs.has_slot(event.session, job[1]):
@@ -39,11 +39,11 @@ class TurnChecker:
             waiting = self._jobs.open_of(job)
             if not waiting or not all(self._competes(each, key, event.session) for each in waiting):
                 continue
-            self._jobs.reach("a job waited for its turn")
+            self._jobs.reach("a job waited in the rotation")
             rows = [self._jobs.occurrences[each] for each in waiting]
             ready_ms = max(row.waits_since_ms + row.spec.jitter_ms for row in rows)
             if max(ready_ms, self._started_ms.get(job, 0)) < previous_ms:
-                self._jobs.violation("job-turns", host, f"{key[1]} starts a second run while {job[1]} waits")
+                self._jobs.violation("job-rotation", host, f"{key[1]} starts a second run while {job[1]} waits")
 
     def _competes(self, waiting: OccurrenceKey, started: OccurrenceKey, session: str) -> bool:
         row = self._jobs.occurrences[waiting]
