@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, test } from "node:test";
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText } from "ai";
 import { effect, type Handler, InvalidArgument, NotDone, NotNow, Retry, type Run, step } from "../src/index.js";
@@ -351,7 +351,7 @@ test("outside a run, a step runs and an effect rejects", async (t) => {
   const finish = new AbortController();
   const { lines } = await start(t, sidecar, () => once(finish.signal, "abort", void active.abort()));
   await eventually(() => active.signal.aborted);
-  for (const more of [1, 2]) await add.call({ base: 1 }, more).then(turn);
+  for (const more of [1, 2]) await add.call({ base: 1 }, more).then(nextIteration);
   finish.abort();
   assert.equal(lines.filter((line) => line.includes("outside a run")).length, 1);
 });

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
 import { describe, test } from "node:test";
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { attachChanges, readChanges, readResult, storeResult } from "../src/base/codec/results.js";
@@ -118,7 +118,7 @@ describe("parallel tools", () => {
     const slow = using(async (cart: Cart) => {
       change(cart);
       events.emit("started");
-      await (run.attempt === 1 ? once(events, "added") : turn());
+      await (run.attempt === 1 ? once(events, "added") : nextIteration());
       if (isDeferred && run.attempt === 1) throw new NotNow();
       cart.add("last");
     });
@@ -295,7 +295,7 @@ test("finished loops release their contexts", async () => {
     for (let count = 0; count < 12; count++) {
       carts.push(new WeakRef(await runScript(Object.assign(new Cart(), { count }), [add("tea")])));
     }
-    await turn();
+    await nextIteration();
     runInNewContext("gc")();
     return carts.filter((each) => each.deref()).length;
   });

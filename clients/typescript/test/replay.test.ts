@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { currentDurableRun } from "../src/durable/attachment.js";
 import { effect, type Handler, NotDone, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
@@ -193,7 +193,7 @@ describe("a caught error", { concurrency: 4 }, () => {
   test("a sequential handler without errors writes no journal", async (t) => {
     const { email } = await mailer(t);
     const state = await outcome(t, sidecar, async (run) => {
-      for (const to of USERS) await turn().then(() => email(to));
+      for (const to of USERS) await nextIteration().then(() => email(to));
       await failOnce(run);
       assert.ok(!replayOf().hasPages);
     });
@@ -221,7 +221,7 @@ describe("order and identical steps", { concurrency: 4 }, () => {
         Promise.all(
           USERS.map(async (user) => {
             await draft(user);
-            if (delayed !== "a step") await waitForBob(user).then(turn);
+            if (delayed !== "a step") await waitForBob(user).then(nextIteration);
             const code = await password();
             await create(user, code);
             await failOnce(run);

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { z } from "zod";
 import { JobSpecSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import {
@@ -100,7 +100,7 @@ test("the thrown value decides the outcome", async () => {
 test("the report waits for work that was not awaited, and fails with it", async () => {
   const sent: string[] = [];
   const send = async (to: string) => {
-    await turn();
+    await nextIteration();
     if (to === "nobody") throw new Error("no such user");
     sent.push(to);
   };
@@ -115,7 +115,7 @@ test("the report waits for work that was not awaited, and fails with it", async 
 test("a failure is reported only after the other steps have ended", async () => {
   const events: string[] = [];
   const slow = async () => {
-    for (let turns = 0; turns < 20; turns++) await turn();
+    for (let count = 0; count < 20; count++) await nextIteration();
     events.push("slow");
   };
   const handler = async (run: Run) => {

@@ -2,8 +2,8 @@
  * What one call inside a tool changes in its loop's state. That is stored with the call's outcome, and includes the
  * changes of the calls inside it. If it cannot be stored or restored, only a later attempt is held.
  *
- * A *slice* is a stretch in which only one call's code runs (changes/slices.ts). Comparing the state with a snapshot
- * after each slice gives a *patch*. An object is *shared* if other runs use it too, and is then never restored.
+ * Comparing the state with a snapshot after each slice (changes/slices.ts) gives a *patch*. An object is *shared* if
+ * other runs use it too, and is then never restored.
  */
 
 import { callId } from "../base/codec/keys.js";

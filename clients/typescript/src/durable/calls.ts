@@ -39,7 +39,7 @@ export interface Call<T> {
 /** Runs the user's code, and marks its errors as ones that the handler may catch and still succeed. */
 export type RunUserCode = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
 
-/** The part of a call's `Turn` (turns.ts) that the state of its run uses. */
+/** The part of a call's `Passage` (passages.ts) that the state of its run uses. */
 export interface OpenCall {
   readonly entry: Entry;
   readonly ownErrors: Set<unknown>;

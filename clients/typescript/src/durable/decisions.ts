@@ -2,7 +2,7 @@
  * The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
  *
  * Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its
- * return is a success. It has no clock or I/O. The driver (turns.ts, steps.ts, effects.ts, approvals.ts and path.ts)
+ * return is a success. It has no clock or I/O. The driver (passages.ts, steps.ts, effects.ts, approvals.ts and path.ts)
  * gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule.
  *
  * Steps

@@ -2,8 +2,8 @@
  * Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md.
  *
  * To *begin* an effect's record asks the cluster for the right to perform it, and returns any earlier outcome instead.
- * A *hold* puts the record in doubt without calling the function. It *stands for* the earlier effect that it may
- * repeat. `Attempt` is here one try of the effect, not of the run.
+ * A *hold* puts the record in doubt without calling the function. `Attempt` is here one try of the effect, not of the
+ * run.
  */
 
 import { isMap, isSet } from "node:util/types";
@@ -25,9 +25,9 @@ import type { Call, RunUserCode } from "./calls.js";
 import { decideLookup, decideOtherArguments, hasOtherArguments, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { holdPath } from "./holds.js";
+import { Passage } from "./passages.js";
 import { type Admission, holdError } from "./path.js";
 import type { RunState } from "./state.js";
-import { Turn } from "./turns.js";
 
 /** The wait for another attempt is split, so that the end of the run is noticed without abandoning a request. */
 const WAIT_MS = 2000;
@@ -48,10 +48,10 @@ interface Rules<T> {
 
 export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
   const key = runKey(state.context.message, suffix);
-  const turn = new Turn(state, call, key);
-  await turn.enter();
-  return state.watch(call, CallKind.EFFECT, key, turn, (runUserCode) =>
-    new Effect(state, call, rules, key, turn, runUserCode).run(),
+  const passage = new Passage(state, call, key);
+  await passage.enter();
+  return state.watch(call, CallKind.EFFECT, key, passage, (runUserCode) =>
+    new Effect(state, call, rules, key, passage, runUserCode).run(),
   );
 }
 
@@ -64,7 +64,7 @@ class Effect<T> {
     private readonly call: Call<T>,
     private readonly rules: Rules<T>,
     private readonly key: string,
-    private readonly turn: Turn,
+    private readonly passage: Passage,
     private readonly runUserCode: RunUserCode,
   ) {
     this.#effect = {
@@ -76,7 +76,7 @@ class Effect<T> {
       inside: state.scope.inside,
       keyDefinition: rules.keyDefinition,
       digests: rules.digests ?? "",
-      isRetry: turn.trail.isRetry,
+      isRetry: passage.trail.isRetry,
       hasJobScope: rules.hasJobScope ?? false,
     };
   }
@@ -91,13 +91,13 @@ class Effect<T> {
     try {
       const value = await this.#replayOrPerform();
       state.facts.finishedEffects.add(key);
-      this.turn.bindEarlierErrors();
+      this.passage.bindEarlierErrors();
       return value;
     } catch (error) {
       // The handler may catch a person's rejection and start a fallback. As the call's own error, the rejection goes
       // into the journal, so later attempts take the same branch. A request that has only expired has no actor.
       const isRejectedByPerson = error instanceof ApprovalRejected && error.facts.actor;
-      if (isRejectedByPerson && !this.state.hasStoppedEffects) this.turn.ownErrors.add(error);
+      if (isRejectedByPerson && !this.state.hasStoppedEffects) this.passage.ownErrors.add(error);
       throw error;
     } finally {
       const hasOnlyRunningMark = state.uncertainEffects.get(key) === running; // `#perform` replaces it after a real doubt.
@@ -134,7 +134,7 @@ class Effect<T> {
     if (elsewhere) return this.#replay(elsewhere);
 
     this.#throwIfStopped();
-    if (this.#isNewWork) await handOver.admitEffect(this.call, this.turn);
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.passage);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
     if (mayWait && (await path.isNotDone(key))) {
@@ -148,10 +148,10 @@ class Effect<T> {
     const begin = () => this.#beginAndEnd(admission, isAfterRequest);
     // A completed effect is only read, so a shutdown or a hand-over need not wait for it.
     if (facts.effects.get(key)?.state === RecordState.COMPLETED) return begin();
-    if (!admission.hold && this.turn.changes) await this.turn.changes.catchUp();
+    if (!admission.hold && this.passage.changes) await this.passage.changes.catchUp();
     // A shutdown may have begun during the waits above. The hand-over then goes before a hold, because the effect that
     // was not reached may belong to a task that only waits for the hand-over.
-    if (this.#isNewWork) await handOver.admitEffect(this.call, this.turn);
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.passage);
     return context.effects.during(
       { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
       begin,
@@ -174,12 +174,12 @@ class Effect<T> {
     const begun = await (isStored
       ? replay.order.pauseDuring(this.#readCompleted(earlier))
       : this.#begin({ standsFor }));
-    if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
+    if (isStored) this.passage.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
 
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
     if (hold) return this.#hold(attempt, hold);
-    attempt.attach = (result) => this.turn.changes?.attachTo(result) ?? result;
+    attempt.attach = (result) => this.passage.changes?.attachTo(result) ?? result;
     const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
     if (attempt.whyNotKept)
       replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
@@ -190,9 +190,9 @@ class Effect<T> {
    * If the effect has happened with other arguments, holds the occurrence, or adds a notice if its key excuses that.
    */
   async #compareArguments(): Promise<void> {
-    const { state, key, turn } = this;
+    const { state, key, passage } = this;
     if (!hasOtherArguments(state.facts, this.#effect)) return;
-    const hasSwappedSteps = state.replay.journal.followsSwappedStep(turn.entry, turn.trail);
+    const hasSwappedSteps = state.replay.journal.followsSwappedStep(passage.entry, passage.trail);
     const { action, why } = decideOtherArguments(state.facts, this.#effect, { hasSwappedSteps });
     if (action === "hold") throw await holdPath(state, this.#effect, why);
     state.path.withOtherArguments.add(callId(key));
@@ -235,7 +235,7 @@ class Effect<T> {
 
   /** Ends the attempt. A later one continues after the verdict. */
   #awaitApproval(): Promise<never> {
-    this.turn.bindEarlierErrors();
+    this.passage.bindEarlierErrors();
     return this.state.approvals.wait(this.#effect);
   }
 
@@ -274,7 +274,7 @@ class Effect<T> {
       }
     } catch (error) {
       if (!(error instanceof RecordInProgress)) throwAsRunEnded(error);
-      this.turn.ownErrors.add(error); // Another occurrence has the effect. The handler may catch this and succeed.
+      this.passage.ownErrors.add(error); // Another occurrence has the effect. The handler may catch this and succeed.
       facts.noteNotBegun(key);
       throw error;
     }
@@ -337,7 +337,7 @@ class Effect<T> {
   #keepFound(attempt: Attempt, found: T): Promise<T> {
     this.state.facts.noteReplay(this.key);
     this.state.replay.hasNewEffect = true;
-    this.turn.changes?.reportNotRestored(); // What the earlier try had changed is unknown.
+    this.passage.changes?.reportNotRestored(); // What the earlier try had changed is unknown.
     return attempt.keep(found, this.rules.policy);
   }
 
@@ -363,14 +363,14 @@ class Effect<T> {
     const { lookup } = this.rules;
     if (!lookup) return undefined;
     // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
-    const look = () => this.turn.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
+    const look = () => this.passage.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
     return await this.runUserCode(() => new RequestLog().observe(look));
   }
 
   /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
   async #perform(attempt: Attempt): Promise<T> {
-    const { state, call, key, turn } = this;
-    const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => turn.invoke(call.work));
+    const { state, call, key, passage } = this;
+    const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => passage.invoke(call.work));
     try {
       const value = await this.runUserCode(() => attempt.perform(work, this.rules.policy));
       if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);
@@ -380,7 +380,7 @@ class Effect<T> {
       if (attempt.isUncertain) state.uncertainEffects.set(key, { error, inside: this.#effect.inside });
       throw error;
     } finally {
-      turn.isInDoubt = attempt.isInDoubt;
+      passage.isInDoubt = attempt.isInDoubt;
       if (attempt.isInDoubt) state.facts.doubts.set(key, this.#effect);
     }
   }
@@ -408,8 +408,8 @@ class Effect<T> {
     if (parent && isSettledByOperator) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
     // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
-    if (!changes && isSettledByOperator) this.turn.changes?.reportNotRestored();
-    await this.turn.changes?.load(changes);
+    if (!changes && isSettledByOperator) this.passage.changes?.reportNotRestored();
+    await this.passage.changes?.load(changes);
     return result;
   }
 

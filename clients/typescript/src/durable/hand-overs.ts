@@ -24,7 +24,7 @@ import type { Replay } from "./replay.js";
 const OTHER_TASKS_MS = 1_000;
 
 interface Waiting {
-  readonly turn: OpenCall;
+  readonly passage: OpenCall;
   readonly description: Call<unknown>["description"];
   readonly inside: readonly string[];
 }
@@ -54,24 +54,24 @@ export class HandOver {
   constructor(private readonly state: StoppingRun) {}
 
   /** Like `admit`, but asks for the hand-over early if the effect may not end in time. */
-  admitEffect(call: Call<unknown>, turn: OpenCall): Promise<void> {
+  admitEffect(call: Call<unknown>, passage: OpenCall): Promise<void> {
     const { context, scope } = this.state;
     if (context.durations.mayOutlastReplica(call.name) && !context.effects.encloses(scope.inside)) context.handOver();
-    return this.admit(call, turn);
+    return this.admit(call, passage);
   }
 
   /** Returns when a call's new work may start, or throws `RunEnded`. */
-  async admit({ description, shown, isWrapper }: Call<unknown>, turn: OpenCall): Promise<void> {
+  async admit({ description, shown, isWrapper }: Call<unknown>, passage: OpenCall): Promise<void> {
     const { context, scope } = this.state;
     const { inside } = scope;
     const isInternalStep = !shown || isWrapper;
     if (isInternalStep) return;
     // An effect that has begun must finish, and so must the calls inside it.
     if (context.effects.encloses(inside)) return;
-    const ids = [...inside, turn.entry.call];
+    const ids = [...inside, passage.entry.call];
     // The first call to arrive starts the decision, and later ones wait for the same one.
     if (context.valid && (this.#deciding || this.#isPossible())) {
-      this.#waiting.push({ turn, description, inside });
+      this.#waiting.push({ passage, description, inside });
       this.#deciding ??= this.#decide();
       await this.#waitForDecision(ids);
     }
@@ -148,7 +148,7 @@ export class HandOver {
       this.stoppedBefore = this.#waiting[0]?.description.name;
       context.abort(HANDED_OVER);
     } else {
-      for (const { turn } of this.#waiting) journal.forgetStop(turn.entry.group);
+      for (const { passage } of this.#waiting) journal.forgetStop(passage.entry.group);
     }
     this.#waiting = [];
     this.#deciding = undefined;
@@ -161,9 +161,9 @@ export class HandOver {
     let notedCount = 0;
     while (notedCount < this.#waiting.length) {
       notedCount = this.#waiting.length;
-      for (const { turn, description } of this.#waiting) {
-        replay.journal.noteStop(turn.entry.group, show(description));
-        turn.bindEarlierErrors();
+      for (const { passage, description } of this.#waiting) {
+        replay.journal.noteStop(passage.entry.group, show(description));
+        passage.bindEarlierErrors();
       }
       const isSaved = await replay.save().catch(() => false);
       if (!isSaved) return false;

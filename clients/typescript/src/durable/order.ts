@@ -1,5 +1,5 @@
 /**
- * Hands outcomes to the handler, one in each turn of the event loop, and recorded ones in their recorded order.
+ * Hands outcomes to the handler, one in each iteration of the event loop, and recorded ones in their recorded order.
  * Otherwise another task would win a race or a semaphore, and the handler would do something else with the same results.
  *
  * An outcome waits for the recorded events before it, and a new outcome for all of them. The start of a call after a
@@ -109,8 +109,8 @@ export class Order {
     }
   }
 
-  /** Resolves when the turn of this position has come. */
-  waitForTurn(position: Position, wants?: Entry): Promise<void> {
+  /** Resolves when this position is next. */
+  waitUntilNext(position: Position, wants?: Entry): Promise<void> {
     return new Promise((release) => {
       this.#queue.splice(this.#countAhead(position), 0, { position, release, wants });
       this.path.hasQueuedOutcomes = true;
@@ -132,7 +132,7 @@ export class Order {
     return low;
   }
 
-  /** Releases the waiters, one in each turn of the event loop, until the queue is empty. */
+  /** Releases the waiters, one in each iteration of the event loop, until the queue is empty. */
   async #serve(): Promise<void> {
     this.#isServing = true;
     while (this.#queue.length) {
@@ -153,7 +153,7 @@ export class Order {
     this.path.hasQueuedOutcomes = false;
   }
 
-  /** Returns the waiter whose turn has come, and gives up the calls that are overdue. */
+  /** Returns the waiter that is next, and gives up the calls that are overdue. */
   #choose(): Waiter | undefined {
     const first = this.#queue[0];
     // Once the run must stop, the order no longer matters.

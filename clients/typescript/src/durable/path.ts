@@ -3,7 +3,7 @@
  *
  * A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay.
  *
- * The *recorded path* is the effects of earlier attempts. This attempt *reaches* one by calling or replaying it.
+ * The *recorded path* is the effects of earlier attempts. decisions.ts says how an attempt reaches them.
  */
 
 import { setTimeout as delay } from "node:timers/promises";
@@ -29,7 +29,7 @@ const REPORT_MS = 5_000;
 
 /** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
 export const definitions = new Set<string>();
-/** The definitions of this turn of the event loop, which belong to the modules that are being evaluated. */
+/** The definitions of this iteration of the event loop, which belong to the modules that are being evaluated. */
 const newest = new Set<string>();
 
 export function addDefinition(definition: string): void {

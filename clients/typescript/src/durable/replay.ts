@@ -62,7 +62,7 @@ export class Replay {
   async save(): Promise<boolean> {
     if (this.isOn && (this.journal.needsSaving || this.#pages.unsent.length)) {
       const save = () => this.#save();
-      // Saves take turns, whether or not the one before has failed.
+      // Saves run one at a time, whether or not the one before has failed.
       this.#saving = this.#saving.then(save, save);
       await this.#saving;
     }

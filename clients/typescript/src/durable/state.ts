@@ -35,7 +35,7 @@ const DEPTH_MAX = 60;
 export interface Scope {
   readonly state: RunState;
   /** The innermost enclosing call that has an entry in the journal. */
-  readonly turn?: OpenCall | undefined;
+  readonly passage?: OpenCall | undefined;
   /** Set inside a tool that has a context. */
   readonly loop?: LoopState | undefined;
   /** The ids of the enclosing calls, outermost first. */
@@ -99,10 +99,10 @@ export class RunState {
   }
 
   /** Calls a user's function inside the call with this key. */
-  enter<T>(key: string, work: () => T, turn = this.scope.turn): T {
+  enter<T>(key: string, work: () => T, passage = this.scope.passage): T {
     this.observer.hasPerformed = true;
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
-    return scopes.run({ state: this, turn, loop: this.scope.loop, inside, taken: new Map() }, work);
+    return scopes.run({ state: this, passage, loop: this.scope.loop, inside, taken: new Map() }, work);
   }
 
   /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */
@@ -144,17 +144,17 @@ export class RunState {
     call: Call<T>,
     kind: CallKind,
     key: string,
-    turn: OpenCall | undefined,
+    passage: OpenCall | undefined,
     work: (runUserCode: RunUserCode) => Promise<T>,
   ): Promise<T> {
     const { decorated, description, shown } = call;
-    const ownErrors = turn?.ownErrors ?? new Set<unknown>();
+    const ownErrors = passage?.ownErrors ?? new Set<unknown>();
     const runUserCode = collectErrorsIn(ownErrors);
     const perform = async (): Promise<T> => {
       this.context.throwIfEnded();
       return await this.observer.saving(key, () => work(runUserCode));
     };
-    const start = () => this.path.whileOpen(key, () => (turn ? turn.run(key, perform) : perform()));
+    const start = () => this.path.whileOpen(key, () => (passage ? passage.run(key, perform) : perform()));
 
     this.forget(key);
     try {

@@ -2,7 +2,7 @@
  * Steps: work that is expensive but safe to repeat, and whose result later attempts reuse.
  * See docs/reference/steps-and-effects.md.
  *
- * A `Turn` is the call's passage through the journal (turns.ts). Identical calls are numbered.
+ * A `Passage` takes the call through the journal (passages.ts). Identical calls are numbered.
  */
 
 import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
@@ -21,9 +21,9 @@ import { decideStep } from "./decisions.js";
 import { show } from "./facts.js";
 import { TakenNumbers } from "./journal/taken-numbers.js";
 import { loadFromRecord, saveAsRecord } from "./older-steps.js";
+import { Passage } from "./passages.js";
 import type { Stored } from "./read-ahead.js";
 import type { RunState } from "./state.js";
-import { Turn } from "./turns.js";
 
 /** Performs a step whose key includes its number among the identical calls within the enclosing call. */
 export async function performNumberedStep<T>(
@@ -39,15 +39,15 @@ export async function performNumberedStep<T>(
   const firstKey = keyOf(0);
   const numbers = taken.get(firstKey) ?? new TakenNumbers();
   taken.set(firstKey, numbers);
-  const turn = new Turn(state, call, firstKey);
-  await turn.enter({ taken: numbers, isBare });
-  const { number } = turn.entry;
+  const passage = new Passage(state, call, firstKey);
+  await passage.enter({ taken: numbers, isBare });
+  const { number } = passage.entry;
   try {
     const key = number === 0 ? firstKey : keyOf(number);
-    return await performInTurn(state, call, key, turn, () => state.checkSameCallee(call, firstKey));
+    return await performInPassage(state, call, key, passage, () => state.checkSameCallee(call, firstKey));
   } catch (error) {
     // A failed call frees its number, so that a retry stores its result under the same key.
-    if (turn.hasNumber) numbers.delete(number);
+    if (passage.hasNumber) numbers.delete(number);
     throw error;
   }
 }
@@ -57,15 +57,21 @@ type Check = (firstCallee?: Callee) => void;
 
 /** Performs a step whose key is given. Tenure's own steps are not `shown`, and get no entry in the journal. */
 export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
-  const turn = call.shown && new Turn(state, call, key);
-  await turn?.enter();
-  return performInTurn(state, call, key, turn, check);
+  const passage = call.shown && new Passage(state, call, key);
+  await passage?.enter();
+  return performInPassage(state, call, key, passage, check);
 }
 
-/** Returns the step's stored result, or calls its function and stores the result. `turn` is already entered. */
-export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
-  return state.watch(call, CallKind.STEP, key, turn, (runUserCode) => {
-    const step = new Step(state, call, key, turn, runUserCode);
+/** Returns the step's stored result, or calls its function and stores the result. `passage` is already entered. */
+export function performInPassage<T>(
+  state: RunState,
+  call: Call<T>,
+  key: string,
+  passage?: Passage,
+  check?: Check,
+): Promise<T> {
+  return state.watch(call, CallKind.STEP, key, passage, (runUserCode) => {
+    const step = new Step(state, call, key, passage, runUserCode);
     // Concurrent calls with one key run one after another, so that the later ones get the first one's result.
     const previousEnd = state.stepEnds.get(key) ?? Promise.resolve();
     const result = previousEnd.then(() => step.replayOrPerform(check));
@@ -85,12 +91,12 @@ class Step<T> {
     private readonly state: RunState,
     private readonly call: Call<T>,
     private readonly key: string,
-    private readonly turn: Turn | undefined,
+    private readonly passage: Passage | undefined,
     private readonly runUserCode: RunUserCode,
   ) {}
 
   async replayOrPerform(check: Check | undefined): Promise<T> {
-    const { state, call, key, turn } = this;
+    const { state, call, key, passage } = this;
     check?.(state.storedSteps.get(key));
     const { result, savedMs = 0n, position = 0n } = await this.#load();
     const decoded = result && this.#decode(result);
@@ -99,7 +105,7 @@ class Step<T> {
       this.#noteReplay(savedMs, position);
       const changes = readChanges(result);
       if (changes === OMITTED) this.#reportNotRestored();
-      await turn?.changes?.load(changes);
+      await passage?.changes?.load(changes);
       this.#noteStored();
       return decoded?.value as T;
     }
@@ -127,31 +133,31 @@ class Step<T> {
   #noteReplay(savedMs: bigint, position: bigint): void {
     const { context, facts, observer } = this.state;
     facts.noteReplay(this.key);
-    this.turn?.noteStored(savedMs, position);
+    this.passage?.noteStored(savedMs, position);
     observer.hasReplayed = true;
     if (this.call.shown) context.callLog.current.state = CallState.REUSED;
   }
 
   /** Calls the step's function once it may start. `isNew` is false if it only replaces a lost result. */
   async #perform({ isNew }: { isNew: boolean }): Promise<T> {
-    const { state, call, key, turn } = this;
+    const { state, call, key, passage } = this;
     const { context, replay, handOver } = state;
     // After an outdated error, the attempt only finds out which calls follow it (decisions.ts), so no step runs.
     if (replay.outdatedErrors.size) state.throwIfStopped(quoted(call.name));
     // The journal must say whose step this is before its result is stored.
-    if (turn?.mayBeSwapped) await replay.save();
-    if (!call.isWrapper) await turn?.changes?.catchUp();
-    if (turn) await handOver.admit(call, turn);
+    if (passage?.mayBeSwapped) await replay.save();
+    if (!call.isWrapper) await passage?.changes?.catchUp();
+    if (passage) await handOver.admit(call, passage);
     context.throwIfEnded();
 
     const started = performance.now();
     const compareArguments = call.given && watchArguments(call.given);
-    const invoke = () => (turn ? turn.invoke(call.work) : state.enter(key, call.work));
+    const invoke = () => (passage ? passage.invoke(call.work) : state.enter(key, call.work));
     const value = await this.runUserCode(() => new RequestLog().observe(invoke));
     const change = compareArguments?.(value, state.scope.loop?.roots);
     if (change) handOver.hasUnstoredChanges = true;
     if (change === "public") this.#reportNotRestored();
-    if (change === "omitted") turn?.changes?.noteOmitted();
+    if (change === "omitted") passage?.changes?.noteOmitted();
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
@@ -165,13 +171,13 @@ class Step<T> {
 
   /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
   async #store(value: T, durationMs: number, isNew: boolean, changes: string): Promise<T> {
-    const { call, key, turn } = this;
+    const { call, key, passage } = this;
     const { context, replay } = this.state;
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
     let whyNot: string;
     if (stored.bytes) {
-      const result = turn?.changes?.attachTo(stored.bytes) ?? attachChanges(stored.bytes, changes);
+      const result = passage?.changes?.attachTo(stored.bytes) ?? attachChanges(stored.bytes, changes);
       whyNot = this.#explainLostChanges();
       if (!whyNot) whyNot = await save(context, { ...fields, result });
     } else {
@@ -191,7 +197,7 @@ class Step<T> {
   #explainLostChanges(): string {
     // A wrapper's result is the error that the model was told. Running its tool again could have an effect.
     if (this.call.isWrapper) return "";
-    const whyLost = this.turn?.changes?.whyLost;
+    const whyLost = this.passage?.changes?.whyLost;
     return whyLost ? `its changes to the context are lost: ${whyLost}` : "";
   }
 

@@ -5,7 +5,7 @@
  */
 
 import { setMaxListeners } from "node:events";
-import { setTimeout as sleep, setImmediate as turn } from "node:timers/promises";
+import { setImmediate as nextIteration, setTimeout as sleep } from "node:timers/promises";
 import { now } from "../base/clock.js";
 import type { EffectDurations } from "../base/effect-durations.js";
 import { RunEnded } from "../base/errors.js";
@@ -132,7 +132,7 @@ export class Attempt implements RunContext {
 
   /** Waits until the run is known to be current or has been aborted. */
   async confirm(): Promise<void> {
-    await turn(); // An interrupt may be queued right behind the run.
+    await nextIteration(); // An interrupt may be queued right behind the run.
     const { remainingMs, deadlineMs } = this.message;
     // How long ago the sidecar may have computed `remainingMs`.
     const ageMs = now() + Number(remainingMs) - this.#deadline;

@@ -6,7 +6,7 @@
  */
 
 import { once } from "node:events";
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { decodeValue } from "../base/codec/values.js";
 import { describe } from "../base/descriptions.js";
 import { warnOnce } from "../base/log.js";
@@ -100,7 +100,7 @@ async function callHandler(attempt: Attempt, served: Served, extensions: Extensi
   }
 
   await attempt.confirm();
-  if (!attempt.valid || attempt.shouldHandOver || attempt.session.claim?.(message) === false) return undefined;
+  if (!attempt.valid || attempt.shouldHandOver || attempt.session.takeRun?.(message) === false) return undefined;
 
   // A recorded path is checked even if today's handler calls no effect.
   if (message.hasPath) extensions.attachDurable(attempt);
@@ -182,7 +182,7 @@ async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<v
       timer = setTimeout(resolve, RECHECK_MS).unref();
     });
     clearTimeout(timer);
-    await turn(); // The code that waited for one call may now start the next.
+    await nextIteration(); // The code that waited for one call may now start the next.
   }
 }
 

@@ -65,7 +65,7 @@ export function hasContent(container: object, { size, keys = [], values }: Conte
 
 /**
  * Returns a container's parts by key, without private fields, credentials and clients. In nested plain data, a name
- * such as `_links` is not private. Nor is an *exposed* collection, which has a getter of its name.
+ * such as `_links` is not private. Nor is a collection that has a getter of its name.
  */
 export function publicParts(container: object, { keys, values }: Content, isRoot = false): Map<unknown, unknown> {
   if (!keys) return new Map(values.entries());

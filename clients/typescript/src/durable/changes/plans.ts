@@ -1,7 +1,7 @@
 /**
  * Applies the edits of a patch in place: all of them, or none.
  *
- * A *path* is the index of a root, followed by keys. An edit's `old` is a digest of the value that it had replaced. A
+ * An edit's `path` is the index of a root, followed by keys. Its `old` is a digest of the value that it had replaced. A
  * sequence is *shifted* once items were appended at other positions than recorded, so its indexes cannot be trusted.
  */
 

@@ -1,8 +1,9 @@
 /**
  * Tells a call when its own code starts and stops running, so that parallel tools know which changes are theirs.
  *
- * A *slice* lasts until a callback of another async context starts. The hook that shows this is on only while a call
- * with state is running. A proxy around the state would break `#private` fields, `structuredClone` and `===`.
+ * A *slice* is a stretch in which only one call's code runs. It lasts until a callback of another async context starts.
+ * The hook that shows this is on only while a call with state is running. A proxy around the state would break
+ * `#private` fields, `structuredClone` and `===`.
  */
 
 import { AsyncLocalStorage, createHook } from "node:async_hooks";

@@ -3,12 +3,13 @@
  * errors that it caught, the order of concurrent calls, and which task got which of several identical steps.
  *
  * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
- * error is thrown again. To *release* it lets its call be tried again. The calls that followed it are then *owed*.
- * Each attempt records its own order, and the entries that it has not reached stay behind. This file has no clock or I/O.
+ * error is thrown again. To *release* it lets its call be tried again. The calls that followed it are then owed
+ * (decisions.ts). Each attempt records its own order, and the entries that it has not reached stay behind. This file
+ * has no clock or I/O.
  *
  * Terms
  * - An *entry* records one call, and its *label* names it. Identical calls form a *group*. A *page* is one saved batch
- *   of changes. A *token* stands for one attempt, and later ones are higher.
+ *   of changes. facts.ts defines tokens.
  * - A call *claims* the recorded entry that it continues. It finds that by its *place* (trails.ts): `after` is the call
  *   whose outcome it followed, `task` the call that its context started last, and `site` its line of code.
  * - An *item* is one element of the handler's work list. A *bare* step has no argument that names its item.

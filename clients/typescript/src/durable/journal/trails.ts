@@ -1,11 +1,12 @@
 /**
  * Follows each task of a handler from call to call, so that identical steps return to the tasks that made them.
  *
- * JavaScript has no tasks, so two facts stand for one. Each outcome has a turn of the event loop to itself, and is the
- * *cause* of the calls that start in it. A plain `await`, such as of a timer, ends that turn. So each call also leaves
- * itself in its caller's async context, where the next call finds it. A place only breaks ties, and is no part of a key.
+ * JavaScript has no tasks, so two facts stand for one. Each outcome has an iteration of the event loop to itself, and
+ * is the *cause* of the calls that start in it. A plain `await`, such as of a timer, ends that iteration. So each call
+ * also leaves itself in its caller's async context, where the next call finds it. A place only breaks ties, and is no
+ * part of a key.
  *
- * A *moment* is one such turn. Calls in the same moment were started together, as by `Promise.all`.
+ * A *moment* is one such iteration. Calls in the same moment were started together, as by `Promise.all`.
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
@@ -76,7 +77,7 @@ export class Trail {
     }
   }
 
-  /** Notes that the caller gets the outcome in this turn of the event loop. */
+  /** Notes that the caller gets the outcome in this iteration of the event loop. */
   end(): void {
     this.#hasEnded = true;
     openMoment(this);

@@ -1,6 +1,6 @@
 /** A cluster in memory that knows one occurrence, and gives each of its attempts a connection of its own. */
 
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
 import { InvalidArgument, SessionLost } from "../../base/errors.js";
 import { DedupService, type Record as RecordMessage, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
@@ -64,7 +64,7 @@ export class MemoryCluster {
         if (body.value.slots) for (const listener of listeners) listener(assigned);
         return {};
       }
-      await turn(); // A caller that polls must not starve the work that it waits for.
+      await nextIteration(); // A caller that polls must not starve the work that it waits for.
       if (crashed) return new Promise(() => {});
       const answer = this.#answer(body, run);
       if (body.case === "completeRun" || body.case === "failRun") onEnd(body);

@@ -5,7 +5,7 @@
  * later turns of the old one are not replayed. A kill, a deferral, a doubt or any other error of Tenure stops the loop:
  * every later call throws it too, and the run cannot succeed.
  *
- * A *turn* is one model call. The loop's *place* (numbering.ts) is the recorded or new loop whose keys it uses.
+ * A *turn* is one model call. The loop's seat (numbering.ts) is the recorded or new loop whose keys it uses.
  */
 
 import { digest, identify, runKey } from "../../base/codec/keys.js";
@@ -21,7 +21,7 @@ import type { Scope } from "../../durable/state.js";
 import { performStep } from "../../durable/steps.js";
 import { currentRun } from "../../jobs/current.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
-import { Numbering, type Place } from "./numbering.js";
+import { Numbering, type Seat } from "./numbering.js";
 import { NO_PROMPT, type Prompt } from "./prompts.js";
 import { noteFirstValues } from "./shared-data.js";
 import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
@@ -37,14 +37,14 @@ export class Loop {
   readonly #scope: Scope;
   readonly #firstValues: FirstValues;
   readonly #numbering: Numbering;
-  #takingPlace: Promise<Place> | undefined;
-  #place: Place | undefined;
+  #takingSeat: Promise<Seat> | undefined;
+  #seat: Seat | undefined;
   readonly #failedTries: Entry[] = [];
   #turnNumber = 0;
   #openTools = 0;
   /** The token of the run that asked the last turn. It is part of the next turn's key. */
   #branch = "";
-  #holdsPlace = false;
+  #holdsSeat = false;
   #hasAskedModel = false;
   #stopError: unknown;
 
@@ -59,7 +59,7 @@ export class Loop {
     this.#firstValues = this.#scope.loop?.firstValues ?? new WeakMap();
     run.state.handOver.isExpected = true;
 
-    // The loops of one identity inside one call share a `Numbering`, which gives each its place.
+    // The loops of one identity inside one call share a `Numbering`, which gives each its seat.
     const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
     const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
@@ -70,7 +70,7 @@ export class Loop {
   }
 
   get hasStarted(): boolean {
-    return this.#takingPlace !== undefined;
+    return this.#takingSeat !== undefined;
   }
 
   /** Throws the error that has stopped the loop. */
@@ -80,21 +80,21 @@ export class Loop {
 
   /** Records that the loop is over. An adapter calls this before the handler gets the loop's result. */
   async finish(): Promise<void> {
-    if (this.#holdsPlace && !this.#stopError)
-      await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
+    if (this.#holdsSeat && !this.#stopError)
+      await this.#enter("step", NO_PROMPT, (seat) => this.#numbering.finish(seat));
   }
 
   /**
-   * Frees the loop's place, so that a retry replays its turns.
+   * Frees the loop's seat, so that a retry replays its turns.
    * With `failure`, the run succeeds only after that retry.
    */
   fail(failure?: { error: unknown }): void {
     const { state } = this.run;
-    if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
-    this.#holdsPlace = false;
+    if (this.#seat && this.#holdsSeat) this.#seat.isTaken = false;
+    this.#holdsSeat = false;
     if (!failure) return;
-    // Under the place's key, so that `turn` drops this rejection if the loop is tried again.
-    const key = this.#place?.key ?? Symbol();
+    // Under the seat's key, so that `turn` drops this rejection if the loop is tried again.
+    const key = this.#seat?.key ?? Symbol();
     const error = this.#stopError ?? failure.error;
     state.resume(this.#scope, () => state.reject(key, error));
   }
@@ -102,29 +102,29 @@ export class Loop {
   /** Returns the next turn's stored response, or calls `ask` and stores its result. A stream's error is a stop. */
   turn<T>(systemPrompt: Prompt, ask: () => Promise<T>, isStream = false): Promise<T> {
     const { state, context } = this.run;
-    return this.#enter("step", systemPrompt, async (place) => {
-      const suffix = `turn-${digest([place.key, this.#turnNumber, this.#branch])}`;
+    return this.#enter("step", systemPrompt, async (seat) => {
+      const suffix = `turn-${digest([seat.key, this.#turnNumber, this.#branch])}`;
       const key = runKey(context.message, suffix);
       const description = describeCall(this.agent, undefined, `turn ${this.#turnNumber + 1}`);
       const work = async (): Promise<RecordedTurn<T>> => {
-        const unstored = place.unstored.get(key);
+        const unstored = seat.unstored.get(key);
         if (unstored) return unstored as RecordedTurn<T>;
         return [String(context.message.token), await ask()];
       };
       const call = { name: this.agent, description, decorated: true, callee: { fn: Loop }, work } as const;
 
       // The loop is running, so the failure that `fail` has noted for an earlier try no longer stands.
-      state.forget(place.key);
+      state.forget(seat.key);
       const step = {
         ...call,
-        onMissing: (lostMs: bigint) => this.#holdIfLost(place, call, suffix, lostMs),
+        onMissing: (lostMs: bigint) => this.#holdIfLost(seat, call, suffix, lostMs),
         keepsError: isStream ? undefined : keepsError,
         shown: { kind: CallKind.MODEL },
       };
       const recorded = await this.#tryTurn(performStep(state, step, key));
 
       const isStored = state.storedSteps.has(key);
-      if (!isStored) place.unstored.set(key, recorded);
+      if (!isStored) seat.unstored.set(key, recorded);
       const [branch, response] = recorded;
       this.#turnNumber += 1;
       this.#branch = branch;
@@ -133,14 +133,14 @@ export class Loop {
   }
 
   /** Handles a turn without a stored response: holds the occurrence if effects have followed a lost response. */
-  async #holdIfLost<T>(place: Place, call: Call<T>, suffix: string, lostMs: bigint): Promise<void> {
+  async #holdIfLost<T>(seat: Seat, call: Call<T>, suffix: string, lostMs: bigint): Promise<void> {
     const { state, context } = this.run;
-    const isInMemory = place.unstored.has(runKey(context.message, suffix));
+    const isInMemory = seat.unstored.has(runKey(context.message, suffix));
     if (isInMemory) return;
     if (this.#hasAskedModel) return; // The loop is on a new branch, whose turns no earlier attempt had.
     // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
     const hold = { ...call.description, key: runKey(context.message, `${suffix}-lost`) };
-    const admission = await state.path.findLostTurn(hold, place.key, lostMs);
+    const admission = await state.path.findLostTurn(hold, seat.key, lostMs);
     if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
     this.#hasAskedModel = true;
   }
@@ -181,17 +181,17 @@ export class Loop {
     });
   }
 
-  /** Runs `work` inside the loop's place, which the first call takes. An error frees it, and may stop the loop. */
-  async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (place: Place) => Promise<T>): Promise<T> {
+  /** Runs `work` inside the loop's seat, which the first call takes. An error frees it, and may stop the loop. */
+  async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (seat: Seat) => Promise<T>): Promise<T> {
     const { state } = this.run;
     const inLoop = async (): Promise<T> => {
       // A key alone identifies the loop, so its prompt is not compared.
-      this.#takingPlace ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
-      const place = await this.#takingPlace;
-      this.#place = place;
-      this.#holdsPlace = true;
-      place.isTaken = true;
-      return state.enter(place.key, () => work(place));
+      this.#takingSeat ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
+      const seat = await this.#takingSeat;
+      this.#seat = seat;
+      this.#holdsSeat = true;
+      seat.isTaken = true;
+      return state.enter(seat.key, () => work(seat));
     };
     this.check();
     try {

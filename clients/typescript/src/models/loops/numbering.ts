@@ -9,8 +9,8 @@
  *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
  *
  * Terms
- * - A *place* is one numbered loop of the identity, recorded or new. The keys of its turns derive from its key.
- * - The *sole loop* is the only one that its caller has: there is no other place, prompt or identity.
+ * - A *seat* is one numbered loop of the identity, recorded or new. The keys of its turns derive from its key.
+ * - The *sole loop* is the only one that its caller has: there is no other seat, prompt or identity.
  * - A `prompt` that is a string is the digest of a system prompt. `ownPrompt` is that of the loop which is starting.
  */
 
@@ -32,7 +32,7 @@ interface Input extends PromptDigests {
 }
 
 /** One number among the loops of an identity. Steps store its prompt, its input and its end. */
-export interface Place {
+export interface Seat {
   readonly key: string;
   readonly number: number;
   /** As in the loop's key. */
@@ -47,7 +47,7 @@ export interface Place {
 
 /** The loops of one identity in one attempt. */
 export class Numbering {
-  readonly #places: Place[] = [];
+  readonly #seats: Seat[] = [];
   /** For each prompt of this attempt, the recorded prompt that it stands for. */
   readonly #recordedPromptOf = new Map<string, string>();
   /** The prompts that have waited for a better claim. */
@@ -62,56 +62,56 @@ export class Numbering {
     private readonly isAlone: () => boolean,
   ) {}
 
-  /** Takes the recorded place that a loop continues, or a new one. Adds a notice if the prompt has changed. */
-  async take(prompt: Prompt): Promise<Place> {
-    this.#loaded ??= this.#loadPlaces();
+  /** Takes the recorded seat that a loop continues, or a new one. Adds a notice if the prompt has changed. */
+  async take(prompt: Prompt): Promise<Seat> {
+    this.#loaded ??= this.#loadSeats();
     await this.#loaded;
 
     // A loop that an older release has recorded has no input, and another digest of the same prompt.
     const older = digestForOlderKey(prompt);
-    const hasOlderKey = this.#places.some((each) => !each.input && each.prompt === older);
+    const hasOlderKey = this.#seats.some((each) => !each.input && each.prompt === older);
     const ownPrompt = hasOlderKey ? older : digestForKey(prompt);
     const digests = digestParts(prompt);
 
     const standsFor = await this.#matchPrompt(ownPrompt, digests);
     const free = this.#listFree().filter((each) => each.prompt === standsFor);
-    // The digest omits dates, so prefer the place that was recorded for the same ones.
+    // The digest omits dates, so prefer the seat that was recorded for the same ones.
     const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
-    const place = recorded ?? this.#addPlace(standsFor);
-    place.isTaken = true;
-    if (!recorded) await this.#saveNew(place, digests);
+    const seat = recorded ?? this.#addSeat(standsFor);
+    seat.isTaken = true;
+    if (!recorded) await this.#saveNew(seat, digests);
 
-    const { key, input } = place;
+    const { key, input } = seat;
     if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
     const hasOtherDates = input && input.dates !== digests.dates;
-    const hasOtherInput = ownPrompt !== place.prompt && !hasSameInput(place, digests);
+    const hasOtherInput = ownPrompt !== seat.prompt && !hasSameInput(seat, digests);
     if (hasOtherDates || hasOtherInput) {
       this.state.notices.add(CallNotice.OTHER_PROMPT, { key, name: this.agent, detail: "" });
     }
-    return place;
+    return seat;
   }
 
   /** Records that the handler gets the loop's result. Only a sole loop's end matters, and that has number 0. */
-  async finish(place: Place): Promise<void> {
-    if (place.number === 0 && place.input && !place.isFinished) await this.#saveStep(stepNameOf(place, "end"), true);
-    place.isFinished = true;
+  async finish(seat: Seat): Promise<void> {
+    if (seat.number === 0 && seat.input && !seat.isFinished) await this.#saveStep(stepNameOf(seat, "end"), true);
+    seat.isFinished = true;
   }
 
-  #listFree(): Place[] {
-    return this.#places.filter((each) => !each.isTaken && !each.isWithdrawn);
+  #listFree(): Seat[] {
+    return this.#seats.filter((each) => !each.isTaken && !each.isWithdrawn);
   }
 
-  /** Returns the free places whose prompt no prompt of this attempt stands for. */
-  #listUnclaimed(): Place[] {
+  /** Returns the free seats whose prompt no prompt of this attempt stands for. */
+  #listUnclaimed(): Seat[] {
     const claimed = new Set(this.#recordedPromptOf.values());
     return this.#listFree().filter((each) => !claimed.has(each.prompt));
   }
 
-  #addPlace(prompt: string): Place {
-    const number = this.#places.length;
-    const place = { key: digest([this.identity, number, prompt]), number, prompt, unstored: new Map() };
-    this.#places.push(place);
-    return place;
+  #addSeat(prompt: string): Seat {
+    const number = this.#seats.length;
+    const seat = { key: digest([this.identity, number, prompt]), number, prompt, unstored: new Map() };
+    this.#seats.push(seat);
+    return seat;
   }
 
   /** Returns the recorded prompt that a prompt of this attempt stands for. */
@@ -128,7 +128,7 @@ export class Numbering {
       this.#waitingPrompts.add(ownPrompt);
       await delay(TOGETHER_MS);
     }
-    // Search again, because other loops may have taken places during the delay.
+    // Search again, because other loops may have taken seats during the delay.
     let standsFor = prompts.get(ownPrompt);
     standsFor ??= this.#findContinued(ownPrompt, digests)?.prompt ?? ownPrompt;
     prompts.set(ownPrompt, standsFor);
@@ -136,7 +136,7 @@ export class Numbering {
   }
 
   /** Returns the recorded loop that a loop continues although its prompt differs. */
-  #findContinued(ownPrompt: string, digests: PromptDigests): Place | undefined {
+  #findContinued(ownPrompt: string, digests: PromptDigests): Seat | undefined {
     const unclaimed = this.#listUnclaimed();
     const hasExactMatch = unclaimed.some((each) => each.prompt === ownPrompt);
     if (!unclaimed.length || hasExactMatch) return undefined;
@@ -157,13 +157,13 @@ export class Numbering {
     const confirmed = this.#findConfirmed(ownPrompt, unclaimed);
     if (confirmed) return confirmed;
 
-    const isSoleLoop = this.isAlone() && isOnlyPrompt && this.#places.length === 1;
+    const isSoleLoop = this.isAlone() && isOnlyPrompt && this.#seats.length === 1;
     return isSoleLoop ? unclaimed.find((each) => !each.isFinished) : undefined;
   }
 
   /** Returns a recorded loop whose replacement was withdrawn, preferably a replacement with this prompt. */
-  #findConfirmed(ownPrompt: string, unclaimed: Place[]): Place | undefined {
-    const withdrawn = this.#places.filter((each) => each.isWithdrawn);
+  #findConfirmed(ownPrompt: string, unclaimed: Seat[]): Seat | undefined {
+    const withdrawn = this.#seats.filter((each) => each.isWithdrawn);
     const withOwnPrompt = withdrawn.filter((each) => each.prompt === ownPrompt);
     const others = withdrawn.filter((each) => each.prompt !== ownPrompt);
     for (const { input } of [...withOwnPrompt, ...others]) {
@@ -174,38 +174,38 @@ export class Numbering {
   }
 
   /**
-   * Stores a new place. It replaces the first unclaimed one that no other loop replaces. A constant prompt needs no
+   * Stores a new seat. It replaces the first unclaimed one that no other loop replaces. A constant prompt needs no
    * digests, which saves its loop two commits.
    */
-  async #saveNew(place: Place, digests: PromptDigests): Promise<void> {
-    const replaced = new Set(this.#places.filter((each) => each.isTaken).map((each) => each.input?.replaces));
+  async #saveNew(seat: Seat, digests: PromptDigests): Promise<void> {
+    const replaced = new Set(this.#seats.filter((each) => each.isTaken).map((each) => each.input?.replaces));
     const replaces = this.#listUnclaimed().find((each) => !replaced.has(each.number))?.number;
     const isConstantPrompt = !digests.built && !digests.dates;
     if (!isConstantPrompt || replaces !== undefined) {
-      place.input = { ...digests, token: Number(this.state.context.message.token), replaces };
-      await this.#saveStep(stepNameOf(place, "input"), place.input);
+      seat.input = { ...digests, token: Number(this.state.context.message.token), replaces };
+      await this.#saveStep(stepNameOf(seat, "input"), seat.input);
     }
-    // This step makes the place exist for `#loadPlaces`, so it is saved last.
-    await this.#saveStep(place.number, place.prompt);
+    // This step makes the seat exist for `#loadSeats`, so it is saved last.
+    await this.#saveStep(seat.number, seat.prompt);
   }
 
-  /** Rebuilds the recorded places from their steps, up to the first number that has none. */
-  async #loadPlaces(): Promise<void> {
+  /** Rebuilds the recorded seats from their steps, up to the first number that has none. */
+  async #loadSeats(): Promise<void> {
     const { path, replay } = this.state;
     await replay.load();
     for (let number = 0; ; number++) {
-      // The step that is named by a place's number holds its prompt.
+      // The step that is named by a seat's number holds its prompt.
       const start = await this.#readStep<string>(number);
       if (!start.value) return;
-      const place = this.#addPlace(start.value);
-      place.input = (await this.#readStep<Input>(stepNameOf(place, "input"))).value;
-      place.isWithdrawn = place.input?.replaces !== undefined && path.facts.isSameWorkConfirmed(place.input.token);
+      const seat = this.#addSeat(start.value);
+      seat.input = (await this.#readStep<Input>(stepNameOf(seat, "input"))).value;
+      seat.isWithdrawn = seat.input?.replaces !== undefined && path.facts.isSameWorkConfirmed(seat.input.token);
 
       // Whether a loop has finished matters only for a sole loop, which has number 0.
       if (number > 0) continue;
       // After another effect, the handler has moved on, even if the loop has failed or has no record of its end.
-      const hasMovedOn = path.facts.hasEffectOutside(callId(place.key), start.savedMs);
-      place.isFinished = hasMovedOn || (await this.#readStep(stepNameOf(place, "end"))).savedMs > 0n;
+      const hasMovedOn = path.facts.hasEffectOutside(callId(seat.key), start.savedMs);
+      seat.isFinished = hasMovedOn || (await this.#readStep(stepNameOf(seat, "end"))).savedMs > 0n;
     }
   }
 
@@ -232,13 +232,13 @@ export class Numbering {
 }
 
 /**
- * Names the step with a place's "input" or "end". That includes the prompt, because after a crash before the place is
+ * Names the step with a seat's "input" or "end". That includes the prompt, because after a crash before the seat is
  * stored, another prompt can get its number.
  */
-const stepNameOf = ({ number, prompt }: Place, name: string): string => `${number}-${name}-${prompt.slice(0, 8)}`;
+const stepNameOf = ({ number, prompt }: Seat, name: string): string => `${number}-${name}-${prompt.slice(0, 8)}`;
 
 /** Returns whether a prompt differs from the recorded one only in times, or in the part that is code. */
-function hasSameInput({ input }: Place, { whole, built }: PromptDigests): boolean {
+function hasSameInput({ input }: Seat, { whole, built }: PromptDigests): boolean {
   const differsOnlyInTimes = whole !== "" && whole === input?.whole;
   const hasSameBuiltPart = built === (input?.built ?? "");
   return differsOnlyInTimes || hasSameBuiltPart;

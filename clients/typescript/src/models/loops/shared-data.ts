@@ -6,8 +6,8 @@
  */
 
 import type { FirstValues } from "../../durable/changes/restorer.js";
+import { Passage } from "../../durable/passages.js";
 import type { Scope } from "../../durable/state.js";
-import { Turn } from "../../durable/turns.js";
 import { DEPTH_MAX, plainValues } from "./identity.js";
 
 /** A sub-agent gets a context directly, or one level down, as in `toolsContext: { refund: context }`. */
@@ -24,8 +24,8 @@ export function noteFirstValues(firstValues: FirstValues, context: object): void
 }
 
 /** Returns the plain values by which `data` identifies a loop that starts in `scope`. */
-export function identifyData({ loop, turn }: Scope, data: unknown): unknown {
-  const caller = turn instanceof Turn ? turn.changes : undefined;
+export function identifyData({ loop, passage }: Scope, data: unknown): unknown {
+  const caller = passage instanceof Passage ? passage.changes : undefined;
   if (!loop || !caller) return plainValues(data);
   return plainValues(data, DEPTH_MAX, (part, depth, present) => {
     const first = loop.firstValues.get(part);

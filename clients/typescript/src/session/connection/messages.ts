@@ -30,8 +30,8 @@ export type FromThread =
   | { type: "detached"; failure: Failure }
   /** Cluster time was at most `clusterMs` at `sentAt`. */
   | { type: "clock"; sentAt: number; clusterMs: bigint }
-  /** `claim` belongs to an assigned run (waiting-runs.ts). */
-  | { type: "event"; event: SessionEvent; claim?: Int32Array }
+  /** `baton` belongs to an assigned run (waiting-runs.ts). */
+  | { type: "event"; event: SessionEvent; baton?: Int32Array }
   /** A result can follow the failure of its call. `lease` is the name in an acquire. */
   | { type: "result"; call: number; outcome: OperationResult["outcome"]; lease?: string }
   | { type: "failure"; call: number; failure: Failure }

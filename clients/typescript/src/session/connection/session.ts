@@ -26,7 +26,7 @@ import type {
   SessionEvent,
   Work,
 } from "./types.js";
-import { takeClaim } from "./waiting-runs.js";
+import { takeBaton } from "./waiting-runs.js";
 
 /** The fraction of the elapsed time by which this clock may differ from the cluster's. */
 const DRIFT = 0.01;
@@ -68,7 +68,7 @@ export class ThreadSession implements Session {
     (name) => [...this.callers.values()].some((caller) => caller.lease === name),
     (name, token) => this.undo("releaseLease", { name, token }),
   );
-  private readonly claims = new WeakMap<Run, Int32Array>();
+  private readonly batons = new WeakMap<Run, Int32Array>();
   private lastCall = 0;
   problem: Failure | undefined;
   private readonly begins = new Begins();
@@ -149,9 +149,9 @@ export class ThreadSession implements Session {
     return response as OperationResponse<N>;
   }
 
-  claim(run: Run): boolean {
-    const claim = this.claims.get(run);
-    return !claim || takeClaim(claim);
+  takeRun(run: Run): boolean {
+    const baton = this.batons.get(run);
+    return !baton || takeBaton(baton);
   }
 
   reportLate(outcome: LateOutcome): void {
@@ -242,8 +242,8 @@ export class ThreadSession implements Session {
     return sentAt >= (this.localTime(clusterMs) ?? 0);
   }
 
-  private dispatch({ event, claim }: FromThread & { type: "event" }): void {
-    if (claim && event.case === "runAssigned" && event.value.run) this.claims.set(event.value.run, claim);
+  private dispatch({ event, baton }: FromThread & { type: "event" }): void {
+    if (baton && event.case === "runAssigned" && event.value.run) this.batons.set(event.value.run, baton);
     if (event.case === "switches") this.switches = event.value;
     if (event.case === "attached") this.switches = event.value.switches ?? this.switches;
     this.leases.observe(event);

@@ -330,7 +330,7 @@ class Keeper {
         this.lose(`the cluster reports it as ${kind.value.cause}`, { needsClosing: false });
       } else if (kind.case) {
         const run = kind.case === "runAssigned" ? kind.value.run : undefined;
-        post({ type: "event", event: kind, claim: run && this.watchdog.runs.add(run) });
+        post({ type: "event", event: kind, baton: run && this.watchdog.runs.add(run) });
       }
       if (kind.case === "switches") this.watchdog.featureLevel = kind.value.featureLevel;
       if (kind.case === "draining") link.draining = true;

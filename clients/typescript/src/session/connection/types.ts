@@ -60,7 +60,7 @@ export interface Session {
   /** Calls `listener` with the latest list of switches at once, and then with each event. Returns an unsubscribe. */
   subscribe(listener: (event: SessionEvent) => void): () => void;
   /** Call this once, right before a handler starts. Returns false if the watchdog has handed the run back. */
-  claim?(run: Run): boolean;
+  takeRun?(run: Run): boolean;
   /** Leaves an outcome to the agent's next session. The test helper has none. */
   reportLate?(outcome: LateOutcome): void;
   /** Ends the session, which releases everything that it holds. Never rejects. */

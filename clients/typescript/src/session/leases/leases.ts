@@ -147,15 +147,15 @@ async function acquire(connection: Connection, wanted: Wanted, log: Logger | und
 }
 
 /** Waits until no other caller of this agent uses the name. Throws `LeaseHeld` if the wait ends first. */
-async function takeTurn(session: Session, { queue, undoing }: State, wanted: Wanted): Promise<void> {
+async function waitInQueue(session: Session, { queue, undoing }: State, wanted: Wanted): Promise<void> {
   const { name } = wanted.request;
   // If the name is only taken by an abandoned request, even a caller with `wait: 0` waits until that is undone.
-  const turnMs = Math.max(waitLeftMs(wanted), undoing.has(name) ? RESPONSE_TIMEOUT_MS : 0);
-  const hasTurn = await withAny([wanted.signal, session.signal], (over) => {
-    const timer = setTimeout(() => over.abort(), turnMs);
+  const queueMs = Math.max(waitLeftMs(wanted), undoing.has(name) ? RESPONSE_TIMEOUT_MS : 0);
+  const isFirst = await withAny([wanted.signal, session.signal], (over) => {
+    const timer = setTimeout(() => over.abort(), queueMs);
     return queue.enter(name, over.signal).finally(() => clearTimeout(timer));
   });
-  if (hasTurn) return;
+  if (isFirst) return;
   session.signal.throwIfAborted();
   const message = `lease ${JSON.stringify(name)} is in use within this agent. Even a lost lease needs release()`;
   throw new LeaseHeld(message, { reason: "LEASE_HELD", facts: { holder: session.id, local: "true" } });
@@ -166,7 +166,7 @@ async function acquireIn(session: Session, state: State, wanted: Wanted): Promis
   const { queue, held, undoing } = state;
   const { request, signal } = wanted;
   const { name } = request;
-  await takeTurn(session, state, wanted);
+  await waitInQueue(session, state, wanted);
   const waitMs = waitLeftMs(wanted);
   const call = { timeoutMs: waitMs + RESPONSE_TIMEOUT_MS, signal, leader: wanted.leader };
   let lease: HeldLease;

@@ -4,7 +4,7 @@ export class LocalQueue {
   /** The waiters for each name that is in use. */
   readonly #waiting = new Map<string, Set<() => void>>();
 
-  /** Waits for the caller's turn, which it must end with `leave`. Returns false if `signal` aborts first. */
+  /** Waits until the caller is first. It must then call `leave`. Returns false if `signal` aborts first. */
   enter(name: string, signal: AbortSignal): Promise<boolean> {
     const line = this.#waiting.get(name);
     if (!line) {

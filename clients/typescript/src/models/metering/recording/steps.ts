@@ -6,7 +6,7 @@
  * has an entry of its own in the journal, so concurrent streams end in their recorded order.
  * Requests that differ only in clocks (times.ts) share their numbering, but none takes the number of another.
  *
- * A *group* is the key that identical requests share, without their numbers. A *ticket* is a step that stores the ID of
+ * Identical requests share a key, apart from their numbers. A *ticket* is a step that stores the ID of
  * a background response, so that a later attempt can fetch that instead of asking again.
  */
 
@@ -18,9 +18,9 @@ import { CallKind, CallNotice } from "../../../base/generated/tenure/v1/job_pb.j
 import type { DurableRun } from "../../../durable/attachment.js";
 import type { Call } from "../../../durable/calls.js";
 import { TakenNumbers } from "../../../durable/journal/taken-numbers.js";
+import { Passage } from "../../../durable/passages.js";
 import type { RunState } from "../../../durable/state.js";
-import { loadStep, performInTurn, performStep } from "../../../durable/steps.js";
-import { Turn } from "../../../durable/turns.js";
+import { loadStep, performInPassage, performStep } from "../../../durable/steps.js";
 import type { Entry } from "../../../jobs/reporting/call-log.js";
 import type { MeteredRun } from "../../current.js";
 import { fields, parse } from "../../providers/json.js";
@@ -61,7 +61,7 @@ export class RequestStep {
   key = "";
   shown!: Entry;
   readonly #detail: string;
-  #turn!: Turn;
+  #passage!: Passage;
   #takenNumbers = new TakenNumbers();
   #ticketNumber = 0;
   #isReached = false;
@@ -95,7 +95,7 @@ export class RequestStep {
     // With `isWrapper`, the step uses this entry without ending it.
     this.shown = context.callLog.start({ ...call.description, ...call.shown });
     this.shown.isWrapper = true;
-    const perform = () => performInTurn(state, call, this.key, this.#turn);
+    const perform = () => performInPassage(state, call, this.key, this.#passage);
     const stored = await context.callLog.inside(this.shown, perform).catch((error) => {
       this.#freeNumber();
       this.shown.end();
@@ -103,8 +103,8 @@ export class RequestStep {
     });
 
     // The handler may now act on this answer, so later attempts must reach the request (journal/requests.ts).
-    this.#turn.entry.answered = true;
-    state.replay.journal.amend(this.#turn.entry);
+    this.#passage.entry.answered = true;
+    state.replay.journal.amend(this.#passage.entry);
     if (stored && !wasSent) this.#noteReplay(stored);
     else if (!this.#isReached) this.#noticeChangedRequest();
     return stored;
@@ -116,12 +116,12 @@ export class RequestStep {
     const group = await this.#chooseGroup();
     this.#takenNumbers = state.scope.taken.get(group) ?? this.#takenNumbers;
     state.scope.taken.set(group, this.#takenNumbers);
-    this.#turn = new Turn(state, call, group);
+    this.#passage = new Passage(state, call, group);
     const mayHaveOtherTimes = this.times.clocks && this.run.context.message.mayHaveSteps;
-    if (mayHaveOtherTimes) this.#turn.foreignNumbers = await this.#findForeignNumbers(group);
-    await this.#turn.enter({ taken: this.#takenNumbers, isBare: false });
-    this.#turn.entry.request = true;
-    this.key = `${group}-${this.#turn.entry.number}`;
+    if (mayHaveOtherTimes) this.#passage.foreignNumbers = await this.#findForeignNumbers(group);
+    await this.#passage.enter({ taken: this.#takenNumbers, isBare: false });
+    this.#passage.entry.request = true;
+    this.key = `${group}-${this.#passage.entry.number}`;
   }
 
   /** Notes that the caller gets an earlier attempt's answer. Adds a notice unless that was for the same times. */
@@ -213,15 +213,15 @@ export class RequestStep {
     const key = `${this.key}-end`;
     const save = async () => stored && this.save(stored);
     const call = this.#describeCall(save);
-    const turn = new Turn(state, call, key);
-    await turn.enter();
-    await state.watch(call, CallKind.STEP, key, turn, save);
+    const passage = new Passage(state, call, key);
+    await passage.enter();
+    await state.watch(call, CallKind.STEP, key, passage, save);
   }
 
   /** Lets the caller's next try take the place of a response that has failed after it began. */
   fail(error: unknown): void {
-    this.#turn.entry.outcome = "error";
-    this.run.state.replay.journal.amend(this.#turn.entry);
+    this.#passage.entry.outcome = "error";
+    this.run.state.replay.journal.amend(this.#passage.entry);
     this.#freeNumber();
     this.shown.fail(error);
     this.shown.end();
@@ -234,8 +234,8 @@ export class RequestStep {
 
   /** Releases the request's number, so that the next identical request gets the same key. */
   #freeNumber(): void {
-    if (this.#turn.hasNumber) this.#takenNumbers.delete(this.#turn.entry.number);
-    this.#turn.hasNumber = false;
+    if (this.#passage.hasNumber) this.#takenNumbers.delete(this.#passage.entry.number);
+    this.#passage.hasNumber = false;
   }
 
   /** Returns the ID and the times of the last background response that this request has started, if any. */

@@ -54,7 +54,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
   });
 }
 
-/** Replays a stream. Its end waits for its turn, so concurrent streams end in their recorded order. */
+/** Replays a stream. Its end waits for its position, so concurrent streams end in their recorded order. */
 export function storedStream(step: RequestStep, stored: Stored): ReadableStream<Uint8Array> {
   async function* chunks(): AsyncGenerator<Uint8Array> {
     const body = bodyOf(stored);

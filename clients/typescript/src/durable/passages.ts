@@ -1,8 +1,8 @@
 /**
  * Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome.
  *
- * journal/journal.ts defines entry, group, claim, bound and owed. A *position* is when the handler gets the outcome
- * (order.ts). Identical steps are told apart by a *number*, which is part of their keys.
+ * journal/journal.ts defines entry, group, claim, bound and owed. Identical steps are told apart by a *number*, which
+ * is part of their keys.
  */
 
 import { now } from "../base/clock.js";
@@ -27,7 +27,7 @@ import type { RunState, Scope } from "./state.js";
 type Ending<T> = { value: T } | { error: unknown };
 
 /** Create this before the call's first `await`. The errors of `run.step` and `run.once` are not recorded. */
-export class Turn implements OpenCall {
+export class Passage implements OpenCall {
   readonly trail: Trail;
   entry!: Entry;
   /** The errors that are the call's own answer, as opposed to Tenure's rejections of it. */
@@ -43,7 +43,7 @@ export class Turn implements OpenCall {
   readonly #journal: Journal;
   readonly #scope: Scope;
   readonly #group: string;
-  readonly #ancestors: Turn[];
+  readonly #ancestors: Passage[];
   #key: string;
   #position: Position = [Rank.NEW];
   #children: Entry[] = [];
@@ -66,7 +66,7 @@ export class Turn implements OpenCall {
     this.#scope = state.scope;
     this.#key = identity;
     this.#group = callId(identity);
-    const parent = this.#scope.turn instanceof Turn ? this.#scope.turn : undefined;
+    const parent = this.#scope.passage instanceof Passage ? this.#scope.passage : undefined;
     this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
     this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.name, call.shown?.site));
   }
@@ -84,8 +84,8 @@ export class Turn implements OpenCall {
     // Before guessing among identical steps, wait for the other tasks. One of them may match the entry exactly.
     const mayHaveRivals = numbering !== undefined && journal.isConcurrent;
     if (!exact && mayHaveRivals && journal.guess(this.#group, this.trail)) {
-      const turn = this.#replay.order.waitForTurn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
-      await this.state.path.whileBlocked(this.#scope.inside, turn);
+      const waiting = this.#replay.order.waitUntilNext([Rank.GUESS], journal.findNearby(this.#group, this.trail));
+      await this.state.path.whileBlocked(this.#scope.inside, waiting);
     }
 
     this.#claim(this.#replaceIfForeign(exact ?? journal.guess(this.#group, this.trail)));
@@ -209,7 +209,7 @@ export class Turn implements OpenCall {
     return this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0);
   }
 
-  /** Returns or throws the call's outcome, when its turn has come. `work` loads its result or performs it. */
+  /** Returns or throws the call's outcome, in the recorded order. `work` loads its result or performs it. */
   async run<T>(key: string, work: () => Promise<T>): Promise<T> {
     const { entry, state } = this;
     const { order } = this.#replay;
@@ -228,7 +228,7 @@ export class Turn implements OpenCall {
     const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
     let encodedError = "";
     if (isNewError && "error" in ending) {
-      // This can wait for I/O, so it precedes the call's turn, in which nothing may be awaited.
+      // This can wait for I/O, so it precedes the delivery, in which nothing may be awaited.
       encodedError = await encodeError(ending.error);
       entry.patches = this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? "";
     }
@@ -237,7 +237,7 @@ export class Turn implements OpenCall {
       // The recorded calls inside this one can no longer come, so no outcome may wait for them.
       for (const child of this.#journal.listChildren(entry)) order.forget(child);
     }
-    await state.path.whileBlocked([...this.#scope.inside, entry.call], order.waitForTurn(this.#position));
+    await state.path.whileBlocked([...this.#scope.inside, entry.call], order.waitUntilNext(this.#position));
     return this.#deliver(ending, outcome, encodedError);
   }
 
