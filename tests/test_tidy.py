@@ -393,6 +393,19 @@ def test_replay_reads_no_errors_of_model_providers() -> None:
     assert readers and "_replay" not in readers
 
 
+@pytest.mark.parametrize("code_base", ["sidecar", "chaos", "clients/python/src", "clients/typescript/src"])
+def test_no_term_is_defined_twice(code_base: str) -> None:
+    """A comment defines a term by setting it in italics. Refer to that file, or choose another word."""
+    italics = re.compile(r'(?<=[\s("])\*([a-z][a-z -]*?[a-z])s?\*(?![\w*])')
+    terms: Counter[str] = Counter()
+    for path in source_files():
+        if path.suffix in (".py", ".ts") and path.is_relative_to(ROOT / code_base):
+            unwrapped = re.sub(r"\n *(\* +|# |// )?", " ", path.read_text())
+            terms.update(italics.findall(unwrapped.lower()))
+    assert terms
+    assert not [term for term, count in terms.items() if count > 1]
+
+
 def test_architecture_doc_names_every_directory() -> None:
     """The table of parts in docs/design/architecture.md is where a newcomer looks first."""
     rows = [line for line in (ROOT / "docs/design/architecture.md").read_text().splitlines() if line.startswith("| `")]

@@ -9,9 +9,9 @@ from unittest import mock
 
 from tenure._durable import approvals, decisions
 from tenure._durable.order import Order
+from tenure._durable.passages import Passage
 from tenure._durable.restoring.call_changes import CallChanges
-from tenure._durable.turns import Turn
-from tenure._models.loops.numbering import Place
+from tenure._models.loops.numbering import Seat
 
 
 def forget_caught_errors() -> AbstractContextManager[object]:
@@ -25,11 +25,11 @@ def replay_in_any_order() -> Iterator[None]:
 
 
 def number_identical_steps_by_arrival() -> AbstractContextManager[object]:
-    def take_number(turn: Turn, numbers: Any, step: str) -> int:
-        turn.has_number = True
+    def take_number(passage: Passage, numbers: Any, step: str) -> int:
+        passage.has_number = True
         return int(numbers.take(step, 0, lambda _: False))
 
-    return mock.patch.object(Turn, "take_number", take_number)
+    return mock.patch.object(Passage, "take_number", take_number)
 
 
 def let_keys_excuse_lost_steps() -> AbstractContextManager[object]:
@@ -49,7 +49,7 @@ def restore_no_state() -> AbstractContextManager[object]:
 
 
 def let_changed_prompt_take_any_loop() -> AbstractContextManager[object]:
-    return mock.patch.object(Place, "has_same_input", lambda *_: True)
+    return mock.patch.object(Seat, "has_same_input", lambda *_: True)
 
 
 MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {

@@ -632,7 +632,7 @@ async def test_run_interrupted_before_start_is_acknowledged(server: Double, kind
             what, request = await server.until_reported(run)
             assert (what, request.detail) == ("acknowledge", "not started")
             if kind == "async":
-                # Both in one message: the handler's task has been made and has mostly not had its turn.
+                # Both in one message: the handler's task has been made and has mostly not run yet.
                 run = server.assign(client.session_id, push=False)
                 pushes = [
                     session_pb2.Push(run_assigned=session_pb2.RunAssigned(run=run)),

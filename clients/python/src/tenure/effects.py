@@ -25,9 +25,9 @@ from tenure._durable.identity.arguments import captured_by
 from tenure._durable.identity.message_ids import MessageIds
 from tenure._durable.journal.sites import Site, find_site
 from tenure._durable.journal.trails import find_trail
+from tenure._durable.passages import Passage
 from tenure._durable.state import RunState, has_active_runs
 from tenure._durable.steps import Step
-from tenure._durable.turns import Turn
 from tenure._jobs.unawaited import as_coroutine_function
 from tenure._jobs.views import find_run
 from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled
@@ -96,17 +96,17 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
 
         # The journal groups identical calls under the first one's key, and gives each its number.
         first_key = key_of(0)
-        turn = await Turn(run, first_key, is_decorated=True, site=str(site)).enter(driver)
-        turn.entry.bare = identity.which == []  # a step without arguments
-        number = turn.take_number(numbers, group)
+        passage = await Passage(run, first_key, is_decorated=True, site=str(site)).enter(driver)
+        passage.entry.bare = identity.which == []  # a step without arguments
+        number = passage.take_number(numbers, group)
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
             this_step = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
-            this_step.turn = turn
+            this_step.passage = passage
             return ids.resolve(await this_step.run(driver))
         except BaseException:
             # Free the failed call's number, so that a retry by the handler counts as the same step.
-            if turn.has_number:
+            if passage.has_number:
                 numbers.release(group, number)
             raise
 

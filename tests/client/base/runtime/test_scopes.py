@@ -14,7 +14,7 @@ from tests.client.timed import connected
 from tests.support.waiting import eventually
 
 
-async def cancel_at_every_turn(task: asyncio.Future[Any], done: asyncio.Event) -> None:
+async def cancel_at_every_iteration(task: asyncio.Future[Any], done: asyncio.Event) -> None:
     """As anyio does until the task has left its scope."""
     while not task.done():
         task.cancel("from a scope")
@@ -36,7 +36,7 @@ async def test_cancelling_threaded_call_keeps_cancel_message_and_result(server: 
         task = asyncio.ensure_future(refund())
         await eventually(begun.is_set)
         done = asyncio.Event()
-        cancelling = asyncio.create_task(cancel_at_every_turn(task, done))
+        cancelling = asyncio.create_task(cancel_at_every_iteration(task, done))
         go.set()
         with pytest.raises(asyncio.CancelledError, match="from a scope"):
             await task
@@ -63,7 +63,7 @@ async def test_run_result_is_reported_despite_repeated_cancellation(server: Doub
         run = server.assign(client.session_id)
         await begun.wait()
         done = asyncio.Event()
-        cancelling = asyncio.create_task(cancel_at_every_turn(task, done))
+        cancelling = asyncio.create_task(cancel_at_every_iteration(task, done))
         with pytest.raises(asyncio.CancelledError, match="from a scope"):
             await task
         await cancelling
@@ -72,16 +72,16 @@ async def test_run_result_is_reported_despite_repeated_cancellation(server: Doub
 
 
 async def test_cancellation_at_any_point_leaks_no_lease(server: Double) -> None:
-    """At each turn of the loop on the way into a body, through it and out of it."""
+    """At each iteration of the loop on the way into a body, through it and out of it."""
     async with connected(server) as client:
 
         async def body() -> None:
             async with client.lease("ledger", wait=5):
                 await asyncio.sleep(0)
 
-        for turns in range(60):
+        for iterations in range(60):
             task = asyncio.create_task(body())
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             task.cancel()
             await asyncio.wait({task})

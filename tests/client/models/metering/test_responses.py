@@ -50,7 +50,7 @@ def read(body, size, **options):
 
 
 def tokens(reader):
-    return read_usage(reader.answer, None)[1] if reader.complete else None
+    return read_usage(reader.latest, None)[1] if reader.complete else None
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_large_response_is_parsed_with_long_values_dropped(monkeypatch, size):
     text = '\\"[' * 200
     body = {"id": 'a"]', "data": [[1.5, text, "]"]] * 50, "usage": usage, "output": [{"text": text}], "text": text}
     reader, _ = read(json.dumps(body).encode(), size)
-    assert reader.answer == {"id": 'a"]', "data": [], "usage": usage, "output": [{"text": ""}], "text": ""}
+    assert reader.latest == {"id": 'a"]', "data": [], "usage": usage, "output": [{"text": ""}], "text": ""}
 
 
 @pytest.mark.parametrize(

@@ -257,7 +257,7 @@ async def test_abandoned_operation_is_dropped_cancelled_or_undone() -> None:
     session.outgoing(0.0)
     granted = session_pb2.OperationResult(id=answered.id, acquire_lease=lease_pb2.AcquireLeaseResponse(token=10))
     session.on_message(session_pb2.ConnectResponse(results=[granted]))
-    session.abandon(answered)  # in the very turn of the answer
+    session.abandon(answered)  # in the very iteration of the answer
     session.abandon(answered)  # its deadline comes as well
     assert undone == [None, 9, 10]
 

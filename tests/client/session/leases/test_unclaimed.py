@@ -40,7 +40,7 @@ async def test_lease_transferred_and_killed_while_offline_is_released(nodes: lis
 async def test_lease_transferred_during_failing_acquire_is_released(sidecar: Process) -> None:
     async with connect(sidecar) as receiver, connect(sidecar) as giver:
         lease = await giver.acquire("report")
-        # Take the turn that an acquire has until its caller has processed the rejection.
+        # Take the name that an acquire has until its caller has processed the rejection.
         assert state_of(receiver).leases._queue.try_enter("report")
         await lease.transfer(receiver.session_id)
         await eventually(lambda: state_of(receiver).leases._unclaimed._waiting)

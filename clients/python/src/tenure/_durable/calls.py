@@ -88,7 +88,7 @@ class Call:
         self.key_definition = ""
         self.arguments = ""  # as in `Placement`. Empty unless this is a call of `tenure.effect`.
         self.has_job_scope = False
-        self.has_turn = False  # True if the journal has an entry for it
+        self.has_passage = False  # True if the journal has an entry for it
         self.is_retry = False  # True if it, or an earlier call of its task, has failed in an earlier attempt
         self.is_in_doubt = False  # True if this call has left its effect in doubt
         self.numbers = Numbers()

@@ -1,7 +1,7 @@
 """The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
 
 Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its return
-is a success. It has no lock, clock or I/O. The driver (turns.py, steps.py, effects.py, approvals.py and path.py)
+is a success. It has no lock, clock or I/O. The driver (passages.py, steps.py, effects.py, approvals.py and path.py)
 gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule, by its name.
 These rules meet requirement 17 of docs/reference/protocol.md.
 

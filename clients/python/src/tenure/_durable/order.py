@@ -3,9 +3,8 @@
 Stored results all arrive at once. Without this order, another task would win a race, a semaphore or the first place in
 ``as_completed`` than in the earlier attempt, and the handler would do something else with the same results.
 
-An outcome's *position* is its place in that order, and it takes its *turn* when it is handed out. A position is
-*expected* if the journal has it, and this attempt has not come to it yet. A *move* is any progress, and a *quiet
-period* is a time without one.
+An outcome's *position* is its place in that order. A position is *expected* if the journal has it, and this attempt has
+not come to it yet. A *move* is any progress, which ends a quiet period (path.py).
 
 Rules
   * An outcome waits for the recorded ones before it, and a new outcome for all recorded ones.
@@ -37,9 +36,9 @@ __all__ = ["Order", "Position", "Rank"]
 
 POLL_MIN_S = 0.0005
 POLL_MAX_S = 0.05
-# An outcome goes ahead if the first in the queue has not taken its turn for this long, as in a blocked event loop.
+# An outcome goes ahead if the first in the queue has not been delivered for this long, as in a blocked event loop.
 STALL_S = 5.0
-# Added for each queued outcome, so that thousands of them do not wake again and again before their turns.
+# Added for each queued outcome, so that thousands of them do not wake again and again while they wait.
 STALL_PER_WAITER_S = 0.005
 # The iterations of an event loop that an outcome needs to pass through a few nested `gather` or `wait_for`.
 HANDOVER_ITERATIONS = 16
@@ -82,7 +81,7 @@ class Order:
         self._last_threads: tuple[int, ...] = ()  # those that the last outcome may have set in motion
         self._handover_allowance_s = HANDOVERS_S
         self.threads: set[int] = set()  # those that have made calls outside an event loop
-        self.turns = 0
+        self.delivered = 0
         self.in_use = ""  # the label of the last outcome, until its task makes its next call
 
     def expect(self, positions: Iterable[int], timed: Iterable[int]) -> None:
@@ -118,7 +117,7 @@ class Order:
     def is_idle(self) -> bool:
         return not (self._queue or self._expected or self._open_loads)
 
-    async def take_turn(
+    async def deliver(
         self,
         driver: Driver,
         position: Position,
@@ -127,7 +126,7 @@ class Order:
         submitters: tuple[int, ...] = (),
         since: int = -1,
     ) -> None:
-        """Call ``act`` when an outcome's turn has come. ``since`` is the value of `turns` when its call started."""
+        """Call ``act`` when an outcome is next. ``since`` is the value of `delivered` when its call started."""
         waiter = _Waiter(position)
         with self._lock:
             bisect.insort(self._queue, waiter, key=lambda each: each.position)
@@ -140,7 +139,7 @@ class Order:
             act()
         finally:
             with self._lock:
-                self.turns += 1
+                self.delivered += 1
                 self._last_threads = (threading.get_ident(), *submitters)
                 self._queue.remove(waiter)
                 self._path.has_queued_outcomes = bool(self._queue)
@@ -149,16 +148,16 @@ class Order:
     async def _wait_until_handler_rests(
         self, driver: Driver, waiter: _Waiter, remaining: Callable[[], float], submitters: tuple[int, ...], since: int
     ) -> None:
-        """Wait for the turn, and let the handler use the last outcome. Start again if another one has gone ahead."""
+        """Wait to be next, and let the handler use the last outcome. Start again if another one has gone ahead."""
         while True:
             await self._wait(driver, waiter, remaining)
-            turns = self.turns
+            delivered = self.delivered
             if driver is IN_THREAD:
                 await self._let_threads_rest(driver, {*self._last_threads, *submitters})
-            elif since != turns and self.in_use:
+            elif since != delivered and self.in_use:
                 # Another task has got an outcome since this call started, and has not come to its next call yet.
                 await _let_tasks_run()
-            is_still_next = turns == self.turns
+            is_still_next = delivered == self.delivered
             if is_still_next:
                 return
 

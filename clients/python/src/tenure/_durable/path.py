@@ -3,9 +3,8 @@
 A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay. To
 hold it means to record it as in doubt without trying it.
 
-The *path* is the list of effects that earlier attempts have recorded. An attempt *reaches* one by calling or replaying
-it. A call is *working* while it is open and does not wait for other calls. A *quiet period* is a time in which no call
-makes progress.
+The *path* is the list of effects that earlier attempts have recorded. A call is *working* while it is open and does not
+wait for other calls. A *quiet period* is a time in which no call makes progress.
 """
 
 from __future__ import annotations
@@ -262,7 +261,7 @@ class Path:
         self._has_wound_down = True
 
     def _has_moved(self, ended_before: int) -> bool:
-        """Return whether an outcome waits for its turn, or a call has ended since the count was ``ended_before``."""
+        """Return whether an outcome waits to be delivered, or a call has ended since the count was ``ended_before``."""
         return self.has_queued_outcomes or self._ended_calls != ended_before
 
     def _is_quiet(self, quiet_s: float, is_busy: Callable[[], bool]) -> bool:

@@ -2,7 +2,7 @@
 
 A decision is followed by a replay. If a result was not stored, that replay may come to another request, and ask again
 forever. It may as well come to the same one. So such an attempt withholds its requests, and an uncounted attempt
-*rehearses* the replay. Only the requests that both have made are filed.
+replays as a *rehearsal*. Only the requests that both have made are filed.
 """
 
 from __future__ import annotations

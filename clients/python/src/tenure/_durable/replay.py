@@ -1,6 +1,6 @@
 """Loads and saves the journal, and holds the state that the calls of one attempt share to follow it.
 
-journal/journal.py defines the terms, such as *page*, *bound* and *owed*.
+journal/journal.py defines the terms.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Replay:
         self._is_full = False
         self._io_in_threads = threading.Lock()
         self._io = asyncio.Lock()
-        self.open_turns = 0
+        self.open_passages = 0
         self.open_below: Counter[object] = Counter()  # for each task, the open calls of the tasks that it has started
         self.last_outcome_at = 0.0
         # What the journal said when it was loaded.
@@ -133,9 +133,9 @@ class Replay:
     async def _run_alone(self, driver: Driver, work: Callable[[], Awaitable[None]]) -> None:
         """Run a load or a save on the I/O thread, one at a time. ``work`` must check whether it is still needed."""
 
-        async def in_turn() -> None:
+        async def locked() -> None:
             async with self._io:
                 await work()
 
         with self._io_in_threads if driver is IN_THREAD else nullcontext():
-            await driver.io(self._io_thread, in_turn)
+            await driver.io(self._io_thread, locked)

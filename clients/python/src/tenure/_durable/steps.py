@@ -1,11 +1,10 @@
 """The protocol of a step: work that is safe to repeat but expensive.
 
-The *turn* takes a call through the journal (turns.py). Tenure's own steps have no ``kind``, and need no turn. A result
-is *dropped* if this attempt cannot store it, and *lost* if an earlier attempt has finished the step, but its result is
-not usable.
+Tenure's own steps have no ``kind``, and need no `Passage`. A result is *dropped* if this attempt cannot store it.
+decisions.py defines a loss.
 
 Rules
-  * A result is committed before the call returns, with one commit. An exception goes into the journal (turns.py).
+  * A result is committed before the call returns, with one commit. An exception goes into the journal (passages.py).
   * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
   * A stored result is final. So a step that runs again for its lost changes (changes/) stores under a further key.
   * Concurrent calls with one key wait for the first call.
@@ -33,9 +32,9 @@ from tenure._durable.decisions import Action
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.identity.arguments import NAME_BYTES_MAX
 from tenure._durable.older_steps import load_from_record, save_as_record
+from tenure._durable.passages import Passage
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
-from tenure._durable.turns import Turn
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
 from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._session.older_sidecars import Feature
@@ -72,7 +71,7 @@ class Step:
         # How the call is reported. Tenure's own steps have no kind.
         self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
         self.arguments: object = function
-        self.turn: Turn | None = None
+        self.passage: Passage | None = None
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or call the function and store its result.
@@ -83,9 +82,9 @@ class Step:
             with self._state.calling(self._call, self.kind, self.arguments):
                 if self.kind is None:  # Tenure's own steps bypass the journal.
                     return await self._load_or_perform(driver, check)
-                if self.turn is None:
-                    self.turn = await Turn(self._state, self._key).enter(driver)
-                return await self.turn.run(driver, self._call, lambda: self._load_or_perform(driver, check))
+                if self.passage is None:
+                    self.passage = await Passage(self._state, self._key).enter(driver)
+                return await self.passage.run(driver, self._call, lambda: self._load_or_perform(driver, check))
         finally:
             await wait_for_cancellation(self._state, driver, self._call)
 
@@ -155,20 +154,20 @@ class Step:
             name = self._call.name
             log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)
             return MISSING, ""
-        if self.turn is None:
+        if self.passage is None:
             return value, ""
-        return value, await self.turn.changes.load(driver, changes)
+        return value, await self.passage.changes.load(driver, changes)
 
     async def _load_repeat(self, driver: Driver, lost_ms: int, why: str) -> Any:
         """Move on to the step's next key, because the changes under the present one are lost.
 
         Return the result that an earlier repeat has stored under the new key, or MISSING.
         """
-        assert self.turn is not None
+        assert self.passage is not None
         self._state.path.note_step_lost(lost_ms)
         self._repeats += 1
         self._stored_as = f"{self._key}-repeat-{self._repeats}"
-        self.turn.changes.store_as(self._stored_as)
+        self.passage.changes.store_as(self._stored_as)
         value = await self.load(driver)
         if value is MISSING:
             log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
@@ -180,16 +179,16 @@ class Step:
         state.replayed_step = True
         state.observer.note_replayed()
         state.facts.note_replay(self._key)
-        if self.turn is not None:
-            self.turn.note_stored(step.saved_ms, step.position)
+        if self.passage is not None:
+            self.passage.note_stored(step.saved_ms, step.position)
 
     async def _prepare(self, driver: Driver) -> None:
         """Return when the function may start. Raise if the run ends, waits or is stopped before this step."""
-        if self.turn is not None:
-            await self.turn.wait_for_state(driver, self._call)
+        if self.passage is not None:
+            await self.passage.wait_for_state(driver, self._call)
             # A tool that wraps a step or an effect leaves this check to that inner call, which may only be replayed.
             if not self._call.is_wrapper:
-                await check_may_start(self._state, driver, self._call, self.turn)
+                await check_may_start(self._state, driver, self._call, self.passage)
         self._state.raise_if_cancelled()
         # The handler may have caught AwaitingApproval, and this step could rest on the missing result.
         if self._state.has_raised_wait:
@@ -198,7 +197,7 @@ class Step:
         if self._state.replay.outdated:
             self._state.check_not_stopped(self._call)
         # Only the journal can show a replay which of several identical calls this result belongs to.
-        if self.turn is not None and self.turn.may_be_confused:
+        if self.passage is not None and self.passage.may_be_confused:
             await self._state.replay.save(driver)
 
     async def _perform(self, driver: Driver) -> Any:
@@ -208,9 +207,9 @@ class Step:
         started_at = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
         function: Callable[[], Any] = self._function
-        if self.turn is not None:
-            self.turn.changes.arguments = arguments
-            function = self.turn.changes.watch(function)
+        if self.passage is not None:
+            self.passage.changes.arguments = arguments
+            function = self.passage.changes.watch(function)
         value, self._call.own_error, cancelled = await driver.call(function)
         # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
         failure = first_error(self._call.own_error, self._call.rejection)
@@ -221,7 +220,7 @@ class Step:
         if cancelled is None and not self._keeps(value):
             return value
         request = self._make_save_request(value, started_at)
-        if self.turn is not None and self.turn.changes.is_lost:
+        if self.passage is not None and self.passage.changes.is_lost:
             # A repeat whose changes are lost again is useless. Under the original key, it takes no further space.
             request.key = self._key
         if not self.is_dropped:
@@ -232,7 +231,7 @@ class Step:
         if raised is not None:
             raise raised
         # Only the journal tells a replay in which order to restore the changes of parallel calls.
-        if self.turn is not None and self.turn.changes.depends_on_order:
+        if self.passage is not None and self.passage.changes.depends_on_order:
             await self._state.replay.save(driver)
         return value
 
@@ -248,7 +247,7 @@ class Step:
         )
         try:
             result = codec.encode(value)
-            request.result = result if self.turn is None else self.turn.changes.attach_to(result)
+            request.result = result if self.passage is None else self.passage.changes.attach_to(result)
         except Exception as error:  # noqa: BLE001  the caller gets the value even if encoding it fails
             self._drop_result(request, errors.format_error(error))
         if len(request.result) > RESULT_BYTES_MAX:
@@ -262,8 +261,8 @@ class Step:
         self._state.path.note_step_not_stored()
         self._state.replay.note_unreplayable(f"the result of {self._call} is not stored ({request.not_stored})")
         self.is_dropped = True
-        if self.turn is not None:
-            self.turn.changes.note_failure()
+        if self.passage is not None:
+            self.passage.changes.note_failure()
 
     # ---- on the I/O thread ---------------------------------------------------------------------------------------
 

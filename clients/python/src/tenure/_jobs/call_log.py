@@ -1,6 +1,6 @@
 """Reports the calls of a run to the cluster, which shows them to people.
 
-An *entry* is one call as people see it. It has a *number* only once it has been queued for a report. The handler has an
+A `LogEntry` is one call as people see it. It is numbered only once it has been queued for a report. The handler has an
 entry too, for an error that no call explains. A *notice* is a warning about a call, such as that a replay has skipped
 it.
 
@@ -35,7 +35,7 @@ from tenure._session.connection.session import REPORT_CALLS, Operation, Session
 from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 
-__all__ = ["CallLog", "Entry", "current_entry"]
+__all__ = ["CallLog", "LogEntry", "current_entry"]
 
 log = logging.getLogger("tenure")
 
@@ -77,14 +77,14 @@ CALL_OVERHEAD_BYTES = 100
 KEY_BYTES_MAX = 512
 
 # The innermost reported call of this context.
-current_entry: ContextVar[Entry | None] = ContextVar("tenure_entry", default=None)
+current_entry: ContextVar[LogEntry | None] = ContextVar("tenure_entry", default=None)
 pass_to_thread_pools(current_entry)
 
 
-class Entry:
+class LogEntry:
     """One call, as people see it. ``arguments`` is a value for `describe_arguments`."""
 
-    def __init__(self, log: CallLog, parent: Entry | None, message: job_pb2.Call, arguments: object = None) -> None:
+    def __init__(self, log: CallLog, parent: LogEntry | None, message: job_pb2.Call, arguments: object = None) -> None:
         self.log = log
         self.parent = parent
         self.message = message
@@ -93,7 +93,7 @@ class Entry:
         self.span: Any = None
         self.is_wrapper = False  # True for a tool, until its own step or effect starts and takes over this entry
 
-    def is_inside(self, other: Entry) -> bool:
+    def is_inside(self, other: LogEntry) -> bool:
         if self.parent is None:
             return False
         return self.parent is other or self.parent.is_inside(other)
@@ -166,36 +166,42 @@ class CallLog:
         self._numbers = itertools.count(1)
         self.is_on = Feature.CALL_REPORTS.is_in(run) and not connection.closed
         # The worker sets these two, because they need modules that import this one.
-        self.in_span: Callable[[Entry], AbstractContextManager[None]] = lambda _: nullcontext()
+        self.in_span: Callable[[LogEntry], AbstractContextManager[None]] = lambda _: nullcontext()
         self.is_deferred: Callable[[BaseException], bool] = lambda _: False
         self.notices: dict[tuple[int, str], str] = {}  # by their kind and the effect's key
         self._notice_counts: Counter[int] = Counter()
-        self._spared: set[Entry] = set()  # the calls of the logged notices, which are never dropped
-        self.running: dict[Entry, None] = {}
-        self._unsent: OrderedDict[Entry, int] = OrderedDict()  # with their sizes
+        self._spared: set[LogEntry] = set()  # the calls of the logged notices, which are never dropped
+        self.running: dict[LogEntry, None] = {}
+        self._unsent: OrderedDict[LogEntry, int] = OrderedDict()  # with their sizes
         self._unsent_bytes = 0
         self._reports_in_flight = 0
-        self._raised: OrderedDict[object, Entry] = OrderedDict()  # the innermost call of each recent exception
-        self._handler: Entry | None = None
-        self._fatal: Entry | None = None
+        self._raised: OrderedDict[object, LogEntry] = OrderedDict()  # the innermost call of each recent exception
+        self._handler: LogEntry | None = None
+        self._fatal: LogEntry | None = None
         self._interrupted = False
         self._is_armed = False  # True while a `_tick` is scheduled, or is about to be
         self._timer: asyncio.TimerHandle | None = None
 
-    def current(self) -> Entry:
+    def current(self) -> LogEntry:
         """Return the innermost call of this context, or an entry for the handler that is sent only if it is fatal."""
         entry = current_entry.get()
         return entry if entry is not None and entry.log is self else self._handler_entry()
 
-    def _handler_entry(self) -> Entry:
+    def _handler_entry(self) -> LogEntry:
         if self._handler is None:
-            self._handler = Entry(self, None, job_pb2.Call(kind=job_pb2.CALL_KIND_HANDLER, name="handler"))
+            self._handler = LogEntry(self, None, job_pb2.Call(kind=job_pb2.CALL_KIND_HANDLER, name="handler"))
             self._handler.started_at = self._started_at
         return self._handler
 
     def start(
-        self, kind: Any, name: str, detail: str = "", key: str = "", arguments: object = None, in_: Entry | None = None
-    ) -> Entry:
+        self,
+        kind: Any,
+        name: str,
+        detail: str = "",
+        key: str = "",
+        arguments: object = None,
+        in_: LogEntry | None = None,
+    ) -> LogEntry:
         """Start a call inside ``in_``, or else inside the current call."""
         parent = in_ or self.current()
         message = job_pb2.Call(
@@ -207,13 +213,13 @@ class CallLog:
             depth=0 if parent is self._handler else parent.message.depth + 1,
             offset_ms=round((self.session.clock() - self._started_at) * 1000),
         )
-        entry = Entry(self, parent, message, arguments)
+        entry = LogEntry(self, parent, message, arguments)
         self.running[entry] = None
         self.publish(entry)
         return entry
 
     @contextmanager
-    def recording(self, kind: Any, name: str, detail: str, key: str, arguments: object) -> Iterator[Entry]:
+    def recording(self, kind: Any, name: str, detail: str, key: str, arguments: object) -> Iterator[LogEntry]:
         """Enclose a step, an effect or a model's turn."""
         enclosing = self.current()
         if enclosing.is_wrapper:
@@ -237,7 +243,7 @@ class CallLog:
                 entry.end()
 
     @contextmanager
-    def waiting(self, name: str, inside: Entry) -> Iterator[None]:
+    def waiting(self, name: str, inside: LogEntry) -> Iterator[None]:
         entry = self.start(job_pb2.CALL_KIND_WAIT, name, in_=inside)
         try:
             with entry.entered():
@@ -273,7 +279,7 @@ class CallLog:
             entry.mark_reused()
             entry.end()
 
-    def publish(self, entry: Entry) -> None:
+    def publish(self, entry: LogEntry) -> None:
         """Queue the present state of a call."""
         message = entry.message
         age_s = self.session.clock() - entry.started_at
@@ -295,7 +301,7 @@ class CallLog:
                 # Waking the I/O thread now would split the steps of concurrent runs over several commits.
                 self._connection.io_thread.post_soon(self._arm)
 
-    def _enqueue(self, entry: Entry) -> None:
+    def _enqueue(self, entry: LogEntry) -> None:
         """Move a call to the end of the queue. A call gets its number when it is first queued. Hold the lock."""
         message = entry.message
         if not message.number:
@@ -310,7 +316,7 @@ class CallLog:
             dropped = next((each for each in self._unsent if each not in self._spared), oldest)
             self._unsent_bytes -= self._unsent.pop(dropped)
 
-    def note_error(self, entry: Entry, error: BaseException) -> None:
+    def note_error(self, entry: LogEntry, error: BaseException) -> None:
         """Remember the innermost reported call that ``error`` has passed through."""
         with self.lock:
             which = identify_error(error)
@@ -341,10 +347,10 @@ class CallLog:
             found.message.traceback = format_traceback(shown) if self.is_on else ""
             self._set_fatal(found)
 
-    def _find_origin(self, error: BaseException) -> tuple[Entry | None, BaseException]:
+    def _find_origin(self, error: BaseException) -> tuple[LogEntry | None, BaseException]:
         """Return the innermost reported call behind ``error``, and the exception whose traceback shows that call."""
         hides_causes = error.__suppress_context__ and error.__cause__ is None  # `raise ... from None`
-        found: Entry | None = None
+        found: LogEntry | None = None
         shown = error
         for cause in list_causes(error):
             entry = self._raised.get(identify_error(cause))
@@ -356,7 +362,7 @@ class CallLog:
                 shown = cause if hides_causes else error
         return found, shown
 
-    def _set_fatal(self, entry: Entry | None) -> None:
+    def _set_fatal(self, entry: LogEntry | None) -> None:
         """Move the fatal flag to ``entry``, and report both the old and the new holder."""
         before = self._fatal
         self._fatal = entry
@@ -377,7 +383,7 @@ class CallLog:
             self._set_fatal(innermost)
         self.send()
 
-    def _stop_running(self, why: str) -> list[Entry]:
+    def _stop_running(self, why: str) -> list[LogEntry]:
         """Mark all running calls as unfinished, and return them."""
         stopped = [each for each in list(self.running) if each.message.state == job_pb2.CALL_STATE_RUNNING]
         for entry in stopped:
@@ -425,7 +431,7 @@ class CallLog:
             except errors.TenureError as error:
                 report.deliver(None, error)
 
-    def on_response(self, entries: list[Entry], error: Exception | None) -> None:
+    def on_response(self, entries: list[LogEntry], error: Exception | None) -> None:
         """Queue the calls of a report again if it may not have arrived."""
         self._reports_in_flight -= 1
         if isinstance(error, errors.Unavailable | errors.Overloaded | errors.Indefinite):
@@ -445,7 +451,7 @@ class CallLog:
 
 class _Report(Operation[job_pb2.ReportCallsResponse]):
     log: CallLog
-    entries: list[Entry]
+    entries: list[LogEntry]
 
     def deliver(self, value: Any, error: Exception | None) -> None:
         self.log.on_response(self.entries, error)

@@ -1,6 +1,6 @@
 """Registers job handlers, and starts them in the user's event loop or in their own threads.
 
-A `HandlerCall` is *settled* with the handler's result or error. A *mailbox* passes calls to the user's event loop, and
+A `HandlerCall` ends with the handler's result or error. A *mailbox* passes calls to the user's event loop, and
 the synchronous client has none. A run needs *confirmation* if its message may be outdated (deadlines.py).
 """
 

@@ -1,6 +1,6 @@
 """Waits for leftovers before a run is reported. Leftovers are tasks and executor calls that a handler leaves running.
 
-Below, *calls* are executor calls, which cannot be cancelled. A run is *lost* if it has already ended in the cluster.
+The calls here are those of executors, which cannot be cancelled.
 
 Rules:
 

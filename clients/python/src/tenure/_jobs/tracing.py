@@ -10,7 +10,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._jobs.active_run import ActiveRun
-from tenure._jobs.call_log import Entry
+from tenure._jobs.call_log import LogEntry
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.views import RunView, state_of
 from tenure.switches import enum_name
@@ -120,7 +120,7 @@ def in_span(view: RunView) -> Iterator[None]:
 
 
 @contextmanager
-def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: Entry) -> Iterator[None]:
+def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: LogEntry) -> Iterator[None]:
     """Run a step, an effect or a turn in a span. Its key and detail are left out, because they contain arguments."""
     call = entry.message
     parent = trace.get_current_span()
@@ -140,7 +140,7 @@ def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: Entry) -> Itera
             _record_call_outcome(trace, span, entry)
 
 
-def _record_call_outcome(trace: Any, span: Any, entry: Entry) -> None:
+def _record_call_outcome(trace: Any, span: Any, entry: LogEntry) -> None:
     call = entry.message
     span.set_attribute("tenure.outcome", enum_name(job_pb2.CallState, call.state, "CALL_STATE_"))
     if call.HasField("cost"):

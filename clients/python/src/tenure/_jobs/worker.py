@@ -1,7 +1,7 @@
 """A client's worker: announces the jobs that it serves, starts assigned runs, and cancels runs that must stop.
 
 An *announcement* tells the cluster which jobs this worker serves, and with how many *slots* (concurrent runs).
-``_slots`` is 0 unless it is serving. A run is *lost* if it has ended in the cluster without a report. A *guard* is a
+``_slots`` is 0 unless it is serving. A *lost run* has ended in the cluster without a report. A *guard* is a
 ``with`` block that a kill switch stops.
 
 Rules:

@@ -4,8 +4,8 @@ The base class of `pydantic_ai.durable_exec` records the durable operations of o
 models and tools are made for workers in other processes: they buffer streams and need everything registered under an
 ID. `_Recorder` takes their place.
 
-An *answer* is an exception with which a tool replies to the model (``ANSWERS``). A tool's *notes* list what it has
-emitted or enqueued, so that a replay can do the same.
+``ANSWERS`` has the exceptions with which a tool replies to the model. A tool's *notes* list what it has emitted or
+enqueued, so that a replay can do the same.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ class Mailbox:
     """Calls functions in one event loop, in the order in which they were posted. Any thread may post.
 
     A burst of calls wakes the target loop only once. If ``io_loop`` posts a call, the target loop is woken only after
-    the current iteration of ``io_loop`` has finished. The two threads then take turns, which is faster than competing
+    the current iteration of ``io_loop`` has finished. The two threads then alternate, which is faster than competing
     for the GIL.
     """
 

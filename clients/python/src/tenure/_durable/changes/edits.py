@@ -1,8 +1,6 @@
 """Describes how one object has changed, and makes the same change to another.
 
-An object's *parts* are its items or attributes, as `read_parts` returns them. An *edit* is one `Operation` on them,
-with a key and a value. A *root* is an object that an adapter has named as a loop's state, and a *counter* is a root
-that only adds up usage.
+An *edit* is one `Operation` on an object's parts (objects.py), with a key and a value.
 """
 
 from __future__ import annotations

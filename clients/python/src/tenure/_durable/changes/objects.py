@@ -1,8 +1,8 @@
 """Reads and writes the parts of the user's objects, without calling their properties or validators.
 
-An object's *parts* are its items or its public attributes. A private collection is *exposed*, and counts as public, if
-a property has its name. Where parts are not listed, an int stands for them: the length of a huge collection, or OPAQUE
-for a row, a frame or an array, which is never written (unrestored.py). None means that the object is not watched.
+An object's *parts* are its items or its public attributes. A private collection counts as public if a property has its
+name. Where parts are not listed, an int stands for them: the length of a huge collection, or OPAQUE for a row, a frame
+or an array, which is never written (unrestored.py). None means that the object is not watched.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ Terms
   * A *watch* is one open call. It lists each change with True if it *owns* it, and with False if it only keeps its
     order.
   * Two calls are *beside* each other if neither encloses the other.
-  * A *wrapper* is a tool whose work is an inner step or effect. A *turn* is a model's response with its tool calls.
+  * A *wrapper* is a tool whose work is an inner step or effect.
 
 Rules
   * A change belongs to the calls whose code can have run since the state was last compared (slices.py). Calls in

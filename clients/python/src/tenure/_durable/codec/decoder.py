@@ -13,7 +13,7 @@ from tenure._durable.codec import object_state
 from tenure._durable.codec.django_models import fill_model, is_django_model, is_model_state
 from tenure._durable.codec.error_state import create_error
 from tenure._durable.codec.library_objects import find_result_form
-from tenure._durable.codec.loaded_classes import ClassFinder, Reference, as_reference, find_loaded
+from tenure._durable.codec.loaded_classes import ClassFinder, ClassReference, as_reference, find_loaded
 from tenure._durable.codec.rows import find_generated_tuple, row_builder
 from tenure._durable.codec.stand_in import StandIn, Stored
 from tenure._durable.codec.standard_types import BY_TAG
@@ -30,7 +30,7 @@ class Decoder:
         self._references = [as_reference(each) for each in classes]
         self._finder = ClassFinder(hint)
         self._layouts: dict[type, object_state.Layout | None] = {}
-        self._reported: set[Reference] = set()
+        self._reported: set[ClassReference] = set()
         self._models: dict[int, Any] = {}
         self._builders = {
             "instance": self._build_instance,

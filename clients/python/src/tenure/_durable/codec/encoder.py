@@ -13,7 +13,7 @@ from tenure._durable.codec import object_state
 from tenure._durable.codec.credentials import is_credential
 from tenure._durable.codec.error_state import read_parts
 from tenure._durable.codec.library_objects import find_result_form
-from tenure._durable.codec.loaded_classes import Reference, derives, find_loaded, reference_to
+from tenure._durable.codec.loaded_classes import ClassReference, derives, find_loaded, reference_to
 from tenure._durable.codec.stand_in import StandIn, Stored, stored_form_of
 from tenure._durable.codec.standard_types import BY_CLASS, base_of
 
@@ -54,7 +54,7 @@ class Encoder:
 
     def __init__(self) -> None:
         self.plain = True
-        self.classes: dict[Reference, int] = {}
+        self.classes: dict[ClassReference, int] = {}
         self._layouts: dict[type, object_state.Layout] = {}
         self.reported: set[str] = set()  # the classes and attributes that a warning has named
         self._open: set[int] = set()  # the ids of the objects that contain the current part, to detect a cycle
@@ -140,7 +140,7 @@ class Encoder:
         class_index = self._register_class(stored.reference)
         return [stored.tag, class_index, *[self._encode(each, form="", key=None) for each in stored.parts]]
 
-    def _register_class(self, reference: Reference) -> int:
+    def _register_class(self, reference: ClassReference) -> int:
         """Return a class's position in the class table, and add it if it is new."""
         return self.classes.setdefault(reference, len(self.classes))
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base.runtime.host_process.inspection import find_in_callers, list_instances
-from tenure._durable.codec.loaded_classes import Reference, find_loaded, reference_to
+from tenure._durable.codec.loaded_classes import ClassReference, find_loaded, reference_to
 
 __all__ = ["find_error_class", "import_library", "is_library", "reference_to_error"]
 
@@ -36,7 +36,7 @@ def import_library(module: str) -> None:
             importlib.import_module(module)
 
 
-def reference_to_error(cls: type) -> Reference:
+def reference_to_error(cls: type) -> ClassReference:
     """Return the reference to an error's class.
 
     If the class has the same name as one of its bases, as in pydantic-ai, the reference also lists the bases.
@@ -51,7 +51,7 @@ def reference_to_error(cls: type) -> Reference:
     return (*reference, *map(reference_to_error, cls.__bases__))
 
 
-def find_error_class(reference: Reference) -> Any:
+def find_error_class(reference: ClassReference) -> Any:
     """Return the class of an error. Raises LookupError if this process does not have it."""
     module, name, *bases = reference
     import_library(module)
@@ -73,7 +73,7 @@ def find_error_class(reference: Reference) -> Any:
     return find_in_callers(definitions) or _combine(reference, definitions)
 
 
-def _find_aws_class(reference: Reference) -> type:
+def _find_aws_class(reference: ClassReference) -> type:
     """Return a class that matches an AWS error. Each botocore session and service has its own error classes."""
     # Reading ``exceptions`` makes a client create its classes, so that the search below finds them.
     for client in list_instances(find_loaded("botocore.client", "BaseClient")):
@@ -84,7 +84,7 @@ def _find_aws_class(reference: Reference) -> type:
     return _combine(reference, definitions or [find_loaded("botocore.exceptions", "ClientError")])
 
 
-def _list_definitions(reference: Reference) -> list[type]:
+def _list_definitions(reference: ClassReference) -> list[type]:
     """Return the exception classes of this name, latest first."""
     name = reference[1]
     named = (each for each in _list_exception_classes() if each.__qualname__ == name)
@@ -101,7 +101,7 @@ def _list_exception_classes() -> list[type]:
     return list(dict.fromkeys(reversed(classes)))
 
 
-def _combine(reference: Reference, bases: list[type]) -> type:
+def _combine(reference: ClassReference, bases: list[type]) -> type:
     """Return a class that an ``except`` clause for any of the bases catches."""
     module, name = reference[:2]
     members = {"__module__": module, "__qualname__": name, _COMBINED: reference}

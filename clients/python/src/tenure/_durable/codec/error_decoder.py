@@ -12,7 +12,7 @@ from tenure._durable.codec.decoder import Decoder
 from tenure._durable.codec.error_classes import find_error_class, import_library, is_library
 from tenure._durable.codec.error_state import create_error, write_state
 from tenure._durable.codec.library_objects import find_form
-from tenure._durable.codec.loaded_classes import Reference
+from tenure._durable.codec.loaded_classes import ClassReference
 from tenure._durable.codec.stand_in import Stored
 from tenure._durable.library_errors.error_outcomes import restore_outcomes
 from tenure._jobs.library_errors.provider_errors import restore_origin
@@ -34,7 +34,7 @@ class ErrorDecoder(Decoder):
     """Decodes one error. The classes in ``known`` need no search."""
 
     def __init__(
-        self, classes: list[Any], records: list[dict[str, Any]], known: Mapping[Reference, type] | None = None
+        self, classes: list[Any], records: list[dict[str, Any]], known: Mapping[ClassReference, type] | None = None
     ) -> None:
         # A `NotNow` can hold the value ``...``. No module has its class by name, so pass that class as the hint.
         super().__init__(classes, hint=EllipsisType)

@@ -20,7 +20,7 @@ from tenure._durable.codec.error_classes import is_library, reference_to_error
 from tenure._durable.codec.error_decoder import Omitted
 from tenure._durable.codec.error_state import read_parts, read_state
 from tenure._durable.codec.library_objects import find_form
-from tenure._durable.codec.loaded_classes import Reference, reference_to
+from tenure._durable.codec.loaded_classes import ClassReference, reference_to
 from tenure._durable.codec.orm_objects import is_promise, is_query
 from tenure._durable.codec.standard_types import base_of
 from tenure._durable.library_errors.error_outcomes import list_outcomes
@@ -53,7 +53,7 @@ class ErrorEncoder(Encoder):
     def __init__(self, text_limit: int, secrets: set[str]) -> None:
         super().__init__()
         self.has_cut = False
-        self.error_classes: dict[Reference, type] = {}
+        self.error_classes: dict[ClassReference, type] = {}
         self._limit = text_limit
         self._secrets = secrets
         self._errors: list[BaseException] = []  # in the order of their records

@@ -1,7 +1,7 @@
 """Names classes in stored results, and finds them again among the classes that this process has loaded.
 
-A *reference* is the tuple of a class's module, its name, and the references to its type arguments. The *hint* is the
-type that the caller expects, such as a step's return annotation.
+A `ClassReference` is the tuple of a class's module, its name, and the references to its type arguments. The *hint* is
+the type that the caller expects, such as a step's return annotation.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Any, TypeAlias, TypeGuard, TypeVar, Union, get_args, get_orig
 from tenure._base.notices import warn_once
 from tenure._base.stored_modules import CURRENT_MODULES, STORED_MODULES
 
-# Identifies a class by its module, its qualified name, and one Reference for each of its type arguments.
-Reference: TypeAlias = tuple[Any, ...]
+# Identifies a class by its module, its qualified name, and one ClassReference for each of its type arguments.
+ClassReference: TypeAlias = tuple[Any, ...]
 
 _UNION = ("typing", "Union")
 _GENERICS = "__pydantic_generic_metadata__"
 
 
-def reference_to(hint: Any) -> Reference:
+def reference_to(hint: Any) -> ClassReference:
     """Return the reference to a class, or to a type argument of a generic pydantic model."""
     if type(hint) is TypeVar:
         return (hint.__module__, hint.__name__)
@@ -45,7 +45,7 @@ def reference_to(hint: Any) -> Reference:
     return (*_name_of(origin), *map(reference_to, arguments))
 
 
-def as_reference(stored: list[Any]) -> Reference:
+def as_reference(stored: list[Any]) -> ClassReference:
     module, name, *arguments = stored
     return (str(module), str(name), *map(as_reference, arguments))
 
@@ -130,15 +130,15 @@ class ClassFinder:
 
     def __init__(self, hint: Any) -> None:
         self._hint = hint
-        self._found: dict[Reference, Any] = {}
+        self._found: dict[ClassReference, Any] = {}
 
-    def find(self, reference: Reference) -> Any:
+    def find(self, reference: ClassReference) -> Any:
         """Return the class, or None if it is not loaded."""
         if reference not in self._found:
             self._found[reference] = self._resolve(reference)
         return self._found[reference]
 
-    def _resolve(self, reference: Reference) -> Any:
+    def _resolve(self, reference: ClassReference) -> Any:
         """Find a class by its name. For a generic pydantic model, prefer the variant with the stored type arguments."""
         module, name, *arguments = reference
         cls = self._find_by_name(module, name)
@@ -157,7 +157,7 @@ class ClassFinder:
         # The class without type arguments works too, because pydantic ignores them when it compares instances.
         return cls
 
-    def _build_type_argument(self, reference: Reference) -> Any:
+    def _build_type_argument(self, reference: ClassReference) -> Any:
         """Rebuild one type argument of a generic model. Raise LookupError if its class is not loaded."""
         module, name, *arguments = reference
         if (module, name) == _UNION:

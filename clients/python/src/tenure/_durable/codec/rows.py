@@ -14,7 +14,7 @@ from contextlib import closing
 from typing import Any
 
 from tenure._durable.codec import sqlalchemy_rows
-from tenure._durable.codec.loaded_classes import Reference, find_loaded, require_loaded
+from tenure._durable.codec.loaded_classes import ClassReference, find_loaded, require_loaded
 
 __all__ = ["RowSplitter", "find_generated_tuple", "row_builder"]
 
@@ -30,7 +30,7 @@ class RowSplitter:
     def __init__(self) -> None:
         self._columns: dict[object, str] = {}  # by SQLAlchemy's metadata of a query
 
-    def split(self, value: Any, cls: type) -> tuple[Reference, tuple[Any, ...]] | None:
+    def split(self, value: Any, cls: type) -> tuple[ClassReference, tuple[Any, ...]] | None:
         """Return a row's entry for the class table and its values, or None if the value is no row."""
         if cls.__name__ not in ("Row", "RowMapping", "Record", "UUID"):
             return None
@@ -44,7 +44,7 @@ class RowSplitter:
             return self._split_sqlalchemy(value)
         return None
 
-    def _split_sqlalchemy(self, row: Any) -> tuple[Reference, tuple[Any, ...]]:
+    def _split_sqlalchemy(self, row: Any) -> tuple[ClassReference, tuple[Any, ...]]:
         if row._parent not in self._columns:
             self._columns[row._parent] = json.dumps(sqlalchemy_rows.describe_columns(row))
         return (f"sqlalchemy.{type(row).__name__}", self._columns[row._parent]), row._data
@@ -94,7 +94,7 @@ def _asyncpg_builder(names: list[str]) -> Callable[..., Any]:
     return functools.partial(require_loaded(_ASYNCPG, "_create_record"), _Positions(names))
 
 
-def find_generated_tuple(reference: Reference, names: list[str], found: type | None) -> Any:
+def find_generated_tuple(reference: ClassReference, names: list[str], found: type | None) -> Any:
     """Return the class for a named tuple that was generated for a query's columns, or else ``found``.
 
     A new process lacks that class, or has one of the same name for another query.

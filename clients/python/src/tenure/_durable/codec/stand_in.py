@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator
 from typing import Any, NamedTuple
 
-from tenure._durable.codec.loaded_classes import Reference
+from tenure._durable.codec.loaded_classes import ClassReference
 
 
 class Stored(NamedTuple):
     """An object as it was stored: a tag, its class, and what the decoder needs to build it."""
 
     tag: str
-    reference: Reference
+    reference: ClassReference
     parts: list[Any]
 
 

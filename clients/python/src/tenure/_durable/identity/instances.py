@@ -1,7 +1,4 @@
-"""The public plain data of the object whose method is an effect. It is as much part of a call as the arguments are.
-
-A *tally* is an attribute that the object's methods only count up or append to.
-"""
+"""The public plain data of the object whose method is an effect. It is as much part of a call as the arguments are."""
 
 from __future__ import annotations
 

@@ -7,8 +7,8 @@ those facts and the decisions that follow from them. It has no lock, clock or I/
 Terms (entries.py has the fields)
   * An *entry* is one call, and its *label* is unique. Identical calls form a *group*, in which steps are numbered.
   * A *page* is one saved batch of changed entries.
-  * A *token* identifies an attempt, and a later one is higher. Each attempt counts its *events*, such as the starts and
-    ends of calls. ``started`` and ``ended`` are such counts, so they can be compared only within one token.
+  * Each attempt counts its *events*, such as the starts and ends of calls. ``started`` and ``ended`` are such counts,
+    so they can be compared only within one token (facts.py).
   * A call's *predecessor* is the call before it in its task. That and the task give its *place*. Its *site* is the line
     that has made it.
   * A group is *shared* if its arguments do not say which item a call is for. A *bare* step has no arguments at all.
@@ -18,7 +18,8 @@ Rules
   * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
     error is raised again. Nothing outside depends on any other error, so its call is tried again.
   * To *release* a bound error lets its call be tried again. The handler may then take another branch, so the calls that
-    followed the error are *owed*: the attempt has to come back to them. releases.py chooses what to release.
+    followed the error are owed (decisions.py): the attempt has to come back to them. releases.py chooses what to
+    release.
   * A call *claims* the entry that was made at its place in its task (trails.py), so identical steps keep their results.
   * Each attempt records its own order. The entries that it has not reached yet stay behind those that it has.
 """

@@ -1,14 +1,13 @@
 """The changes of one call inside an agent loop, as a part of its outcome.
 
-changes/tracker.py defines *root*, *counter*, *watch* and *beside*. Here, a *trail* is the list of objects along an
-edit's path, as far as they exist. A *notice* tells people that the replay may lack a change.
+changes/tracker.py defines most terms. A *route* is the list of objects along an edit's path, as far as they exist.
 
 Rules
   * Changes are committed with the result, and restored when the caller gets that. No object gets a change twice.
   * An object that other runs may use is never overwritten. If it lacks a change, the call gets a notice.
-  * Changes that cannot be restored are *lost*. The first attempt continues. A replay runs a step again, and holds the
+  * If changes cannot be restored, the first attempt continues. A replay runs a step again, and holds the
     occurrence for an effect. It also holds if a change does not fit the state. An accepted path continues without them.
-  * An *omitted* change, which is private or secret, prevents a hand-over. A replay continues with a notice.
+  * An omitted change (changes/unrestored.py) prevents a hand-over. A replay continues with a notice.
 """
 
 from __future__ import annotations
@@ -293,32 +292,32 @@ class CallChanges:
     def _restore(self, watch: Watch, change: StoredChange, root: Root) -> str:
         """Repeat one change in the objects that lack it. Return where and why it does not fit, or ""."""
         # All paths refer to the state before the change.
-        trails = [follow(root.value, each.path) for each in change.edits]
+        routes = [follow(root.value, each.path) for each in change.edits]
         done = {id(each.get()) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
         beside = _find_footprint_beside(watch, root)
         edit = change.edits[0]  # An error before the loop is reported at the first edit.
         try:
             values = decode_values(change.values or "[]", [_find(root, each) for each in change.links])
             # An "omit" or "lost" edit may have no value.
-            for edit, trail, value in itertools.zip_longest(change.edits, trails, values):
-                if id(trail[-1]) not in done:
-                    self._repeat(root, edit, trail, value, beside)
+            for edit, route, value in itertools.zip_longest(change.edits, routes, values):
+                if id(route[-1]) not in done:
+                    self._repeat(root, edit, route, value, beside)
         except Exception as error:  # noqa: BLE001  the code or the state may have changed in any way
             if any(self._matters(change, each) for each in change.edits):
                 return f"{describe_place(change, edit)} ({error})"
         finally:
-            self._tracker.note_restored(watch, change.label, root, [each[-1] for each in trails])
+            self._tracker.note_restored(watch, change.label, root, [each[-1] for each in routes])
         return ""
 
-    def _repeat(self, root: Root, edit: Edit, trail: list[Any], value: Any, beside: Footprint) -> None:
-        """Apply one edit to the last object of ``trail``, or raise if it does not fit.
+    def _repeat(self, root: Root, edit: Edit, route: list[Any], value: Any, beside: Footprint) -> None:
+        """Apply one edit to the last object of ``route``, or raise if it does not fit.
 
         An edit that was not stored, or is in an object that other runs may use, gets at most a notice.
         """
-        target = trail[-1]
-        # A complete trail has the root, and one more object for each key of the path.
-        exists = len(trail) > len(edit.path)
-        if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):
+        target = route[-1]
+        # A complete route has the root, and one more object for each key of the path.
+        exists = len(route) > len(edit.path)
+        if edit.operation in ("omit", "lost") or self._tracker.is_shared(route):
             is_harmless = root.is_counter or (exists and is_present(target, edit, value))
             if not is_harmless:
                 self._show_not_restored(OMITTED if edit.operation == "omit" else "")
@@ -353,11 +352,11 @@ class CallChanges:
 
 
 def _find(root: Root, path: Path) -> object:
-    trail = follow(root.value, path)
-    keys_followed = len(trail) - 1  # The trail starts with the root.
+    route = follow(root.value, path)
+    keys_followed = len(route) - 1  # The route starts with the root.
     if keys_followed < len(path):
         raise LookupError(f"{path[keys_followed]!r} is missing")
-    return trail[-1]
+    return route[-1]
 
 
 def _find_footprint_beside(watch: Watch, root: Root) -> Footprint:

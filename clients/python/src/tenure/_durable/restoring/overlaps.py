@@ -3,8 +3,7 @@
 A call without a stored outcome runs again, and makes its changes again. A change that it has made, or may have made,
 must therefore not be restored. A call that needs such a change cannot be replayed, which can spread to further calls.
 
-The *owners* of a change are the calls that may have made it. Each stores a *copy* of it, but only one stores its
-values.
+Each call that may have made a change stores a *copy* of it, but only one stores its values.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The identity of an agent loop: its enclosing call, its agent's name and its key.
 
-Without a key, its *subject* stands for that: the texts of its conversation, and the plain values among the data that
+Without a key, that is read from the texts of its conversation, and from the plain values among the data that
 the application passes along, such as a customer's ID. numbering.py tells the loops of one identity apart.
 """
 

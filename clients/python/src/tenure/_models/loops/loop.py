@@ -13,8 +13,7 @@ Rules
 With `IN_LOOP`, the functions that an adapter passes are async. With `IN_THREAD` they are plain, and the adapter wraps
 each method in `run_blocking`.
 
-A *turn* is one model call. A *place* is a loop's number among the loops of its identity (numbering.py). A *root* is an
-object of the loop's state, which is watched for changes.
+A *turn* is one model call. numbering.py defines seats.
 """
 
 from __future__ import annotations
@@ -36,12 +35,12 @@ from tenure._durable.calls import Call, LoopScope, call_id, current_call
 from tenure._durable.changes.tracker import Root, Watch
 from tenure._durable.effects import FINGERPRINT_DIGITS
 from tenure._durable.identity.arguments import digest
+from tenure._durable.passages import Passage
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
-from tenure._durable.turns import Turn
 from tenure._jobs.views import find_run
 from tenure._models.loops.identity import digest_texts
-from tenure._models.loops.numbering import Numbering, Place
+from tenure._models.loops.numbering import Numbering, Seat
 from tenure._models.loops.prompts import Prompt
 from tenure._models.loops.shared_data import identify_data, remember_data
 from tenure._models.loops.sharing import predates
@@ -108,7 +107,7 @@ class Loop:
         self._framework = framework
         self._agent = agent
         self._key = key
-        # The parent of the loop's turns and tools. It gets its key when the loop takes a place.
+        # The parent of the loop's turns and tools. It gets its key when the loop takes a seat.
         self._call = Call("", agent)
         self._call.is_open = False
         parent = self._call.parent
@@ -117,7 +116,7 @@ class Loop:
         caller = parent or run.root
         self._numbering: Numbering = caller.loops.setdefault(self._identity, Numbering(self._identity, agent))
 
-        self._place: Place | None = None  # taken by the first call
+        self._seat: Seat | None = None  # taken by the first call
         self._turn = 0  # the number of finished turns
         self._branch = 0  # the fencing token of the run that has asked the last turn. The next turn's key includes it.
         self._has_asked = False  # True once a turn has gone to the model, so that no later one can be lost
@@ -126,7 +125,7 @@ class Loop:
         self._pending: Call | None = None  # the first turn of a response that is not final yet
         self._tools: set[Future[None]] = set()  # the ends of the running tools
         self._stop: BaseException | None = None
-        # The end of the call that is taking the place. This is a dict because ``setdefault`` is atomic among threads.
+        # The end of the call that is taking the seat. This is a dict because ``setdefault`` is atomic among threads.
         self._entering: dict[None, Future[None]] = {}
         # An adapter sets this if its framework has restored the conversation from a checkpoint. It gets a stored
         # response, and returns None if the conversation lacks it. Otherwise it returns the index, the name and the
@@ -158,9 +157,9 @@ class Loop:
         """Record that the loop is over. An adapter calls this before the handler gets the loop's result."""
         self.check()
         self._run.changes.release_unused()
-        if self._place is not None:
+        if self._seat is not None:
             with self._inside(self._call.parent):
-                await self._numbering.finish(self._run, driver, self._place)
+                await self._numbering.finish(self._run, driver, self._seat)
 
     def fail(self, error: BaseException) -> None:
         """Note an error of the loop. An adapter calls this if the framework itself raises."""
@@ -169,8 +168,8 @@ class Loop:
         if isinstance(stop, Exception | Suspension):
             self._stop = first_error(self._stop, stop)
             self._link_stop_to_calls(stop, error)
-        if self._place is not None:
-            self._place.is_taken = False  # If the handler tries the loop again, it replays this one.
+        if self._seat is not None:
+            self._seat.is_taken = False  # If the handler tries the loop again, it replays this one.
 
     def _link_stop_to_calls(self, stop: BaseException, error: BaseException) -> None:
         """Record that the calls which have raised ``error`` have also raised ``stop``, which ``error`` wraps.
@@ -232,9 +231,9 @@ class Loop:
         await self._enter(driver, Prompt(prompt, built, is_agent_new))
         self._numbering.has_turns = True
         with self._inside(self._call):
-            assert self._place is not None
-            # `fail` frees the place, but a framework may continue the loop after an error.
-            self._place.is_taken = True
+            assert self._seat is not None
+            # `fail` frees the seat, but a framework may continue the loop after an error.
+            self._seat.is_taken = True
             while True:
                 # One pass is enough, unless the turn replays the start of a discarded background response.
                 call = self._next_turn()
@@ -281,10 +280,9 @@ class Loop:
         step = Step(self._run, call, bind_work(driver, ask_model))
         step.kind = job_pb2.CALL_KIND_MODEL
         step.arguments = None
-        # A `Turn` is the call's entry in the journal, and not a turn of the model.
-        step.turn = await Turn(self._run, call.key).enter(driver)
-        step.turn.records_errors = True
-        step.turn.timed_since = self._started_at
+        step.passage = await Passage(self._run, call.key).enter(driver)
+        step.passage.records_errors = True
+        step.passage.timed_since = self._started_at
         return step
 
     async def discard_pending(self, driver: Driver) -> None:
@@ -410,11 +408,11 @@ class Loop:
         await self._enter(driver, Prompt() if is_older else prompt)
 
     async def _enter(self, driver: Driver, prompt: Prompt) -> None:
-        """Give the loop its place among the loops of its identity (numbering.py), unless it has one."""
+        """Give the loop its seat among the loops of its identity (numbering.py), unless it has one."""
         self.check()
-        # A loop that continues a conversation can start with parallel tools. The first caller takes the place, and the
+        # A loop that continues a conversation can start with parallel tools. The first caller takes the seat, and the
         # others wait for that caller.
-        while self._place is None:
+        while self._seat is None:
             mine = Future[None]()
             first = self._entering.setdefault(None, mine)
             if first is not mine:
@@ -422,16 +420,16 @@ class Loop:
                 continue
             try:
                 with self._inside(self._call.parent):
-                    if self._place is None:  # Another thread may have taken it since the check above.
-                        self._place = await self._resume(driver)
-                    if self._place is None:
-                        self._place = await self._take(driver, prompt)
+                    if self._seat is None:  # Another thread may have taken it since the check above.
+                        self._seat = await self._resume(driver)
+                    if self._seat is None:
+                        self._seat = await self._take(driver, prompt)
             finally:
                 self._entering.clear()
                 mine.set_result(None)
 
     async def is_recorded_without_input(self, driver: Driver, prompt: Prompt) -> bool:
-        """Return whether a free place has this prompt, and no free place has stored the input of its prompt.
+        """Return whether a free seat has this prompt, and no free seat has stored the input of its prompt.
 
         Callers use this to recognize a loop of release 0.4.0, which stored no input.
         """
@@ -442,35 +440,35 @@ class Loop:
             return False
         return any(each.prompt == prompt.digest_for_key() for each in free)
 
-    async def _take(self, driver: Driver, prompt: Prompt) -> Place:
-        """Take a recorded or a new place. Show a notice if it was recorded with another prompt."""
+    async def _take(self, driver: Driver, prompt: Prompt) -> Seat:
+        """Take a recorded or a new seat. Show a notice if it was recorded with another prompt."""
         run = self._run
         has_key = self._key is not None
         siblings = list((self._call.parent or run.root).loops.values())
         is_alone = not any(each.has_turns for each in siblings if each is not self._numbering)
-        place = await self._numbering.take(run, driver, None if has_key else prompt, is_alone=is_alone)
-        self._adopt_place(place)
-        if not has_key and place.has_changed(prompt):
+        seat = await self._numbering.take(run, driver, None if has_key else prompt, is_alone=is_alone)
+        self._adopt_seat(seat)
+        if not has_key and seat.has_changed(prompt):
             run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
-        return place
+        return seat
 
-    async def _resume(self, driver: Driver) -> Place | None:
-        """Continue a conversation that the framework has restored from a checkpoint, and return its place.
+    async def _resume(self, driver: Driver) -> Seat | None:
+        """Continue a conversation that the framework has restored from a checkpoint, and return its seat.
 
-        Each free place is tried until the conversation has that place's first turn. Return None if no place matches.
+        Each free seat is tried until the conversation has that seat's first turn. Return None if no seat matches.
         """
         if self.restored is None:
             return None
         run = self._run
         self._turn = 0
         self._branch = 0
-        for place in await self._numbering.list_free(run, driver):
-            self._adopt_place(place)
+        for seat in await self._numbering.list_free(run, driver):
+            self._adopt_seat(seat)
             await self._skip_restored_turns(driver)
             has_skipped_turns = self._turn > 0
             if has_skipped_turns:
-                place.is_taken = True
-                return place
+                seat.is_taken = True
+                return seat
         return None
 
     async def _skip_restored_turns(self, driver: Driver) -> None:
@@ -504,9 +502,9 @@ class Loop:
                 entry.mark_reused()
                 run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, name, "", key)
 
-    def _adopt_place(self, place: Place) -> None:
-        """Give the loop's call the key and the scope that follow from a place."""
-        self._call.key = self._numbering.key_of(place)
+    def _adopt_seat(self, seat: Seat) -> None:
+        """Give the loop's call the key and the scope that follow from a seat."""
+        self._call.key = self._numbering.key_of(seat)
         shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
         self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown, self._roots)
 

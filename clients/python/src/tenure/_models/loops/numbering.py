@@ -7,9 +7,9 @@ Rules
   * Any other loop is new, and *replaces* a recorded one. decisions.py keeps it from repeating its effects. If a
     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
 
-A *place* is one of these numbers, with what is recorded about its loop. It is *free* unless a loop has taken it or it
-was withdrawn. A free place is *unclaimed* if no prompt of this attempt has been matched to its prompt. A loop is *sole*
-if its identity has one place, and its caller has run no other loop.
+A *seat* is one of these numbers, with what is recorded about its loop. It is *free* unless a loop has taken it or it
+was withdrawn. A free seat is *unclaimed* if no prompt of this attempt has been matched to its prompt. A loop is *sole*
+if its identity has one seat, and its caller has run no other loop.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._models.loops.prompts import Prompt, PromptDigests
 
-__all__ = ["Numbering", "Place"]
+__all__ = ["Numbering", "Seat"]
 
 LOAD_POLL_S = 1.0
 
 
 @dataclasses.dataclass
-class Place:
+class Seat:
     """One number among the loops of an identity. Steps store its prompt, its input and its end."""
 
     number: int
@@ -73,18 +73,18 @@ class Numbering:
         self._identity = identity
         self._agent = agent
         self._lock = threading.Lock()
-        self._places: list[Place] = []
+        self._seats: list[Seat] = []
         self._loaded: Future[None] | None = None
         # For each prompt of this attempt, the recorded prompt that it stands for.
         self._prompts: dict[str, str] = {}
         self._waiting: set[str] = set()  # the prompts that have waited for a better claim
         self.has_turns = False
 
-    def key_of(self, place: Place) -> str:
-        return digest([self._identity, place.number, place.prompt])[:32]
+    def key_of(self, seat: Seat) -> str:
+        return digest([self._identity, seat.number, seat.prompt])[:32]
 
-    async def take(self, run: RunState, driver: Driver, prompt: Prompt | None, *, is_alone: bool) -> Place:
-        """Return the recorded place that a starting loop continues, or store and return a new place.
+    async def take(self, run: RunState, driver: Driver, prompt: Prompt | None, *, is_alone: bool) -> Seat:
+        """Return the recorded seat that a starting loop continues, or store and return a new seat.
 
         ``prompt`` is None for a loop with a key. ``is_alone`` is False if the caller has run loops of other identities.
         """
@@ -95,48 +95,48 @@ class Numbering:
         if is_unmatched:
             await self._match(run, driver, own_digest, prompt, is_alone)
 
-        # Take a free place that has the matched prompt, or add one.
+        # Take a free seat that has the matched prompt, or add one.
         digests = prompt.digest_parts()
         with self._lock:
             matched_prompt = self._prompts[own_digest]
             free = [each for each in self._list_free() if each.prompt == matched_prompt]
             with_same_dates = [each for each in free if each.digests.dates == digests.dates]
             candidates = with_same_dates or free
-            place = candidates[0] if candidates else self._add(matched_prompt)
-            place.is_taken = True
+            seat = candidates[0] if candidates else self._add(matched_prompt)
+            seat.is_taken = True
         try:
             if not candidates:
-                await self._save(run, driver, place, prompt)
+                await self._save(run, driver, seat, prompt)
         except BaseException:
-            place.is_taken = False
+            seat.is_taken = False
             raise
-        if place.replaces is not None:
-            run.facts.replaced_loops[place.token] = self._agent
-        return place
+        if seat.replaces is not None:
+            run.facts.replaced_loops[seat.token] = self._agent
+        return seat
 
-    async def finish(self, run: RunState, driver: Driver, place: Place) -> None:
+    async def finish(self, run: RunState, driver: Driver, seat: Seat) -> None:
         """Record that the handler gets the loop's result."""
         # The stored end keeps a later attempt from continuing this loop with other input. Only a sole loop could be
         # continued in that way, and a sole loop always has number 0.
-        needs_stored_end = place.number == 0 and place.has_stored_input
-        if needs_stored_end and not place.is_finished:
-            await self._fact(run, place, "end", value=True).run(driver)
-        place.is_finished = True
+        needs_stored_end = seat.number == 0 and seat.has_stored_input
+        if needs_stored_end and not seat.is_finished:
+            await self._fact(run, seat, "end", value=True).run(driver)
+        seat.is_finished = True
 
-    async def list_free(self, run: RunState, driver: Driver) -> list[Place]:
+    async def list_free(self, run: RunState, driver: Driver) -> list[Seat]:
         await self._load(run, driver)
         return self._list_free()
 
-    def _list_free(self) -> list[Place]:
-        return [each for each in list(self._places) if not (each.is_taken or each.is_withdrawn)]
+    def _list_free(self) -> list[Seat]:
+        return [each for each in list(self._seats) if not (each.is_taken or each.is_withdrawn)]
 
-    def _add(self, prompt: str) -> Place:
-        """Append a new place. It replaces the first unclaimed one that no other loop of this attempt replaces."""
-        replaced = {each.replaces for each in self._places if each.is_taken}
+    def _add(self, prompt: str) -> Seat:
+        """Append a new seat. It replaces the first unclaimed one that no other loop of this attempt replaces."""
+        replaced = {each.replaces for each in self._seats if each.is_taken}
         left = (each.number for each in self._list_unclaimed() if each.number not in replaced)
-        place = Place(len(self._places), prompt, replaces=next(left, None))
-        self._places.append(place)
-        return place
+        seat = Seat(len(self._seats), prompt, replaces=next(left, None))
+        self._seats.append(seat)
+        return seat
 
     # ---- changed prompts -----------------------------------------------------------------------------------------
 
@@ -155,13 +155,13 @@ class Numbering:
             continued = self._find_continued(own_digest, prompt, is_alone)
             self._prompts.setdefault(own_digest, own_digest if continued is None else continued.prompt)
 
-    def _list_unclaimed(self) -> list[Place]:
-        """Return the free places whose prompt no prompt of this attempt stands for."""
+    def _list_unclaimed(self) -> list[Seat]:
+        """Return the free seats whose prompt no prompt of this attempt stands for."""
         claimed = set(self._prompts.values())
         return [each for each in self._list_free() if each.prompt not in claimed]
 
-    def _find_continued(self, own_digest: str, prompt: Prompt, is_alone: bool) -> Place | None:
-        """Return the place that a starting loop continues although it was recorded with another prompt, or None."""
+    def _find_continued(self, own_digest: str, prompt: Prompt, is_alone: bool) -> Seat | None:
+        """Return the seat that a starting loop continues although it was recorded with another prompt, or None."""
         unclaimed = self._list_unclaimed()
         has_exact_match = any(each.prompt == own_digest for each in unclaimed)
         if not unclaimed or has_exact_match:
@@ -177,34 +177,34 @@ class Numbering:
             return confirmed
 
         # The input differs, but there is no other loop that this one could be.
-        is_only_loop = is_alone and is_only_prompt and len(self._places) == 1
+        is_only_loop = is_alone and is_only_prompt and len(self._seats) == 1
         if is_only_loop and not unclaimed[0].is_finished:
             return unclaimed[0]
         return None
 
-    def _find_confirmed(self, own_digest: str, unclaimed: list[Place]) -> Place | None:
+    def _find_confirmed(self, own_digest: str, unclaimed: list[Seat]) -> Seat | None:
         """Return a recorded loop whose replacement was withdrawn. Prefer a replacement with this prompt."""
-        withdrawn = [each for each in self._places if each.is_withdrawn]
+        withdrawn = [each for each in self._seats if each.is_withdrawn]
         for replacement in sorted(withdrawn, key=lambda each: each.prompt != own_digest):
-            for place in unclaimed:
-                if place.number == replacement.replaces:
-                    return place
+            for seat in unclaimed:
+                if seat.number == replacement.replaces:
+                    return seat
         return None
 
     # ---- storage -------------------------------------------------------------------------------------------------
 
-    async def _save(self, run: RunState, driver: Driver, place: Place, prompt: Prompt) -> None:
-        """Store a new place: first its input, if it needs that, and then the step that marks its start."""
+    async def _save(self, run: RunState, driver: Driver, seat: Seat, prompt: Prompt) -> None:
+        """Store a new seat: first its input, if it needs that, and then the step that marks its start."""
         digests = prompt.digest_parts()
         # Most loops have a constant prompt. They store neither an input nor an end, which saves two commits.
-        if prompt.has_input or digests.dates or place.replaces is not None:
-            place.digests = digests
-            place.token = run.token
-            await self._fact(run, place, "input", [place.token, place.replaces, *digests]).run(driver)
-        await self._step(run, self._start_key(run, place.number), place.prompt).run(driver)
+        if prompt.has_input or digests.dates or seat.replaces is not None:
+            seat.digests = digests
+            seat.token = run.token
+            await self._fact(run, seat, "input", [seat.token, seat.replaces, *digests]).run(driver)
+        await self._step(run, self._start_key(run, seat.number), seat.prompt).run(driver)
 
     async def _load(self, run: RunState, driver: Driver) -> None:
-        """Load the recorded places into ``_places``, unless another caller has done so."""
+        """Load the recorded seats into ``_seats``, unless another caller has done so."""
         # The first caller loads, and the others wait for it. If it fails, the next one takes over.
         while True:
             mine = Future[None]()
@@ -218,48 +218,48 @@ class Numbering:
             await driver.wait(other, LOAD_POLL_S)
         try:
             await run.replay.load(driver)
-            # Places are numbered without gaps, so the length of the list is the next number.
-            while (place := await self._load_place(run, driver, len(self._places))) is not None:
-                self._places.append(place)
+            # Seats are numbered without gaps, so the length of the list is the next number.
+            while (seat := await self._load_seat(run, driver, len(self._seats))) is not None:
+                self._seats.append(seat)
         except BaseException:
             self._loaded = None
             raise
         finally:
             mine.set_result(None)
 
-    async def _load_place(self, run: RunState, driver: Driver, number: int) -> Place | None:
-        """Rebuild the place with this number from its stored steps. Return None if it was never recorded."""
+    async def _load_seat(self, run: RunState, driver: Driver, number: int) -> Seat | None:
+        """Rebuild the seat with this number from its stored steps. Return None if it was never recorded."""
         start = self._step(run, self._start_key(run, number))
         prompt = await start.load(driver)
         if prompt is MISSING:
             return None
-        place = Place(number, prompt)
+        seat = Seat(number, prompt)
         if not prompt:  # A loop with a key stores an empty prompt, and nothing else.
-            return place
-        stored = await self._fact(run, place, "input").load(driver)
+            return seat
+        stored = await self._fact(run, seat, "input").load(driver)
         if stored is not MISSING:
-            place.token, place.replaces, *digests = stored
-            place.digests = PromptDigests(*digests)
-            place.is_withdrawn = place.replaces is not None and run.facts.is_same_work_confirmed(place.token)
+            seat.token, seat.replaces, *digests = stored
+            seat.digests = PromptDigests(*digests)
+            seat.is_withdrawn = seat.replaces is not None and run.facts.is_same_work_confirmed(seat.token)
         if number == 0:  # Only a sole loop can continue with other input.
-            place.is_finished = await self._has_finished(run, driver, place, start.saved_ms)
-        return place
+            seat.is_finished = await self._has_finished(run, driver, seat, start.saved_ms)
+        return seat
 
-    async def _has_finished(self, run: RunState, driver: Driver, place: Place, started_ms: int) -> bool:
+    async def _has_finished(self, run: RunState, driver: Driver, seat: Seat, started_ms: int) -> bool:
         """Return whether an earlier attempt got past this loop."""
-        if run.facts.has_effect_outside(call_id(self.key_of(place)), started_ms):
+        if run.facts.has_effect_outside(call_id(self.key_of(seat)), started_ms):
             return True  # The handler has moved on, even if the loop has failed or has no record of its end.
-        end = self._fact(run, place, "end")
+        end = self._fact(run, seat, "end")
         await end.load(driver)
         return end.saved_ms > 0
 
     def _start_key(self, run: RunState, number: int) -> str:
         return run.key(f"loop-{self._identity}-{number}")
 
-    def _fact(self, run: RunState, place: Place, name: str, value: object = None) -> Step:
-        """Return the step that stores a place's "input" or its "end"."""
-        # The key includes the prompt: after a crash before the place is stored, another prompt can get its number.
-        return self._step(run, f"{self._start_key(run, place.number)}-{name}-{place.prompt[:8]}", value)
+    def _fact(self, run: RunState, seat: Seat, name: str, value: object = None) -> Step:
+        """Return the step that stores a seat's "input" or its "end"."""
+        # The key includes the prompt: after a crash before the seat is stored, another prompt can get its number.
+        return self._step(run, f"{self._start_key(run, seat.number)}-{name}-{seat.prompt[:8]}", value)
 
     def _step(self, run: RunState, key: str, value: object = None) -> Step:
         """Return a step that only stores ``value``, and that is not shown among the run's calls."""
@@ -268,15 +268,15 @@ class Numbering:
         return step
 
 
-def _find_same_input(prompt: Prompt, places: list[Place], *, is_only_prompt: bool) -> Place | None:
-    """Return the place whose prompt differs only in times, or else only in its constant part."""
-    alike = [each for each in places if each.has_same_input(prompt)]
+def _find_same_input(prompt: Prompt, seats: list[Seat], *, is_only_prompt: bool) -> Seat | None:
+    """Return the seat whose prompt differs only in times, or else only in its constant part."""
+    alike = [each for each in seats if each.has_same_input(prompt)]
     timeless_digest = prompt.digest_parts().whole
-    for place in alike:
-        if timeless_digest and place.digests.whole == timeless_digest:
-            return place
+    for seat in alike:
+        if timeless_digest and seat.digests.whole == timeless_digest:
+            return seat
 
-    # The constant part has changed, as after a deployment. Accept a place only if no other agent can be meant: the
+    # The constant part has changed, as after a deployment. Accept a seat only if no other agent can be meant: the
     # candidates share one prompt, and this attempt has no other prompt or the built part identifies the loop.
     is_unambiguous = len({each.prompt for each in alike}) == 1
     if not is_unambiguous:

@@ -6,7 +6,7 @@ Rules
   * The model never learns of an effect in doubt, even if the tool has caught the error. It would try the same work in
     other words. For the same reason, an effect that was settled as done never gives the model an empty result.
 
-A *stop* is an error that ends the loop. An *answer* is an exception with which a tool replies to the model. A *refusal*
+loop.py says which errors are stops. An *answer* is an exception with which a tool replies to the model. A *refusal*
 is an effect's final outcome: a person has rejected it, or it has failed for good.
 """
 
@@ -30,9 +30,9 @@ from tenure._durable.effects import FINGERPRINT_DIGITS, Effect
 from tenure._durable.error_policy import ProofPolicy
 from tenure._durable.idempotency import EffectOptions
 from tenure._durable.identity.arguments import summarize
+from tenure._durable.passages import Passage
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
-from tenure._durable.turns import Turn
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import Permanent, Retry
 from tenure._session.older_sidecars import Feature, effects_not_enabled
@@ -136,24 +136,25 @@ class ToolCall:
             kind = Kind.EFFECT
         self._call.is_wrapper = kind.is_wrapper
 
-        # A `Turn` is the call's entry in the journal, and not a turn of the model.
-        turn = await Turn(self._state, self._call.key).enter(driver)
-        turn.records_errors = kind is not Kind.DECORATED  # A decorator records its own errors.
-        turn.timed_since = since
+        passage = await Passage(self._state, self._call.key).enter(driver)
+        passage.records_errors = kind is not Kind.DECORATED  # A decorator records its own errors.
+        passage.timed_since = since
 
-        value = await self._make_step(driver, kind, turn, on_stop).run(driver)
+        value = await self._make_step(driver, kind, passage, on_stop).run(driver)
         return Told(value[TOLD]) if _is_told(value) else value
 
-    def _make_step(self, driver: Driver, kind: Kind, turn: Turn, on_stop: Callable[[BaseException], None]) -> Step:
+    def _make_step(
+        self, driver: Driver, kind: Kind, passage: Passage, on_stop: Callable[[BaseException], None]
+    ) -> Step:
         # A step would watch the arguments of a partial for changes, so this is a closure.
         async def answer() -> Any:
             return await self._answer(driver, kind, on_stop)
 
-        keeps = functools.partial(_must_store, kind, turn)
+        keeps = functools.partial(_must_store, kind, passage)
         step = Step(self._state, self._call, bind_work(driver, answer), keeps)
         step.kind = job_pb2.CALL_KIND_EFFECT if kind.is_effect else job_pb2.CALL_KIND_STEP
         step.arguments = self._arguments
-        step.turn = turn
+        step.passage = passage
         return step
 
     async def _answer(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:
@@ -247,12 +248,12 @@ class ToolCall:
         return stop
 
 
-def _must_store(kind: Kind, turn: Turn, value: object) -> bool:
+def _must_store(kind: Kind, passage: Passage, value: object) -> bool:
     """Return whether the step around a tool call stores this result."""
     if kind is Kind.STEP:
         return True
     if kind is Kind.HOOK:
-        return turn.changes.has_changes
+        return passage.changes.has_changes
     return _is_told(value)  # The inner effect or decorated function has stored any other result.
 
 

@@ -18,7 +18,7 @@ from tenure._base.forwarding import publish_as
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import IOThread
 from tenure._base.text import shorten
-from tenure._jobs.call_log import Entry
+from tenure._jobs.call_log import LogEntry
 from tenure._jobs.deferrals.deferrals import belongs_to_block
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.library_errors.provider_errors import mark_left_limit
@@ -80,7 +80,7 @@ class Limit(NeedsAsyncWith):
         entry = None if run is None else run.calls.current()
         return lambda: self._take(requests, tokens, wait, entry)
 
-    async def _take(self, requests: int, tokens: int, wait: Seconds, entry: Entry | None) -> None:
+    async def _take(self, requests: int, tokens: int, wait: Seconds, entry: LogEntry | None) -> None:
         """Wait in the limit's queue in the cluster. ``entry`` is the run's call that is shown as waiting, if any."""
         connection = await self._reach()
         timeout_s = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
@@ -180,7 +180,7 @@ def settings_of(limit: Limit | SyncLimit) -> tuple[str, Seconds, int | None]:
     return own.name, own._wait, own._priority
 
 
-async def take_for_run(limit: Limit, entry: Entry) -> None:
+async def take_for_run(limit: Limit, entry: LogEntry) -> None:
     """Wait until the limit allows one request. Meanwhile, the run's call ``entry`` is shown as waiting."""
     await limit._take(requests=1, tokens=limit._tokens, wait=limit._wait, entry=entry)
 

@@ -1,6 +1,6 @@
 """The accounting of metered HTTP requests: a reservation and a shared limit before each one, and its cost after it.
 
-A request's *bound* is the highest cost of its model tokens. Its *fee* is what it costs beyond that, as for a hosted
+A request's *ceiling* is the highest cost of its model tokens. Its *fee* is what it costs beyond that, as for a hosted
 tool. Requests of one *kind* have the same endpoint, model and tools, and reserve the highest recent fee of that kind.
 """
 
@@ -71,7 +71,7 @@ class Meter:
         self.wait = wait
         self._models = models
         self._lock = threading.Lock()
-        # For each kind of request, the most that one has recently cost beyond its tokens' bound, and when.
+        # For each kind of request, the most that one has recently cost beyond its tokens' ceiling, and when.
         self._fees: OrderedDict[int, tuple[int, float]] = OrderedDict()
         # The model tokens of recent responses and their items, to which a later request can refer by ID.
         self._sizes: OrderedDict[str, int] = OrderedDict()
@@ -121,7 +121,7 @@ class Meter:
         return fee_micros if time.monotonic() - seen_at < FEE_AGE_S else 0
 
     def learn_fee(self, kind: int, fee_micros: int) -> None:
-        """Note that a request has cost ``fee_micros`` more than its tokens' bound. The highest recent fee is kept."""
+        """Note that a request has cost ``fee_micros`` more than its tokens' ceiling. The highest recent fee is kept."""
         with self._lock:
             if fee_micros > 0 and fee_micros >= self.fee_of(kind):
                 self._fees[kind] = fee_micros, time.monotonic()
@@ -209,11 +209,11 @@ class Call:
         self._url = url
 
         provider = meter.provider_of(url, request.model if request.alias else None)
-        self._bound_micros = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
+        self._ceiling_micros = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
         self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
         self._reserved_micros: int | None = None  # None if the model's price is unknown
-        if self._bound_micros is not None:
-            self._reserved_micros = min(self._bound_micros + meter.fee_of(self._kind), AMOUNT_MAX)
+        if self._ceiling_micros is not None:
+            self._reserved_micros = min(self._ceiling_micros + meter.fee_of(self._kind), AMOUNT_MAX)
         self._reserved_tokens = min(request.input + request.output, AMOUNT_MAX)
 
         # A request directly inside a loop's turn is shown as that turn.
@@ -321,8 +321,8 @@ class Call:
             leave_unconfirmed(self._reservation, self.cause)
             return
         usd_micros, tokens = self._meter.read(answer, self._url, account_of(self.run), self.request)
-        if usd_micros is not None and self._bound_micros is not None:
-            self._meter.learn_fee(self._kind, usd_micros - self._bound_micros)
+        if usd_micros is not None and self._ceiling_micros is not None:
+            self._meter.learn_fee(self._kind, usd_micros - self._ceiling_micros)
 
         is_confirmed = complete and (tokens or usd_micros)
         if is_confirmed:

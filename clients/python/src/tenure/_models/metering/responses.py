@@ -2,7 +2,7 @@
 
 Memory is bounded for a body of any size, and the body may be split into chunks anywhere.
 
-An *answer* is the latest object with a usage. It is *complete* if it covers all the output, and *final* if no later
+`latest` is the latest object with a usage. It is *complete* if it covers all the output, and *final* if no later
 event can change it. *Pruning* empties the long strings and arrays of a document that is too large to keep.
 """
 
@@ -140,8 +140,8 @@ class ResponseReader:
 
     def __init__(self, *, choices: int = 1, hide_usage: bool = False, cost: str | None = None) -> None:
         # The latest object with a usage, in the format of a response that is not streamed.
-        self.answer: dict[str, Any] | None = None
-        # True if `answer` covers all the output, and if no later event can change it.
+        self.latest: dict[str, Any] | None = None
+        # True if `latest` covers all the output, and if no later event can change it.
         self.complete = False
         self.final = False
         # Whether the body has held an error, and whether it has reached its end, with or without a usage.
@@ -317,12 +317,12 @@ class ResponseReader:
         self.ended = True
         self.closed = True
         has_failed_early = self.failed and not self.complete
-        self.complete = self.answer is not None and not has_failed_early
+        self.complete = self.latest is not None and not has_failed_early
         self.final = self.complete
 
     def _merge_anthropic_usage(self, final_counts: dict[str, Any]) -> None:
         """Add the counts at the end of a stream to the input count, which Anthropic has sent at the start."""
-        answer = self.answer or {}
+        answer = self.latest or {}
         stated_counts = {name: value for name, value in final_counts.items() if value is not None}
         usage = {**as_object(answer.get("usage")), **stated_counts}
         self.complete = self._keep_if_usage({**answer, "usage": usage}) and "input_tokens" in usage
@@ -366,14 +366,14 @@ class ResponseReader:
             self.background = True
 
     def _keep_if_usage(self, answer: dict[str, Any]) -> bool:
-        """Keep an object as the latest answer if it has a usage. Return whether it has one."""
+        """Keep an object as `latest` if it has a usage. Return whether it has one."""
         if not any(isinstance(answer.get(key), dict) and answer[key] for key in USAGE_KEYS):
             return False
         usage = answer.get("usage")
         # LiteLLM's proxy reports the cost in a header. Add it to a usage that states no cost of its own.
         if self._cost and isinstance(usage, dict) and not usage.get("cost"):
             answer = {**answer, "usage": {**usage, "cost": self._cost}}
-        self.answer = answer
+        self.latest = answer
         return True
 
 

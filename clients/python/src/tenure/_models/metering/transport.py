@@ -188,7 +188,7 @@ class Exchange:
         rest = reader.end()
         self._notice_background()
         self._notice_body_error()
-        if reader.answer is None and self._background_key is None:
+        if reader.latest is None and self._background_key is None:
             self._meter.warn_once(f"a response of {self._url} reported no usage, so its cost is unconfirmed")
         if reader.complete or reader.ended or reader.failed:
             self.finish()
@@ -227,7 +227,7 @@ class Exchange:
         if self._background_key is not None:
             self._charge_background(self._background_key, reader)
         elif call is not None:
-            call.finish(reader.answer, complete=reader.complete)
+            call.finish(reader.latest, complete=reader.complete)
 
     def _report_end(self, call: Call, reader: ResponseReader, error: BaseException | None) -> None:
         if error is not None:
@@ -243,8 +243,8 @@ class Exchange:
         if is_poll and self._run is not None:
             # A run that reports no cost would be charged an estimate.
             account_of(self._run).charge(usd=0, tokens=0)
-        if reader.complete and reader.answer is not None:
-            background.count(key, reader.answer, self._meter, self._run, self._url)
+        if reader.complete and reader.latest is not None:
+            background.count(key, reader.latest, self._meter, self._run, self._url)
 
     def _update_backoff(self, reader: ResponseReader, error: BaseException | None) -> None:
         if reader.failed:
@@ -257,7 +257,7 @@ class Exchange:
     def __del__(self) -> None:
         """Charge a response that the caller has dropped without closing it."""
         if self._reader is not None and self._call is not None and self._background_key is None:
-            self._call.abandon(self._reader.answer, complete=self._reader.complete)
+            self._call.abandon(self._reader.latest, complete=self._reader.complete)
 
 
 def _end(call: Call, outcome: Outcome | None) -> None:

@@ -4,7 +4,7 @@ Terms
   * To *dial* is to open a stream, and to *attach* is to open or resume the session on it. The stream then *carries* it.
   * A stream is *direct* if its other end is the sidecar itself, and not a forwarder.
   * The *grace period* replaces the longer TTL when a sidecar sees the stream end, because the client has probably died.
-  * A session is in *jeopardy* while its renewals are not confirmed. A *unary* call is a gRPC call outside the stream.
+  * A *unary* call is a gRPC call outside the stream.
 
 Rules (numbered requirements refer to docs/reference/protocol.md):
 
@@ -295,7 +295,7 @@ class Connection:
 
     @asynccontextmanager
     async def reading_page(self, misses: asyncio.Lock) -> AsyncIterator[None]:
-        """Enclose a replay's read of a page. It waits for its own ``misses`` first, so that replays take turns."""
+        """Enclose a replay's read of a page. It waits for its own ``misses`` first, so that replays alternate."""
         async with misses, self._page_reads:
             yield
 

@@ -3,7 +3,7 @@
 Rules:
 
 * The sidecar pushes every change. A keepalive is acknowledged only after a commit, so the acknowledgement confirms that
-  the cache was current when the keepalive was *sent*. The cache's age counts from that time, even if the session ends.
+  the cache was current when the keepalive was sent. The cache's age counts from that time, even if the session ends.
 * If the cache is older than ``switch_staleness`` (5 s by default), the state is UNKNOWN.
 * By default, guarded work stops when the state is UNKNOWN and the session may have expired. A cluster outage of a few
   seconds thus stops nothing, and the work still stops before another agent can take it over. If the user sets

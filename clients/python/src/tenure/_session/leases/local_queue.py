@@ -20,33 +20,33 @@ class LocalQueue:
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
 
     async def enter(self, name: str, wait: float) -> bool:
-        """Wait for the caller's turn at ``name``. Return False if the turn does not come within ``wait`` seconds."""
+        """Wait until the caller has ``name``. Return False if that does not happen within ``wait`` seconds."""
         with self._lock:
             queue = self._waiting.get(name)
-            # A name has a queue exactly while someone has the turn, even if nobody waits behind it.
+            # A name has a queue exactly while someone has it, even if nobody waits behind it.
             if queue is None:
                 self._waiting[name] = deque()
                 return True
             if wait <= 0:
                 return False
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            queue.append(turn)
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            queue.append(waiter)
         try:
             async with asyncio.timeout(None if wait == math.inf else wait):
-                await turn
+                await waiter
         except TimeoutError:
-            self._withdraw(name, queue, turn)
+            self._withdraw(name, queue, waiter)
             return False
         except asyncio.CancelledError:
-            self._withdraw(name, queue, turn)
+            self._withdraw(name, queue, waiter)
             raise
         return True
 
-    def _withdraw(self, name: str, queue: deque[asyncio.Future[None]], turn: asyncio.Future[None]) -> None:
-        """Remove a waiter that has given up. If its turn has just arrived, pass the turn on."""
+    def _withdraw(self, name: str, queue: deque[asyncio.Future[None]], waiter: asyncio.Future[None]) -> None:
+        """Remove a waiter that has given up. If it has just got the name, pass that on."""
         with self._lock:
-            if turn in queue:
-                queue.remove(turn)
+            if waiter in queue:
+                queue.remove(waiter)
                 return
         self.leave(name)
 
@@ -58,12 +58,12 @@ class LocalQueue:
             return True
 
     def leave_once(self, name: str) -> Callable[[], None]:
-        """Return a function that ends the caller's turn at ``name``. Only its first call has an effect."""
+        """Return a function that gives up ``name``. Only its first call has an effect."""
         lock = threading.Lock()
         has_left = False
 
         def leave() -> None:
-            # Hold the lock while leaving, so that a second caller returns only after the turn has ended.
+            # Hold the lock while leaving, so that a second caller returns only after the name is given up.
             nonlocal has_left
             with lock:
                 if not has_left:
@@ -73,19 +73,19 @@ class LocalQueue:
         return leave
 
     def leave(self, name: str) -> None:
-        """Pass the turn at ``name`` to the first waiter whose event loop is open, or free the name."""
+        """Pass ``name`` to the first waiter whose event loop is open, or free the name."""
         while True:
             with self._lock:
                 queue = self._waiting[name]
                 if not queue:
                     del self._waiting[name]
                     return
-                turn = queue.popleft()
+                waiter = queue.popleft()
             with suppress(RuntimeError):  # the waiter's event loop is closed
-                turn.get_loop().call_soon_threadsafe(_grant_turn, turn)
+                waiter.get_loop().call_soon_threadsafe(_wake, waiter)
                 return
 
 
-def _grant_turn(turn: asyncio.Future[None]) -> None:
-    if not turn.done():
-        turn.set_result(None)
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)

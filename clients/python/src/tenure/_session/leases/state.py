@@ -11,9 +11,9 @@
 * State changes only on the I/O thread (runtime/loop.py), but any thread may read it. Blocks and callbacks run in the
   user's threads and event loops.
 
-The *phase* goes from HELD to LOST, or through ENDING (a release or transfer is under way) to ENDED. The *slot* is the
-holder's place in the cluster, and the *name* its turn in the local queue. The *block* is the ``with`` block that holds
-the lease.
+The *phase* goes from HELD to LOST, or through ENDING (a release or transfer is under way) to ENDED. A holder has one of
+the lease's slots in the cluster, and its name in the local queue. The *block* is the ``with`` block that holds the
+lease.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ This is requirement 9 in docs/reference/protocol.md. It happens in two ways:
 * A kill switch invalidates a grant before the client has seen it. The cluster keeps the slot reserved until the holder
   releases it.
 
-The release waits for its turn in the client's local queue. So it never ends a lease under which a block still runs, and
+The release waits in the client's local queue. So it never ends a lease under which a block still runs, and
 no acquire of this client can receive the lease while it is being released.
 """
 

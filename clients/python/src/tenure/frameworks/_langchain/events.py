@@ -1,6 +1,6 @@
 """A callback handler that sees what a middleware cannot: where a graph ends, and the errors that become text.
 
-A *stop* is an error that ends the loop, and that the model must not see (loops/loop.py).
+The model must not see an error that stops the loop (loops/loop.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Compares the real-world effects of each scenario with those of undisturbed runs that got the same answers.
 
-An *event* is one real-world effect that has happened. An *instance* is what the event stands for, such as the email to
-one recipient. Two events of one instance are a repeat.
+A `WorldEvent` is one real-world effect that has happened. An *instance* is what the event stands for, such as the email
+to one recipient. Two events of one instance are a repeat.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Problem
-from tenure.testing._explore.scenario import Event, Finding, Line, Plan, Scenario
+from tenure.testing._explore.scenario import Finding, Line, Plan, Scenario, WorldEvent
 from tenure.testing._explore.world import Call
 
 FIELD_DEPTH_MAX = 4
@@ -79,7 +79,7 @@ class Expectation:
         runs_agree = all(each == counts[0] for each in counts)
         self._required_counts = counts[0] if runs_agree else Counter()
 
-    def _identifying_paths(self, runs: list[list[Event]], interrupted: list[list[Event]]) -> list[str]:
+    def _identifying_paths(self, runs: list[list[WorldEvent]], interrupted: list[list[WorldEvent]]) -> list[str]:
         """Choose the fields that tell instances apart, the most distinctive first, among those that never vary.
 
         ``runs`` has the events of each undisturbed run. ``interrupted`` has those of each interrupted run in which the
@@ -94,7 +94,7 @@ class Expectation:
                 chosen = wider
         return chosen
 
-    def _count_values(self, events: list[Event], paths: Sequence[str]) -> Counter[object]:
+    def _count_values(self, events: list[WorldEvent], paths: Sequence[str]) -> Counter[object]:
         """Count the events by their combination of values in the fields ``paths``."""
         return Counter(tuple(self._fields_of(event).get(path) for path in paths) for event in events)
 
@@ -102,7 +102,7 @@ class Expectation:
         """Return how many instances the fields ``paths`` tell apart in the first undisturbed run."""
         return len(self._count_values(self._first_run, paths))
 
-    def _are_stable(self, paths: list[str], runs: list[list[Event]], interrupted: list[list[Event]]) -> bool:
+    def _are_stable(self, paths: list[str], runs: list[list[WorldEvent]], interrupted: list[list[WorldEvent]]) -> bool:
         """Return whether fields have equal values in all undisturbed runs, and no new values after an interruption."""
         expected = self._count_values(self._first_run, paths)
         if any(self._count_values(events, paths) != expected for events in runs):
@@ -110,7 +110,7 @@ class Expectation:
         # New values come from the attempt number, the clock or a scripted model.
         return all(self._count_values(events, paths).keys() <= expected.keys() for events in interrupted)
 
-    def _identify(self, event: Event) -> object:
+    def _identify(self, event: WorldEvent) -> object:
         """Return the instance that an event belongs to, by the test's key function or by the identifying fields."""
         value = event.value
         if self._key is not None:
@@ -124,7 +124,7 @@ class Expectation:
 
     def find_repeat(self, scenario: Scenario) -> Finding | None:
         """Return a finding if an instance has happened too often. Unlike `check`, accept missing and new instances."""
-        groups: dict[object, list[Event]] = {}
+        groups: dict[object, list[WorldEvent]] = {}
         for event in scenario.events[self.name]:
             groups.setdefault(self._identify_fully(event), []).append(event)
         for instance, group in groups.items():
@@ -133,7 +133,7 @@ class Expectation:
                 return Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
         return None
 
-    def _identify_fully(self, event: Event) -> object:
+    def _identify_fully(self, event: WorldEvent) -> object:
         """Return the instance that an event belongs to, by all fields that are equal in the undisturbed runs.
 
         `_identify` uses only enough fields to tell the expected instances apart, so it could mistake a new instance,
@@ -153,7 +153,7 @@ class Expectation:
             varying.update(path for path, _ in fields.symmetric_difference(first))
         return varying
 
-    def _collect_fields(self, events: list[Event]) -> set[tuple[str, str]]:
+    def _collect_fields(self, events: list[WorldEvent]) -> set[tuple[str, str]]:
         return {field for event in events for field in self._fields_of(event).items()}
 
     @functools.cached_property
@@ -163,7 +163,7 @@ class Expectation:
 
     def check(self, scenario: Scenario) -> Iterator[Finding]:
         events = scenario.events[self.name]
-        groups: dict[object, list[Event]] = {}
+        groups: dict[object, list[WorldEvent]] = {}
         for event in events:
             groups.setdefault(self._identify(event), []).append(event)
         if excess := self._find_excess(events, groups):
@@ -171,7 +171,7 @@ class Expectation:
         if loss := self._find_loss(events, groups):
             yield loss
 
-    def _find_excess(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
+    def _find_excess(self, events: list[WorldEvent], groups: dict[object, list[WorldEvent]]) -> Finding | None:
         """Return a finding if an instance, or the effect as a whole, has happened more often than expected."""
         for instance, group in groups.items():
             # An instance that no undisturbed run has may still happen once.
@@ -185,7 +185,7 @@ class Expectation:
             return Finding("twice", self.name, self._describe_miscount(events), events)
         return None
 
-    def _find_loss(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
+    def _find_loss(self, events: list[WorldEvent], groups: dict[object, list[WorldEvent]]) -> Finding | None:
         """Return a finding if an instance, or the effect as a whole, has happened less often than expected."""
         for instance, required in self._required_counts.items():
             if len(groups.get(instance, ())) >= required:
@@ -198,7 +198,7 @@ class Expectation:
             return Finding("never", self.name, self._describe_miscount(events), events)
         return None
 
-    def _describe_miscount(self, events: list[Event]) -> str:
+    def _describe_miscount(self, events: list[WorldEvent]) -> str:
         return f"{self.name} happened {_times(len(events))} instead of {_times(len(self._first_run))}."
 
 
@@ -321,7 +321,7 @@ def _rank_by_length(case: tuple[Scenario, Finding]) -> tuple[int, ...]:
     return len(scenario.plan), len(format_story(scenario, finding.events)), essential, len(scenario.story)
 
 
-def format_story(scenario: Scenario, events: Collection[Event] = ()) -> tuple[str, ...]:
+def format_story(scenario: Scenario, events: Collection[WorldEvent] = ()) -> tuple[str, ...]:
     """Return the scenario's events as sentences. If there are many, replace the unimportant ones with a count."""
     is_short_story = len(scenario.story) <= FULL_STORY_LINES_MAX
     required = set(events)

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 CALL_TIMEOUT_S = 10.0
 # How long a thread waits for another thread's effect to finish. It then proceeds, to avoid a possible deadlock.
-THREAD_TURN_S = 1.0
+THREAD_ALONE_S = 1.0
 RECORD_POLL_S = 0.05
 LET_REJECTIONS_PASS = "Let the rejection leave the effect, or raise your own error `from` it, or raise tenure.NotDone."
 FALLBACK_LIMIT = (
@@ -109,8 +109,8 @@ class MemoryConnection:
         self._page_key = re.compile(rf"{re.escape(run.idempotency_key)}-journal-\d{{1,9}}")
         # Only one thread runs an effect at a time. When a list that the test watches grows, it is then clear which
         # effect added the entry.
-        self._turn = threading.RLock()
-        self._holding_turn: dict[str, int] = {}  # the thread of each running effect, by the record's key
+        self._effect_lock = threading.RLock()
+        self._holding_effect_lock: dict[str, int] = {}  # the thread of each running effect, by the record's key
 
     def too_late(self) -> bool:
         return self._scenario.crashed
@@ -147,7 +147,7 @@ class MemoryConnection:
         # The caller may be a thread that the handler started, which the tripwire does not watch yet.
         self._scenario.tripwire.install()
         if self.io_thread.blocking:
-            response = self._apply_in_turn(kind.field, message)
+            response = self._apply_alone(kind.field, message)
             return response if accept is None else accept(self.session, response)
 
         response = self._apply(kind.field, message)
@@ -168,9 +168,9 @@ class MemoryConnection:
         return value
 
     def _apply_to_journal(self, request: job_pb2.GetStepRequest | job_pb2.SaveStepRequest) -> Any:
-        """Read or write a page of the journal without waiting for `_turn`.
+        """Read or write a page of the journal without waiting for `_effect_lock`.
 
-        Waiting could deadlock, because the caller holds a lock that the owner of `_turn` may need.
+        Waiting could deadlock, because the caller holds a lock that the owner of `_effect_lock` may need.
         """
         if self._scenario.crashed:
             raise Crash
@@ -179,27 +179,27 @@ class MemoryConnection:
         self._store.save_step(self._run, request)
         return job_pb2.SaveStepResponse()
 
-    def _apply_in_turn(self, operation: str, request: Any) -> Any:
-        """Apply a thread's operation under the lock `_turn`, which stays held from an effect's start to its end."""
-        must_release = self._turn.acquire(timeout=THREAD_TURN_S)  # After a timeout, continue without the lock.
+    def _apply_alone(self, operation: str, request: Any) -> Any:
+        """Apply a thread's operation under `_effect_lock`, which stays held from an effect's start to its end."""
+        must_release = self._effect_lock.acquire(timeout=THREAD_ALONE_S)  # After a timeout, continue without the lock.
         thread = threading.get_ident()
         ends_own_effect = (
-            operation in ("complete_record", "fail_record") and self._holding_turn.get(request.key) == thread
+            operation in ("complete_record", "fail_record") and self._holding_effect_lock.get(request.key) == thread
         )
         if ends_own_effect:
             # The lock is reentrant. Release the count that the effect has kept since its start.
-            del self._holding_turn[request.key]
-            self._turn.release()
+            del self._holding_effect_lock[request.key]
+            self._effect_lock.release()
         try:
             response = self._apply(operation, request)
             starts_effect = operation == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_NEW
             if must_release and starts_effect:
-                self._holding_turn[request.key] = thread
+                self._holding_effect_lock[request.key] = thread
                 must_release = False  # The end of the effect releases the lock.
             return response
         finally:
             if must_release:
-                self._turn.release()
+                self._effect_lock.release()
 
     def _apply(self, operation: str, request: Any) -> Any:
         """Keep the run's final report, or pass any other operation to the method with its name."""

@@ -12,7 +12,7 @@ from typing import Any
 
 # How long the event loop blocks while a thread runs. A thread that takes longer may be waiting for the loop, so the
 # loop then continues alongside the thread.
-THREAD_TURN_S = 0.25
+THREAD_ALONE_S = 0.25
 # Each loop iteration advances the virtual clock by this much, so that code that polls the clock terminates.
 ITERATION_S = 1e-6
 
@@ -68,14 +68,14 @@ class SimulationLoop(asyncio.SelectorEventLoop):
         self.observe()
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        """Block the loop while the function runs, for up to ``THREAD_TURN_S``, so that the order is repeatable."""
+        """Block the loop while the function runs, for up to ``THREAD_ALONE_S``, so that the order is repeatable."""
         if isinstance(executor, concurrent.futures.ThreadPoolExecutor | None):
             context = contextvars.copy_context()
             work = (executor or self._pool).submit(self._work, context, func, args)
         else:  # such as a process pool, whose work cannot be watched
             work = executor.submit(func, *args)
         try:
-            error = work.exception(THREAD_TURN_S)
+            error = work.exception(THREAD_ALONE_S)
         except TimeoutError:
             # The function may be waiting for the loop, so let both run side by side.
             self._skipping.threads.add(work)

@@ -3,7 +3,7 @@
 Other scenarios keep the test's variables across a crash, because those may be its fakes. Here the suspects start anew
 after a crash or an approval, as they would in another process. The day stays the same, so that texts can be compared.
 
-A *suspect* is such a variable. A *reference* is an undisturbed run, whose effects a scenario is compared with.
+memory.py finds the suspects. A *reference* is an undisturbed run, whose effects a scenario is compared with.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import NamedTuple
 from tenure.testing._explore.checker import list_fields
 from tenure.testing._explore.memory import Suspect
 from tenure.testing._explore.occurrence import Trial
-from tenure.testing._explore.scenario import Event, Finding, Plan, Scenario
+from tenure.testing._explore.scenario import Finding, Plan, Scenario, WorldEvent
 from tenure.testing._explore.variables import Snapshot
 
 PLANS_MAX = 50
@@ -42,7 +42,7 @@ class _Sent(NamedTuple):
 
 class _Outcome(NamedTuple):
     scenario: Scenario
-    sent: dict[Event, _Sent]
+    sent: dict[WorldEvent, _Sent]
 
     def count_facts(self) -> Counter[Fact]:
         return Counter(fact for each in self.sent.values() for fact in each.facts)
@@ -59,7 +59,7 @@ def choose_plans(scenarios: Sequence[Scenario]) -> list[Plan]:
     """
     interrupted_once = [each.plan for each in scenarios if len(each.plan) == 1]
     crashes = [point for (point,) in interrupted_once if point.fault == "crash"]
-    plans = [(point,) for point in crashes if point.site in ("after step", "after effect")]
+    plans = [(point,) for point in crashes if point.spot in ("after step", "after effect")]
     stride = len(plans) // PLANS_MAX + 1
     # The empty plan has no crash, but an approval also starts a new process.
     return [(), *plans[::stride]]
@@ -120,7 +120,7 @@ class LostState:
 
     def _play(self, plan: Plan, *, is_undisturbed: bool = False) -> _Outcome:
         """Play a scenario in which each new process gets the suspects as they were when the first one started."""
-        sent: dict[Event, _Sent] = {}
+        sent: dict[WorldEvent, _Sent] = {}
         at_start: list[Snapshot] = []
 
         def start_process(scenario: Scenario) -> None:
@@ -139,7 +139,7 @@ class LostState:
         for suspect, snapshot in reversed(list(zip(self._lasting, snapshots, strict=True))):
             suspect.variable.restore(snapshot)
 
-    def _collect(self, scenario: Scenario, sent: dict[Event, _Sent]) -> None:
+    def _collect(self, scenario: Scenario, sent: dict[WorldEvent, _Sent]) -> None:
         """Add the new real-world effects to ``sent``, before a reset of the suspects can change their values."""
         for name, events in scenario.events.items():
             if name in self._may_repeat:
@@ -153,11 +153,11 @@ def _show_sent_in_story(outcome: _Outcome, source: str) -> None:
     """Make the story's lines about one real-world effect essential, and give them the values that were sent."""
     story = outcome.scenario.story
     for at, line in enumerate(story):
-        if isinstance(line.text, Event) and line.text.source == source:
+        if isinstance(line.text, WorldEvent) and line.text.source == source:
             story[at] = line._replace(text=f"{outcome.sent[line.text].text} happens.", essential=True)
 
 
-def _list_facts(name: str, event: Event) -> list[Fact]:
+def _list_facts(name: str, event: WorldEvent) -> list[Fact]:
     facts: list[Fact] = [(name, "", None)]  # The effect has happened at all.
     for path, value in list_fields(event.value):
         facts.append((name, path, value))

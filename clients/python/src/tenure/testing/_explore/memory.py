@@ -4,7 +4,7 @@ Rules
   * A variable is a *suspect* if a step, a tool or an effect changes it, and other code treats it differently. That
     leaves out a fake's own counter or script.
   * Whatever the test has named in ``effects`` or ``state`` is durable, and so is each object that contains it.
-  * A variable that outlives the handler *may be a fake* service if it has methods, or if a decorated effect or a mock
+  * A variable that outlives the handler may be a fake service if it has methods, or if a decorated effect or a mock
     changes it. So may a variable of a test's function that the application calls.
 
 An *actor* is user code that a library has called, such as a handler or a step, with all the user code that it calls.

@@ -1,9 +1,9 @@
 """Chooses the undisturbed runs with which a scenario is compared.
 
 Rules
-  * A rejection, a deferral and the failure of a call that may repeat are *answers*. A handler may catch them.
-  * A run with only answers is undisturbed if it needs no additional attempt. It has taken a *fallback* if it makes a
-    call that runs without those answers do not make. A handler that merely skips the failed work has lost it.
+  * A handler may catch these answers of a service: a rejection, a deferral, and the failure of a call that may repeat.
+  * A run with only answers is undisturbed if it needs no additional attempt. A fallback shows as a call that runs
+    without those answers do not make. A handler that merely skips the failed work has lost it.
   * A scenario that is interrupted after a fallback must end like that run, or like one whose call has not failed.
   * The test's own fake may fail once, and succeed when a later attempt calls it again. If nothing has happened in
     between, the scenario has simply got another answer.

@@ -1,6 +1,6 @@
 """One scenario: the interruptions that are planned, and a record of everything that happens.
 
-A *site* is a place where a fault can strike, such as "after effect". A `Point` is a fault at one visit of a site, and a
+A *spot* is a place where a fault can strike, such as "after effect". A `Point` is a fault at one visit of a spot, and a
 *plan* is a sequence of points. A scenario *offers* the points that a longer plan could add. A *source* is a list, a
 mock or a function that the test has named in ``effects``.
 """
@@ -49,19 +49,19 @@ class Crash(BaseException):
 
 
 class Point(NamedTuple):
-    """A planned interruption. It happens when the handler reaches a site, such as "before step", for the n-th time.
+    """A planned interruption. It happens when the handler reaches a spot, such as "before step", for the n-th time.
 
-    Sites do not include step or effect names, because a model may choose different names in each run.
+    Spots do not include step or effect names, because a model may choose different names in each run.
     """
 
     fault: Fault
-    site: str
+    spot: str
     visit: int
 
     @property
     def source(self) -> str:
-        """The real-world effect in a site such as "after:email", or ""."""
-        return self.site.partition(":")[2]
+        """The real-world effect in a spot such as "after:email", or ""."""
+        return self.spot.partition(":")[2]
 
 
 Plan = tuple[Point, ...]
@@ -93,11 +93,11 @@ class EffectCall:
     rejected: bool = False
     # The stored result, once the function has returned.
     result: bytes | None = None
-    events: list[Event] = field(default_factory=list)
+    events: list[WorldEvent] = field(default_factory=list)
 
 
 @dataclass(eq=False)
-class Event:
+class WorldEvent:
     """One execution of a real-world effect."""
 
     source: str
@@ -116,7 +116,7 @@ class Finding(NamedTuple):
     kind: ProblemKind
     effect: str
     summary: str
-    events: Collection[Event] = ()
+    events: Collection[WorldEvent] = ()
     hint: str = ""
 
 
@@ -126,7 +126,7 @@ class Line(NamedTuple):
     A long account is shortened to its essential lines and the lines about the reported effect.
     """
 
-    text: str | Event
+    text: str | WorldEvent
     essential: bool = False
 
 
@@ -159,7 +159,7 @@ class Scenario:
         self.pending = list(plan)  # the interruptions that have not happened yet
         self.further: list[Point] = []  # the points after the last of them, which can extend the plan
         self.story: list[Line] = []
-        self.events: dict[str, list[Event]] = {name: [] for name in world.names}
+        self.events: dict[str, list[WorldEvent]] = {name: [] for name in world.names}
         self.effects: list[EffectCall] = []
         self.latest_calls: dict[str, EffectCall] = {}  # by record key
         # The problems that show while the scenario runs, by kind and effect. The checker finds the others afterwards.
@@ -232,30 +232,30 @@ class Scenario:
 
     # ---- interruption points -----------------------------------------------------------------------------------
 
-    def reach(self, site: str, where: str, faults: tuple[Fault, ...] = CRASH) -> None:
+    def reach(self, spot: str, where: str, faults: tuple[Fault, ...] = CRASH) -> None:
         """Pass a point where the handler can be interrupted, and inject a fault if one is planned here."""
         with self._lock:
             self.poll()
-            self._visits[site] += 1
-            self._offer(site, self._visits[site], faults)
-            self._inject(site, self._visits[site], where, faults)
+            self._visits[spot] += 1
+            self._offer(spot, self._visits[spot], faults)
+            self._inject(spot, self._visits[spot], where, faults)
 
-    def _offer(self, site: str, visit: int, faults: tuple[Fault, ...]) -> None:
+    def _offer(self, spot: str, visit: int, faults: tuple[Fault, ...]) -> None:
         """Note the faults that a longer plan could inject here."""
         if not self.pending:
             # An attempt that is already stopping can only crash.
             possible = [fault for fault in faults if self.stopped_by is None or fault == "crash"]
-            self.further += [Point(fault, site, visit) for fault in possible]
+            self.further += [Point(fault, spot, visit) for fault in possible]
 
-    def _inject(self, site: str, visit: int, where: str, faults: Collection[Fault]) -> None:
-        """Inject the next planned fault if it belongs to this visit of the site. ``where`` completes its sentence."""
+    def _inject(self, spot: str, visit: int, where: str, faults: Collection[Fault]) -> None:
+        """Inject the next planned fault if it belongs to this visit of the spot. ``where`` completes its sentence."""
         if self.crashed:
             raise Crash
         if not self.pending:
             return
         point = self.pending[0]
         fault = point.fault
-        if point.site != site or point.visit != visit or fault not in faults:
+        if point.spot != spot or point.visit != visit or fault not in faults:
             return
 
         del self.pending[0]
@@ -265,10 +265,10 @@ class Scenario:
         self._arm()
         self.add_sentence(_SENTENCES[fault].format(where), essential=True)
 
-        self._raise_if_catchable(fault, site)
+        self._raise_if_catchable(fault, spot)
         self._stop_attempt(fault)
 
-    def _raise_if_catchable(self, fault: Fault, site: str) -> None:
+    def _raise_if_catchable(self, fault: Fault, spot: str) -> None:
         """Raise the fault's error, if the fault is one that the handler can catch."""
         if fault == "timeout":
             raise self._timeout_error()
@@ -282,7 +282,7 @@ class Scenario:
         if fault == "deferral":
             deferral = NotNow("simulated deferral")
             call = current_call.get()
-            if site != "after checkpoint" and call is not None:
+            if spot != "after checkpoint" and call is not None:
                 # Treat the deferral as raised by the call's function, as a real one is, so that replays raise it again.
                 call.own_error = deferral
             raise deferral
@@ -340,7 +340,7 @@ class Scenario:
 
     def _record(self, source: str, value: object) -> None:
         """Add a real-world effect to the scenario, and offer the interruption points before and after it."""
-        event = Event(source, value)
+        event = WorldEvent(source, value)
         self.events[source].append(event)
         self.story.append(Line(event))
         effect = running_effect()
@@ -349,7 +349,7 @@ class Scenario:
         # A rejection after an effect's first real-world effect would only show again that the effect can be partial.
         is_first = effect is None or not effect.events
         if can_stop_before and is_first:
-            # Inside an effect, the site "inside effect" already offers a crash at this moment.
+            # Inside an effect, the spot "inside effect" already offers a crash at this moment.
             self._offer(f"before:{source}", visit, ("rejection",) if effect else ("crash", "rejection"))
         if effect is not None and source not in self._may_repeat:
             effect.events.append(event)
@@ -359,13 +359,13 @@ class Scenario:
         """Inject the next planned fault if it follows a real-world effect that has now happened."""
         if not self.pending:
             return
-        _, site, visit = self.pending[0]
-        when, _, source = site.partition(":")
+        _, spot, visit = self.pending[0]
+        when, _, source = spot.partition(":")
         if when != "after":
             return
         events = self.events[source]
         if len(events) >= visit:
-            self._inject(site, visit, f"after {events[visit - 1]} has happened", faults)
+            self._inject(spot, visit, f"after {events[visit - 1]} has happened", faults)
 
     def _after_user_call(self) -> None:
         with self._lock:

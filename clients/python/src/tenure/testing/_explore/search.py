@@ -1,7 +1,6 @@
 """`explore`: runs a handler once for every point at which it can be interrupted.
 
-A *plan* lists the interruptions of one scenario. A *baseline* is a run with the empty plan. references.py defines
-*answers* and *fallbacks*, and memory.py defines *suspects*.
+A *baseline* is a run with the empty plan (scenario.py).
 """
 
 from __future__ import annotations

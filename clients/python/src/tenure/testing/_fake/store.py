@@ -1,8 +1,8 @@
 """The records, steps and checkpoints of all test doubles. The doubles decide who may change them, and when.
 
-A record with a ``job`` is an effect. The *path* is the effects that later attempts must reach again. In a placement,
-``stands_for`` names the earlier effect that a held one may repeat, and ``whole_path`` marks a record that only holds
-the occurrence. ``after_loss`` means that an earlier step has lost its result.
+A record with a ``job`` is an effect. In a placement, ``stands_for`` names the earlier effect that a held one may
+repeat, and ``whole_path`` marks a record that only holds the occurrence. ``after_loss`` means that an earlier step has
+lost its result.
 """
 
 from __future__ import annotations

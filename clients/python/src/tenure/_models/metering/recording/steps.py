@@ -6,8 +6,8 @@ Rules
   * The step of a stream or of a background response returns when that begins, and its result is saved later.
   * The end of a stream has an entry of its own in the journal, so concurrent streams end in their recorded order.
 
-A *group* is the part of the key that identical requests share. A recorded request is *reached* once this attempt has
-got the same answer as the earlier one.
+Identical requests share a key, apart from their numbers. A recorded request counts as reached (decisions.py) only once
+this attempt has got the same answer as the earlier one.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tenure._base import errors
 from tenure._base.runtime.drivers import Driver, bind_work
 from tenure._durable.calls import Call, call_id
 from tenure._durable.journal.entries import Outcome
+from tenure._durable.passages import Passage
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
-from tenure._durable.turns import Turn
 from tenure._jobs.account import Account, account_of
 from tenure._models.metering.recording.identity import Identity
 from tenure._models.metering.recording.tape import Stored
@@ -92,12 +92,12 @@ class RequestStep:
         """
         run = self.run
         self._group = await self._choose_group(driver)
-        self._turn = Turn(run, self._group, is_decorated=True)
-        self._turn.foreign_numbers = await self._find_foreign_numbers(driver)
-        await self._turn.enter(driver)
-        entry = self._turn.entry
+        self._passage = Passage(run, self._group, is_decorated=True)
+        self._passage.foreign_numbers = await self._find_foreign_numbers(driver)
+        await self._passage.enter(driver)
+        entry = self._passage.entry
         entry.request = True
-        self.key = f"{self._group}-{self._turn.take_number(run.root.numbers, self._group)}"
+        self.key = f"{self._group}-{self._passage.take_number(run.root.numbers, self._group)}"
         was_sent = False
 
         async def perform() -> Stored | None:
@@ -116,7 +116,7 @@ class RequestStep:
         call = Call(self.key, NAME, self._detail)
         step = Step(run, call, bind_work(driver, perform), keeps=lambda result: result is not None)
         step.kind = job_pb2.CALL_KIND_MODEL
-        step.turn = self._turn
+        step.passage = self._passage
         # The entry in the call log is started here and not by the step, because a stream continues after its step.
         self.shown = run.calls.start(step.kind, NAME, self._detail)
         self.shown.is_wrapper = True
@@ -250,15 +250,15 @@ class RequestStep:
                 await self.save(driver, stored)
 
         call = Call(f"{self.key}-end")
-        turn = await Turn(self.run, call.key).enter(driver)
+        passage = await Passage(self.run, call.key).enter(driver)
         with self.run.calling(call, kind=None, arguments=None):
-            await turn.run(driver, call, save)
+            await passage.run(driver, call, save)
 
     def fail(self, error: BaseException | str) -> None:
         """Record that a stream or a background response has failed. A retry of the request then gets the same key."""
         with self.run.replay.lock:
-            self._turn.entry.outcome = Outcome.ERROR
-            self.run.replay.journal.amend(self._turn.entry)
+            self._passage.entry.outcome = Outcome.ERROR
+            self.run.replay.journal.amend(self._passage.entry)
         self._free_number()
         self.shown.fail(error)
         self.shown.end()
@@ -268,9 +268,9 @@ class RequestStep:
 
     def _free_number(self) -> None:
         """Release the request's number, so that the next identical request gets the same key."""
-        if self._turn.has_number:
-            self._turn.has_number = False
-            self.run.root.numbers.release(self._group, self._turn.entry.number)
+        if self._passage.has_number:
+            self._passage.has_number = False
+            self.run.root.numbers.release(self._group, self._passage.entry.number)
 
     async def load_ticket(self, driver: Driver) -> tuple[str, Times] | None:
         """Return the ID and the times of the last background response that this request has started, if any."""

@@ -90,7 +90,7 @@ class StoredStream:
         self._parts = deque(split_body(stored))
 
     async def read(self) -> bytes:
-        """Return the next bytes, which are empty at the end. The last part waits for its turn in the journal."""
+        """Return the next bytes, which are empty at the end. The last part waits for its position in the journal."""
         while self._parts:
             part = self._parts.popleft()
             if not self._parts:

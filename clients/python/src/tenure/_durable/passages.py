@@ -1,8 +1,6 @@
 """Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome.
 
-A call's *turn* is the moment at which the handler gets its outcome (order.py), and is unrelated to a model's turn. A
-call is *recorded* if its entry has an outcome to replay. Its *trail* is its place in its task. journal/journal.py
-defines the other terms.
+A call is *recorded* if its entry has an outcome to replay. journal/journal.py defines the other terms.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_changes import CallChanges
 from tenure._durable.state import RunState
 
-__all__ = ["Turn"]
+__all__ = ["Passage"]
 
 # A call that the handler had cancelled waits to be cancelled again: for twice as long as then, plus this many seconds.
 CANCEL_MARGIN_S = 1.0
@@ -40,7 +38,7 @@ CANCEL_MARGIN_S = 1.0
 REACTION_S = 0.05
 
 
-class Turn:
+class Passage:
     """One call's way through the journal. ``identity`` is equal for identical calls.
 
     The older forms have no errors recorded.
@@ -75,7 +73,7 @@ class Turn:
 
     # ---- before the call -----------------------------------------------------------------------------------------
 
-    async def enter(self, driver: Driver) -> Turn:
+    async def enter(self, driver: Driver) -> Passage:
         """Find the call's entry, or add one."""
         try:
             await self._replay.load(driver)
@@ -91,7 +89,7 @@ class Turn:
         if not is_claimed:
             with self._run.path.blocked(current_call.get()):
                 guess = functools.partial(self._claim, may_guess=True)
-                await self._replay.order.take_turn(driver, (Rank.GUESS,), guess, self._patience_s)
+                await self._replay.order.deliver(driver, (Rank.GUESS,), guess, self._patience_s)
         return self
 
     def _claim(self, *, may_guess: bool) -> bool:
@@ -191,7 +189,7 @@ class Turn:
     # ---- the call ------------------------------------------------------------------------------------------------
 
     async def run(self, driver: Driver, call: Call, work: Callable[[], Awaitable[Any]]) -> Any:
-        """Return or raise the call's outcome, when its turn has come. ``work`` loads its result or performs it."""
+        """Return or raise the call's outcome, in the recorded order. ``work`` loads its result or performs it."""
         self.changes = CallChanges(self._run, call)
         self.changes.open()
         self._open(call)
@@ -221,7 +219,7 @@ class Turn:
             self._replay.order.forget(self._journal.positions.get(self.entry))
             current_trail.set(self._trail.advance(self.entry.label, is_retry=self._is_retry))
             with self._replay.lock:
-                self._replay.open_turns -= 1
+                self._replay.open_passages -= 1
                 self._replay.open_below.subtract(self._parent_tasks)
         return value
 
@@ -229,11 +227,11 @@ class Turn:
         """Count the call as open, and record in its entry the circumstances in which it starts."""
         replay = self._replay
         call.is_retry = self._is_retry or self._trail.is_retry
-        call.has_turn = True
+        call.has_passage = True
         if replay.order.in_use == self._trail.place:
             # The task that got the last outcome has come to its next call.
             replay.order.in_use = ""
-        self._turns_before = replay.order.turns
+        self._delivered_before = replay.order.delivered
         self._opened_at = self._run.session.clock()
         with replay.lock:
             self.entry.call = call_id(call.key)
@@ -246,15 +244,15 @@ class Turn:
             replay.open_below.update(self._parent_tasks)
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
-            replay.open_turns += 1
+            replay.open_passages += 1
             self._note_concurrency(call)
 
     def _note_concurrency(self, call: Call) -> None:
         """Mark the journal as concurrent if this call shows that, and note when its task has last started a call."""
         replay = self._replay
         # Any open call other than this one and those around it runs in parallel.
-        own_turns = sum(each.has_turn for each in call.with_parents())
-        overlaps = replay.open_turns > own_turns
+        own_passages = sum(each.has_passage for each in call.with_parents())
+        overlaps = replay.open_passages > own_passages
         if self._is_in_loop:  # Frameworks also start tasks for work that is sequential.
             self._journal.is_concurrent |= overlaps
         elif self._is_decorated:
@@ -286,7 +284,7 @@ class Turn:
             latest = (Rank.JOURNAL, inner_start)
         position = min(self._position, latest)
         with self._run.path.blocked(call):
-            await order.take_turn(driver, position, act=lambda: None, remaining=self._patience_s)
+            await order.deliver(driver, position, act=lambda: None, remaining=self._patience_s)
 
     def note_stored(self, saved_ms: int, sequence: int) -> None:
         """Record that the call has a stored result from that time, so that its function does not run."""
@@ -370,7 +368,7 @@ class Turn:
     # ---- after the call ------------------------------------------------------------------------------------------
 
     async def _deliver(self, driver: Driver, call: Call, error: Exception | None) -> None:
-        """Wait for the outcome's turn, and record it."""
+        """Wait until the outcome is next, and record it."""
         order = self._replay.order
         is_new_error = error is call.own_error and not self._replays_error
         if error is not None and is_new_error and self.records_errors and self._replay.is_on:
@@ -381,8 +379,8 @@ class Turn:
             record()
         else:
             with self._run.path.blocked(call):
-                await order.take_turn(
-                    driver, self._position, record, self._patience_s, self._trail.submitters, self._turns_before
+                await order.deliver(
+                    driver, self._position, record, self._patience_s, self._trail.submitters, self._delivered_before
                 )
         # `_record` could not restore the call's changes, and cannot await the hold itself.
         if self._why_not_restored:
