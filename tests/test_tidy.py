@@ -336,16 +336,13 @@ def test_modules_have_no_import_cycles() -> None:
 
 
 # The layers of the Python client, lowest first. Each but the last is a directory.
-CLIENT_LAYERS = ["_base", "_session", "_replay", "_runs", "_extensions", "_api", "integrations"]
+CLIENT_LAYERS = ["_base", "_session", "_election", "_jobs", "_durable", "_models", "_api", "integrations"]
 # The modules at the top of the package, whose paths are released, by the directory to which they belong.
 CLIENT_HOMES = {
     "_base": "_stored_response clock durations errors fingerprint values version",
-    "_session": "switches watching",
-    "_session.leases": "lease",
-    "_session.records": "dedup",
-    "_extensions.metering": "budgets limits usage",
-    "_api": "__init__ __main__ agent client effects logs metering providers run sync",
-    "_api.jobs": "jobs",
+    "_session": "dedup lease switches watching",
+    "_models": "budgets limits usage",
+    "_api": "__init__ __main__ _exports agent client effects jobs logs metering providers run sync",
     "integrations": "_fencing frameworks postgres redis temporal testing",
 }
 
@@ -387,10 +384,33 @@ def test_client_files_and_subdirectories_form_no_cycle() -> None:
     assert not circles(uses)
 
 
+def test_no_public_module_and_its_layer_import_each_other() -> None:
+    edges = [(user[1], used[1]) for user, used in list_client_imports() if user[0] == used[0]]
+    users = {user for user, used in edges if user.startswith("tenure.") and not used.startswith("tenure.")}
+    used = {used for user, used in edges if used.startswith("tenure.") and not user.startswith("tenure.")}
+    assert users and used and not users & used, "move its code into the layer, and let it only re-export"
+
+
+def test_re_exporting_modules_have_no_code_and_no_users_in_the_client() -> None:
+    paths = [path for path in (CLIENT / "tenure").glob("*.py") if "tenure._base.forwarding.re_export" in imports(path)]
+    assert paths
+    code = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Assign | ast.AnnAssign
+    assert not [path.name for path in paths for node in nodes_of(path) if isinstance(node, code)]
+    places = set(map(place_in_client, paths))
+    assert {user[1] for user, used in list_client_imports() if used in places} == {"tenure._exports"}
+
+
+def test_api_reaches_the_parts_only_through_its_wiring() -> None:
+    """`Run` is the exception: it exists only where jobs do."""
+    edges = [(user[1], used[0]) for user, used in list_client_imports() if user[0] == "_api"]
+    direct = {(user, layer) for user, layer in edges if layer in CLIENT_LAYERS[2:6] and not user.startswith("tenure.")}
+    assert {edge for edge in direct if edge[0] != "wiring"} == {("run", "_jobs")}
+
+
 def test_replay_reads_no_errors_of_model_providers() -> None:
-    """Their reader is in the lowest layer only because the codec and `Retry` need it outside a run."""
-    readers = {user[0] for user, used in list_client_imports() if used[-1].startswith("provider_")}
-    assert readers and "_replay" not in readers
+    """Their reader is below it only because the codec and `Retry` need it."""
+    readers = {user[:2] for user, used in list_client_imports() if used[-1].startswith("provider_")}
+    assert {name for layer, name in readers if layer == "_durable"} == {"codec"}
 
 
 @pytest.mark.parametrize("code_base", ["sidecar", "chaos", "clients/python/src", "clients/typescript/src"])

@@ -100,6 +100,8 @@ def format_signature(name: str, function: griffe.Function) -> str:
     if function.name == "__init__":
         start = f"{name}("
         end = ")"
+    # An annotation reaches a class of a later part through the wiring.
+    end, *parameters = (re.sub(r"\bwiring\.\w+\.", "", each) for each in (end, *parameters))
     line = start + ", ".join(parameters) + end
     return line if len(line) <= COLUMNS else "\n".join([start, *(f"    {each}," for each in parameters), end])
 

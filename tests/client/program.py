@@ -292,7 +292,7 @@ async def _child_of_handler(client: tenure.Client, run: tenure.Run, guard: Guard
     except tenure.ClientForkedError:
         await guard.__aexit__(None, None, None)
         # It leaves its parent's guard where it is, and ends like any program.
-        raise SystemExit(4 if run.valid or guard not in client._worker.guards else 0) from None
+        raise SystemExit(4 if run.valid or guard not in client._state.serving.guards else 0) from None
     os._exit(5)
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from tenure._api.wiring import create_run
 from tenure._session.connection.session import Hooks, Session, Timing
 from tenure.clock import Validity
+from tenure.run import Run, state_of
 from tenure.v1 import job_pb2, session_pb2
 
 
@@ -30,4 +30,4 @@ def attached_session(clock: Clock, **hooks: Any) -> Session:
 
 
 def run_of(connection, remaining_ms=60_000):
-    return create_run(connection, connection.session, job_pb2.Run(job="digest", remaining_ms=remaining_ms))
+    return state_of(Run(connection, connection.session, job_pb2.Run(job="digest", remaining_ms=remaining_ms)))

@@ -271,7 +271,7 @@ async def test_kill_cancels_guard_and_names_its_actor(server: Double) -> None:
         with pytest.raises(tenure.SwitchedOff):
             async with client.guard("digest"):
                 raise AssertionError("entered")
-        assert not client._worker.guards
+        assert not client._state.serving.guards
 
 
 @pytest.mark.parametrize("mode", [PAUSE, DRAIN])
@@ -300,7 +300,7 @@ async def test_guard_finishing_during_kill_raises_switched_off(server: Double) -
         task = asyncio.create_task(body())
         await settle(client)
         done.set()  # it ends in its next step, which may come first
-        (guard,) = client._worker.guards
+        (guard,) = client._state.serving.guards
         guard.cut(tenure.SwitchedOff("now"))
         with pytest.raises(tenure.SwitchedOff):
             await task
@@ -365,7 +365,7 @@ async def test_external_cancellation_propagates_through_guard(server: Double) ->
 
         task = asyncio.create_task(body())
         await settle(client)
-        (guard,) = client._worker.guards
+        (guard,) = client._state.serving.guards
         guard.cut(tenure.SwitchedOff("now"))
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

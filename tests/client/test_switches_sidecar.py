@@ -50,7 +50,7 @@ async def test_fleet_kill_stops_work_but_lets_open_records_finish(sidecar: Proce
             attempt = await client.begin("key")
             assert isinstance(attempt, tenure.Attempt)
             bodies = [asyncio.create_task(leased()), asyncio.create_task(guarded())]
-            await eventually(lambda: client._worker.guards and state_of(client).leases.block_tasks)
+            await eventually(lambda: client._state.serving.guards and state_of(client).leases.block_tasks)
             token = (await operator.get_lease("held")).holders[0].token
 
             switch = await operator.set_switch("kill", "drill", fleet=True, actor="ops")

@@ -18,7 +18,7 @@ from tenure._durable.codec import codec
 from tenure._durable.forms.older_forms import once_effect, once_policy
 from tenure._durable.identity.arguments import step_identity
 from tenure._durable.library_errors.error_outcomes import NOT_DONE, outcome_of_status
-from tenure._durable.state import RunState
+from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.unawaited import Unawaited
 from tenure.fingerprint import fingerprint
 from tenure.run import encode_value
@@ -78,7 +78,7 @@ def test_step_and_effect_keys_match_shared_vectors(vector: dict[str, Any]) -> No
 def test_run_keys_match_shared_vectors() -> None:
     for vector in VECTORS["keys"]:
         run: Any = SimpleNamespace(message=job_pb2.Run(slash_keys=vector["slash"], idempotency_key=vector["base"]))
-        assert RunState.key(run, vector["suffix"]) == vector["key"]
+        assert ActiveRun.key(run, vector["suffix"]) == vector["key"]
 
 
 def test_stored_results_of_other_clients_are_decoded() -> None:

@@ -14,9 +14,15 @@ from pathlib import Path
 import httpx2
 import tenure
 import tenure.metering
-from tenure._base.runtime.drivers import IN_LOOP
-from tenure._models.loops.loop import Framework, Loop
-from tenure._models.loops.tools import Kind
+
+try:
+    from tenure._base.runtime.drivers import IN_LOOP
+    from tenure._models.loops.loop import Framework, Loop
+    from tenure._models.loops.tools import Kind
+except ModuleNotFoundError:  # the paths of release 0.5.0
+    from tenure._extensions.loops.loop import Framework, Loop
+    from tenure._extensions.loops.tools import Kind
+    from tenure._replay.drivers import IN_LOOP
 
 VERSION = sys.argv[-1]
 

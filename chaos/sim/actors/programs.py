@@ -21,14 +21,14 @@ from tenure import clock
 from tenure._base.runtime import forks, stalls
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import CallbackThread, Mailbox
-from tenure._durable import state as run_state
 from tenure._durable import steps
-from tenure._jobs import worker
+from tenure._jobs import active_run, worker
 from tenure._session.connection import addresses, connection, jitter
 from tenure._session.connection.session import Session
 from tenure._session.leases import leases
 from tenure._session.leases import state as lease_state
 from tenure._session.records import records
+from tenure._session.serving import serving
 
 from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.world.forwarders import Forwarder
@@ -132,10 +132,11 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         put(jitter, _random=rng)
         put(records, time=time)
         put(steps, time=time)
-        put(run_state, _active={})
+        put(active_run, _active={})
         put(leases, time=time)
         put(lease_state, time=time)
-        put(worker, time=time, handle_signals=lambda *_: nullcontext())
+        put(worker, time=time)
+        put(serving, time=time, handle_signals=lambda *_: nullcontext())
         put(Session, on_attach=track_session)
         put(operations, secrets=token)
         put(stream, secrets=token)

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.effects import Effect
-from tenure._durable.state import RunState
+from tenure._jobs.active_run import ActiveRun
 from tenure._session.records.attempts import AttemptState
 
 from chaos.sim.mutants.registry import Patches, register_mutant
@@ -120,4 +120,4 @@ def take_a_falsy_lookup_for_nothing() -> Patches:
 @register_mutant("effects", breaks="effect-after-end")
 def start_an_effect_after_its_run() -> Patches:
     """Make the client start an effect without checking that its run is still valid."""
-    yield RunState, "raise_if_cancelled", lambda self: None
+    yield ActiveRun, "raise_if_cancelled", lambda self: None

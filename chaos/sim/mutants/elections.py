@@ -8,9 +8,9 @@ import math
 import tenure
 from tenure._election import leaders
 from tenure._election.terms import Term
-from tenure._jobs.handlers import CallerContext, Handler, HandlerCall
 from tenure._session.connection.switch_cache import Switches
 from tenure._session.leases.state import LeaseState
+from tenure._session.serving.handler_calls import CallerContext, Handler, HandlerCall
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination import election_health, elections

@@ -22,10 +22,9 @@ class CostFollower:
     """Follows the program's cost file for the duration of an ``async with`` block."""
 
     def __init__(self, run: tenure.Run, process: RunProcess) -> None:
-        from tenure._jobs.account import account_of
         from tenure.run import state_of
 
-        self._account = account_of(state_of(run))
+        self._account = state_of(run).account
         self._process = process
         self._file = process.costs
         self._stopped_by: tenure.OverBudget | None = None

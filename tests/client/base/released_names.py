@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 import textwrap
 import tomllib
 from collections.abc import Iterator
@@ -17,7 +18,7 @@ from typing import NamedTuple
 from chaos.sim import releases
 
 FILE = Path(__file__).parent / "testdata" / "released_names.toml"
-EXPORTS = "_api.exports"  # the private module that lists the package's names since release 0.5.0
+EXPORTS = "_api.exports"  # the private module that lists the package's names in release 0.5.0
 
 
 class Names(NamedTuple):
@@ -45,7 +46,10 @@ def parse_release(release: str) -> dict[str, ast.Module]:
         parts = [part for part in path.relative_to(package).with_suffix("").parts if part != "__init__"]
         is_private = any(part.startswith("_") and part not in ("__main__", "_exports") for part in parts)
         if not is_private or ".".join(parts) == EXPORTS:
-            found[".".join(parts)] = ast.parse(path.read_text())
+            text = path.read_text()
+            if target := re.search(r'(?m)^re_export\("tenure\.(.*)"', text):
+                text = (package / f"{target[1].replace('.', '/')}.py").read_text()
+            found[".".join(parts)] = ast.parse(text)
     return found
 
 

@@ -180,6 +180,9 @@ def test_a_pickle_can_name_an_old_module() -> None:
     [
         ("tenure._effects.doubts", "EffectInDoubt"),
         ("tenure._jobs.approvals", "ApprovalRequest"),
+        ("tenure.errors", "LeaseLost"),
+        ("tenure.jobs", "JobInfo"),
+        ("tenure.usage", "Cost"),
         ("tenure.run", "NotNow"),
         ("tenure.run", "Permanent"),
         ("tenure.run", "Retry"),
@@ -187,6 +190,7 @@ def test_a_pickle_can_name_an_old_module() -> None:
 )
 def test_moved_class_keeps_its_stored_path(module: str, name: str) -> None:
     moved = getattr(tenure, name)
+    import_module(module)
     assert reference_to(moved) == (module, name)
     assert find_loaded(module, name) is moved
     assert pickle.loads(f"c{module}\n{name}\n.".encode()) is moved  # noqa: S301
@@ -195,6 +199,31 @@ def test_moved_class_keeps_its_stored_path(module: str, name: str) -> None:
 @pytest.mark.parametrize(("stored", "current"), CURRENT_MODULES.items())
 def test_stored_module_forwards_to_its_current_file(stored: str, current: str) -> None:
     assert import_module(stored).__all__ == import_module(current).__all__
+
+
+@pytest.mark.parametrize(
+    ("stored", "current", "name"),
+    [
+        ("tenure._extensions.providers.body_errors", "tenure._models.providers.body_errors", "BodyError"),
+        ("tenure._extensions.commands.child", "tenure._jobs.commands.child", "NotStarted"),
+        ("tenure._providers.errors", "tenure._jobs.library_errors.provider_errors", "Verdict"),
+    ],
+)
+def test_private_class_keeps_its_stored_path(stored: str, current: str, name: str) -> None:
+    moved = getattr(import_module(current), name)
+    assert reference_to(moved) == (stored, name)
+    assert find_loaded(stored, name) is moved
+
+
+@pytest.mark.process
+def test_stored_public_class_is_found_before_its_first_use() -> None:
+    finder = "from tenure._durable.codec.loaded_classes import ClassFinder"
+    run_python(f"{finder}; assert ClassFinder(None).find(('tenure.usage', 'Price'))")
+
+
+def test_patching_a_re_exporting_module_changes_the_client() -> None:
+    with mock.patch("tenure.client.IN_FLIGHT_MAX", 3), pytest.raises(ValueError, match="1 to 3"):
+        tenure.connect(in_flight_max=4)
 
 
 def test_unknown_modules_and_names_still_fail() -> None:

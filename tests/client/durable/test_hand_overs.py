@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 import tenure
+from tenure._durable.attachment import attach
 from tenure._durable.journal.journal_pages import JournalPages
 from tenure.run import state_of
 
@@ -143,7 +144,7 @@ async def test_task_group_cancels_no_begun_effect(address, acts):
         if to == "ann":
             stop_replica(run)
             begun.set()
-            await eventually(lambda: state_of(run).replay.journal.stopped_before)
+            await eventually(lambda: attach(state_of(run)).replay.journal.stopped_before)
         acts.append((run.attempt, to))
 
     async def handler(run):

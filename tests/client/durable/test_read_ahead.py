@@ -7,6 +7,7 @@ from collections import Counter
 import grpc
 import pytest
 import tenure
+from tenure._durable.attachment import attach
 from tenure._session.connection.connection import Connection
 from tenure.run import state_of
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
@@ -156,7 +157,7 @@ async def test_inner_results_neither_pile_up_nor_stop_the_scan(address, traffic,
     async def body(run):
         for item in ITEMS:
             await outer(item)
-            buffered.append(sum(len(each.result) for each in state_of(run).step_scan._buffer.values()))
+            buffered.append(sum(len(each.result) for each in attach(state_of(run)).step_scan._buffer.values()))
 
     await replay(address, traffic.counting(body))
     assert max(buffered) < 600_000  # the limit and one page
@@ -189,7 +190,7 @@ async def test_effect_cannot_be_forgotten_during_its_replay(address):
     async def handler(run):
         await work(1)
         fail_first(run)
-        keys.extend(state_of(run).facts.effects)
+        keys.extend(attach(state_of(run)).facts.effects)
         with pytest.raises(grpc.aio.AioRpcError, match="forget it when that run has ended"):
             await forget()
 

@@ -8,7 +8,7 @@ import threading
 from contextlib import suppress
 
 import tenure
-from tenure._jobs import worker
+from tenure._session.serving import serving
 
 
 async def coroutine(lease):
@@ -51,7 +51,7 @@ if __name__ == "__main__":
     agent.leader("poller")(globals()[name])
     if name.startswith("stuck"):
         logging.basicConfig(stream=sys.stdout, level=logging.ERROR)
-        worker.CANCEL_TIMEOUT_S = 0.1
+        serving.CANCEL_TIMEOUT_S = 0.1
         agent.run(finish_timeout=0)
     else:
         agent.run()

@@ -125,7 +125,7 @@ async def test_leftover_work_ends_before_the_release(fake):
 @pytest.mark.parametrize("is_killed", [True, False])
 async def test_stuck_function_keeps_lease_and_never_runs_twice(fake, caplog, monkeypatch, is_killed):
     monkeypatch.setattr("tenure._election.terms.STUCK_AFTER_S", 0)
-    monkeypatch.setattr("tenure._jobs.worker.CANCEL_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("tenure._session.serving.serving.CANCEL_TIMEOUT_S", 0.01)
     monkeypatch.setattr("tenure._api.client_state.WORK_TIMEOUT_AFTER_WORK", 0.01)
     agent = tenure.Agent()
     finish = threading.Event()

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 
 import tenure
 from tenure._base.runtime.host_process import exit_hook
-from tenure._jobs import effect_durations, worker
-from tenure._jobs.begun_effects import DefaultTimeout
+from tenure._jobs import effect_durations
+from tenure._session.serving import serving
+from tenure._session.serving.serving import DefaultTimeout
 
 AT_ONCE = 15  # the longest finish_timeout that hands over without a wait
 
@@ -53,7 +54,7 @@ def main(form, address, job, url):
     elif form == "lifespan":
         asyncio.run(serve_application())
     elif form == "overdue":
-        worker.CANCEL_TIMEOUT_S = 0
+        serving.CANCEL_TIMEOUT_S = 0
         agent.run(finish_timeout=DefaultTimeout(0))
     elif form.startswith("slow"):  # Each email seems to take 40 seconds.
         effect_durations.time = SimpleNamespace(monotonic=itertools.count(step=40).__next__)

@@ -7,9 +7,9 @@ import threading
 
 import pytest
 import tenure
-from tenure._api.wiring import create_run
 from tenure._jobs import deadlines, handlers
 from tenure._session.connection.session import CONFIRMING_MAX
+from tenure.run import Run, state_of
 from tenure.v1 import job_pb2, session_pb2
 
 from tests.client.jobs.frozen import assert_lost_run_is_not_started
@@ -25,7 +25,7 @@ def assigned(connection, remaining_ms, built_after_ms=0):
     """Return a run whose message was built this long after cluster time was CLUSTER_MS."""
     deadline_ms = CLUSTER_MS + built_after_ms + remaining_ms
     message = job_pb2.Run(job="digest", remaining_ms=remaining_ms, deadline_ms=deadline_ms)
-    run = create_run(connection, connection.session, message)
+    run = state_of(Run(connection, connection.session, message))
     deadlines.set_deadline(run)
     return run
 
@@ -110,7 +110,7 @@ async def test_a_run_with_an_imprecise_deadline_is_confirmed_before_it_starts(se
             run = server.assign(client.session_id, remaining_ms=1_000, deadline_ms=CLUSTER_MS + 1_001_000)
             if lost:
                 del server.runs[run.run_id]
-            await eventually(lambda: client._worker.has_ended(run.run_id))
+            await eventually(lambda: client._state.worker.has_ended(run.run_id))
     assert left == ([] if lost else [1.0])
 
 
@@ -131,7 +131,7 @@ async def test_run_confirmations_are_bounded_and_use_no_threads(server, clock, m
         fetching.add(run.run_id)
         await eventually(lambda: len(waiting) == count)
         concurrent.append(len(fetching))
-        threads.append(len(client._worker.handlers._threads))
+        threads.append(len(client._state.worker.handlers._threads))
         await fetch(run)
         fetching.remove(run.run_id)
 
@@ -189,7 +189,7 @@ async def test_handler_stopping_at_deadline_counts_as_timeout(server, clock):
             await eventually(lambda: runs)
             await passes(client, server, clock, 1)
             go.set()
-            await eventually(lambda: not any(each.active for each in list(client._worker._runs.values())))
+            await eventually(lambda: not any(each.active for each in list(client._state.worker._runs.values())))
             await settle(client)
             server.interrupt(message, "timeout")
             assert (await server.until_reported(message))[0] == "acknowledge"

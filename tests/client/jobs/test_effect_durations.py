@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 import tenure
 from tenure import testing
+from tenure._durable.attachment import find_run
 from tenure._jobs import effect_durations
 from tenure._jobs.effect_durations import CALLS_MAX, NAMES_MAX, EffectDurations
-from tenure._jobs.views import find_run
 
 
 @pytest.fixture

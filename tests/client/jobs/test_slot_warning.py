@@ -68,7 +68,7 @@ async def test_slot_warning_is_logged_only_if_run_waits_for_free_slot(
         await client.trigger_job("digest-bob")
         await eventually(lambda: "slots=1" in caplog.text, 30.0, "the warning")
         assert "waiting for a free slot, for example of job 'digest-bob'" in caplog.text
-        warning = client._worker.slot_warning
+        warning = client._state.worker.slot_warning
         await eventually(lambda: warning._timer is not None and warning._timer.when() == warning._not_before)
         assert warning._not_before > asyncio.get_running_loop().time() + slot_warning.WARN_AGAIN_S / 2
 

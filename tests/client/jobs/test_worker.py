@@ -102,7 +102,7 @@ async def test_slot_count_is_announced_again_after_lost_response(
     """A stuck run takes the only slot, and ends while the announcement of that gets no answer."""
     async with connected(server) as client:
         Handler(client)
-        worker = client._worker
+        worker = client._state.worker
         announced = []
         serve = worker._serve
         build = worker._build_announcement
@@ -786,7 +786,7 @@ async def test_run_arriving_after_freeze_does_not_start(server):
                 clock.now += 3_600
                 late = session_pb2.RunAssigned(run=job_pb2.Run(run_id="r1", job="digest", token=1))
                 session.on_message(session_pb2.ConnectResponse(pushes=[session_pb2.Push(run_assigned=late)]))
-                return list(client._worker._runs)
+                return list(client._state.worker._runs)
 
             assert await connection.io_thread.run_async(wake_up) == []
             assert (session.ended, handler.started) == ("expired", [])
@@ -1255,7 +1255,7 @@ async def test_close_stops_runs_and_reports_outcomes(server: Double) -> None:
 async def test_close_does_not_wait_forever_for_a_thread(
     server: Double, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(worker_module, "CANCEL_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("tenure._session.serving.serving.CANCEL_TIMEOUT_S", 0.05)
     go = threading.Event()
     ended: list[str] = []
     client = await tenure.connect(server.address)
@@ -1279,7 +1279,7 @@ async def test_close_does_not_wait_forever_for_a_thread(
 
 
 async def test_close_does_not_wait_forever_for_reports(server: Double, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_module, "FLUSH_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("tenure._session.serving.serving.FLUSH_TIMEOUT_S", 0.05)
     client = await tenure.connect(server.address, timeout=0.1)
     handler = Handler(client)
     task = asyncio.create_task(client.work())
@@ -1318,8 +1318,8 @@ async def test_work_leaves_no_task_behind(server: Double) -> None:
             await eventually(lambda: handler.runs)
             server.interrupt(run)
             await server.until_reported(run)
-        assert not client._worker._runs
-        assert not client._worker._tasks
+        assert not client._state.worker._runs
+        assert not client._state.worker._tasks
     await eventually(lambda: not {t for t in asyncio.all_tasks() - before if "tenure" in str(t.get_coro())})
 
 
@@ -1384,7 +1384,7 @@ async def test_random_faults_never_start_a_run_twice(server: Double, number: int
             server.break_streams()
             await eventually(lambda: len(server.attaches) > attaches and client.node_id, what=f"attached, seed {seed}")
             await eventually(lambda: not server.runs, what=f"reports of all runs, seed {seed}")
-            await eventually(lambda: not client._worker._runs, what=f"the end of all handlers, seed {seed}")
+            await eventually(lambda: not client._state.worker._runs, what=f"the end of all handlers, seed {seed}")
             await eventually(lambda: server.served[-1][1:] == (("digest",), 20), what=f"all slots, seed {seed}")
         assert len(started) == len(set(started)), seed
         told = [request.run_id for _, request in server.reports]
@@ -1441,4 +1441,4 @@ async def test_invalid_definition_raises_at_decoration(server: Double) -> None:
             client.job("digest", misfire_policy="sometimes")  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="matches many jobs"):
             client.job("imports-*", **DEFINED)
-        assert not client._worker._definitions
+        assert not client._state.worker._definitions

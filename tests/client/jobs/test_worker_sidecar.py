@@ -216,7 +216,7 @@ async def test_hung_sidecar_stops_run_and_accepts_report_later(sidecar: Process,
             await client.trigger_job("digest")
             await eventually(lambda: attempts)
             guard = asyncio.create_task(guarded())
-            await eventually(lambda: client._worker.guards)
+            await eventually(lambda: client._state.serving.guards)
             sidecar.signal(signal.SIGSTOP)
             try:
                 with pytest.raises(tenure.SwitchStateUnknown):

@@ -13,7 +13,7 @@ from unittest.mock import Mock, create_autospec
 
 import pytest
 import tenure
-from tenure._durable.state import has_active_runs
+from tenure._jobs.active_run import has_active_runs
 from tenure.testing import explore
 
 CUSTOMERS = ["ann", "bob", "cy"]

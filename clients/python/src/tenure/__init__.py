@@ -35,14 +35,49 @@ from tenure.version import __version__ as __version__
 
 sys.meta_path.append(AliasFinder())
 
+# The public names by their modules, as in _exports.py. A name loads only its own module.
+_NAMES = {
+    "_api.jobs.approvals": "ApprovalRequest",
+    "_base.amounts": "Cost",
+    "_session.records.doubts": "EffectInDoubt",
+    "agent": "Agent IdempotentOptions LeaseOptions",
+    "budgets": "Reservation",
+    "client": "Client ConnectOptions connect",
+    "clock": "now",
+    "dedup": "Attempt BeginResult Completed Failed InProgress JsonSerializer Serializer UnknownOutcome",
+    "effects": "effect once step",
+    "errors": """
+        ApprovalRejected AttemptStale ClientClosed ClientForkedError Compacted ConnectError Definite Indefinite
+        InvalidArgument JobConflict LeaseHeld LeaseLost LimitReached NotDone NotFound OccurrenceCancelled
+        OccurrenceFailed OccurrenceUnknown OperationTimeout OverBudget Overloaded PermissionDenied RecordFailed
+        RecordInProgress RecordMismatch RecordUnknown ResultNotKept ResultTimeout RunEnded SessionLost Skipped
+        StaleToken SwitchedOff SwitchStateUnknown TenureError TooLarge Unavailable UnsupportedType
+    """,
+    "fingerprint": "fingerprint",
+    "jobs": "ApprovalOptions CanaryOptions JobInfo JobOptions OccurrenceInfo",
+    "lease": "Lease",
+    "limits": "Limit SyncLimit",
+    "logs": "add_log_fields log_fields",
+    "run": "NotNow Permanent Retry Run SyncRun",
+    "switches": "SwitchInfo SwitchMode SwitchState",
+    "sync": "SyncAttempt SyncClient SyncLease connect_sync",
+    "usage": "Price",
+    "values": "Event EventKind LeaseHolder LeaseInfo LeaseWaiter RecordInfo RecordState TokenCheck",
+    "watching": "Watch",
+}
+_HOMES = {name: module for module, names in _NAMES.items() for name in names.split()}
+
 if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept any name.
     from tenure import providers as providers  # Programs write `@tenure.providers.patient` after `import tenure`.
     from tenure._exports import *  # noqa: F403
 else:
+    __all__ = sorted(_HOMES)  # noqa: PLE0605
 
     def __getattr__(name: str) -> object:
         """Load a public name or a submodule at first use, because imports dominate the run time of short commands."""
-        if name.startswith("__") and name != "__all__":
+        if name in _HOMES:
+            return globals().setdefault(name, getattr(import_module(f"tenure.{_HOMES[name]}"), name))
+        if name.startswith("__"):
             raise AttributeError(f"module 'tenure' has no attribute {name!r}")
         try:
             return import_module(f"tenure.{name}")
@@ -50,16 +85,8 @@ else:
             submodule_lacks_dependency = error.name != f"tenure.{name}"
             if submodule_lacks_dependency:
                 raise
-
-        # The name is no submodule, so load all public names at once.
-        exports = import_module("tenure._exports")
-        for each in ("__all__", *exports.__all__):
-            # Use `setdefault`, so that a name that a test has patched is not overwritten.
-            globals().setdefault(each, getattr(exports, each))
-        if name not in globals():
-            raise AttributeError(f"module 'tenure' has no attribute {name!r}")
-        return globals()[name]
+        raise AttributeError(f"module 'tenure' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *import_module("tenure._exports").__all__})
+    return sorted({*globals(), *_HOMES})

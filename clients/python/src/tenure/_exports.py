@@ -1,4 +1,4 @@
-"""All public names of the package. ``tenure`` imports this module when one of them is first used."""
+"""All public names of the package, for type checkers and the reference. ``tenure`` loads them one by one."""
 
 from tenure._api.jobs.approvals import ApprovalRequest
 from tenure._session.records.doubts import EffectInDoubt

@@ -22,9 +22,9 @@ from tenure._api.run import Retry
 from tenure._base import errors
 from tenure._base.forwarding import forward_old_names
 from tenure._jobs.handler_errors import check_limit, verdict_of
-from tenure._jobs.handlers import is_async
 from tenure._jobs.library_errors.provider_errors import has_left_limit, retry_after
 from tenure._models.metering.not_now import not_now
+from tenure._session.serving.handler_calls import is_async
 
 __all__ = ["not_now", "patient", "retry_after"]
 

@@ -30,7 +30,7 @@ async def main():
             say("begun")
             if kind == "blocked":
                 time.sleep(2)
-            while not client._worker._stop_requests:
+            while not client._state.serving._stop_requests:
                 await asyncio.sleep(0.01)
             return "done"
         if "beside" in kind:
@@ -44,7 +44,7 @@ if kind == "sync":
         @client.job("digest")
         def handler(run):
             say("begun")
-            while not client._client._worker._stop_requests:
+            while not client._client._state.serving._stop_requests:
                 time.sleep(0.01)
             return "done"
         client.work()
@@ -142,8 +142,8 @@ async def test_stuck_process_is_forced_to_exit(server: Double, kind: str) -> Non
 
 IMPATIENT = """
 import sys, threading, tenure
-from tenure._jobs import worker
-worker.CANCEL_TIMEOUT_S = 0
+from tenure._session.serving import serving
+serving.CANCEL_TIMEOUT_S = 0
 
 with tenure.connect_sync(sys.argv[1]) as client:
     @client.job("digest")
@@ -151,7 +151,7 @@ with tenure.connect_sync(sys.argv[1]) as client:
         print("begun", flush=True)
         threading.Event().wait()
     client.work(finish_timeout=0)
-    print(client._client._worker._exit_timer is not None)
+    print(client._client._state.serving._exit_timer is not None)
 """
 
 

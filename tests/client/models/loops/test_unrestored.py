@@ -9,8 +9,8 @@ import weakref
 import pydantic
 import pytest
 import tenure.testing
+from tenure._durable.attachment import find_run
 from tenure._durable.changes.stored import detach
-from tenure._jobs.views import find_run
 from tenure._models.loops.tools import Kind
 
 from tests.client.durable.support import fail_first

@@ -28,6 +28,7 @@ from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure import durations
+from tenure._api import wiring
 from tenure._api.agent_calls import AgentCalls
 from tenure._api.client import Client, ConnectOptions, read_options, state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
@@ -37,14 +38,10 @@ from tenure._api.jobs.options import HandlerOptions, JobOptions
 from tenure._api.sync import SyncClient, SyncLease
 from tenure._base import errors
 from tenure._base.forwarding import publish_as
+from tenure._base.names import job_name
 from tenure._base.runtime import forks
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.scopes import wait_uninterrupted
-from tenure._durable.forms.idempotent import Idempotency, decorate, decorate_sync
-from tenure._election.leaders import Leader, check_function, leader_name
-from tenure._jobs.handler_specs import remember_spec
-from tenure._jobs.handlers import Handler, Handlers, job_name, returns_awaitable
-from tenure._models.metering.limits import Limit
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import REACHABLE_POLL_S, Connection, Options
 from tenure._session.leases.lease import Lease, LeaseContext
@@ -58,6 +55,7 @@ from tenure._session.records.dedup import (
     Serializer,
     SyncBeginResult,
 )
+from tenure._session.serving.handler_calls import Handler, returns_awaitable
 from tenure.durations import Seconds
 from tenure.switches import Guard
 
@@ -221,8 +219,7 @@ class _LazyClient:
     def idle(self) -> bool:
         """True if the client can be closed without disturbing any work."""
         connection = self.connection
-        worker = self.state.worker
-        is_busy = worker.busy or any(attempt.at_work for attempt in list(connection.attempts))
+        is_busy = self.state.serving.busy or any(attempt.at_work for attempt in list(connection.attempts))
         uses_session = connection.session.leases or connection.session.in_flight or self.state.leases.waits
         return not (self.handed_out or self._borrowers or is_busy or uses_session)
 
@@ -272,9 +269,9 @@ class Agent(AgentCalls):
         # Validate the options now, so that an error points to the caller's line. The placeholder address keeps
         # TENURE_ADDRESS from being read before the first use.
         self._tenant = read_options(address or "unix:/not/used", options).tenant
-        self._handlers = Handlers()
+        self._handlers: wiring.handlers.Handlers | None = None
         self._jobs: dict[str, Callable[[Client], object]] = {}
-        self._leaders: dict[str, Leader] = {}
+        self._leaders: dict[str, wiring.leaders.Leader] = {}
         self._opened: dict[asyncio.AbstractEventLoop | None, _LazyClient] = {}
         self._lifespans: dict[asyncio.AbstractEventLoop, _Lifespan] = {}
         _agents.add(self)
@@ -301,7 +298,7 @@ class Agent(AgentCalls):
         for register in self._jobs.values():
             register(opened.client)
         for leader in self._leaders.values():
-            opened.state.worker.leaders.add(leader)
+            opened.state.leaders.add(leader)
 
     def _forget_unusable(self) -> None:
         unusable = {loop: opened for loop, opened in list(self._opened.items()) if not opened.usable}
@@ -365,7 +362,7 @@ class Agent(AgentCalls):
         """Close this loop's client. Unless another loop still serves, also interrupt the leases of other threads."""
         this_loop = asyncio.get_running_loop()
         others = [opened for loop, opened in list(self._opened.items()) if loop is not this_loop and opened.usable]
-        another_loop_serves = bool(self._lifespans) or any(opened.state.worker.busy for opened in others)
+        another_loop_serves = bool(self._lifespans) or any(opened.state.serving.busy for opened in others)
         if not another_loop_serves:
             for opened in others:
                 opened.connection.io_thread.post(opened.state.leases.shut_down_blocks, finish_timeout)
@@ -401,9 +398,10 @@ class Agent(AgentCalls):
             def register_with(client: Client) -> object:
                 return decorator(client)(function)
 
+            self._handlers = self._handlers or wiring.handlers.Handlers()
             self._handlers.add(job, function)
             if spec is not None:
-                remember_spec(function, job, spec)
+                wiring.handler_specs.remember_spec(function, job, spec)
             self._jobs[job] = register_with  # `_register_handlers` calls this for each client that opens later.
             self._register_with_open_clients(job)
 
@@ -499,7 +497,7 @@ class Agent(AgentCalls):
         """Shut down as after a signal, wait for the end, and close. A cancellation is raised only after that."""
         opened = self._opened.get(asyncio.get_running_loop())
         if opened is not None:
-            opened.state.worker.hand_over()
+            opened.state.serving.hand_over()
         lifespan.stop.set()
         cancellation = None
         if lifespan.serving is not None:
@@ -546,7 +544,7 @@ class Agent(AgentCalls):
 
         Operators see ``owner`` and ``runbook_url``. With an owner, the election's problems reach alerts and webhooks.
         """
-        name = leader_name(name)
+        name = wiring.leaders.leader_name(name)
         election = election_spec(owner, runbook_url)
         heartbeat_timeout_s = math.inf
         if heartbeat_timeout is not None:
@@ -554,17 +552,17 @@ class Agent(AgentCalls):
 
         def register(function: Handler) -> None:
             with _opening_lock:
-                check_function(name, function, self._leaders.get(name))
+                wiring.leaders.check_function(name, function, self._leaders.get(name))
                 # A redefinition, as after a module reload, keeps the `Leader` that the clients already have, and only
                 # replaces its function and options.
-                leader = self._leaders.setdefault(name, Leader(name, function, _make_lease_handle))
+                leader = self._leaders.setdefault(name, wiring.leaders.Leader(name, function, _make_lease_handle))
                 leader.function = function
                 leader.election = election
                 leader.heartbeat_timeout_s = heartbeat_timeout_s
                 for loop, opened in list(self._opened.items()):
                     is_for_plain_threads = loop is None  # That client serves no leaders.
                     if not is_for_plain_threads and opened.usable:
-                        opened.state.worker.leaders.add(leader)
+                        opened.state.leaders.add(leader)
 
         return JobDecorator(register)
 
@@ -579,13 +577,15 @@ class Agent(AgentCalls):
         """Run a block only while no switch forbids it: ``async with agent.guard(job):``. See `Client.guard`."""
         return AgentGuard(self, job)
 
-    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> Limit:
+    def limit(
+        self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None
+    ) -> wiring.limits.Limit:
         """Return a shared rate limit, for ``async with agent.limit(name):`` around one request. See `Client.limit`."""
 
         async def reach() -> Connection:
             return (await self._reach()).connection
 
-        return Limit(reach, name, tokens, wait, priority)
+        return wiring.limits.Limit(reach, name, tokens, wait, priority)
 
     def idempotent(
         self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]
@@ -607,8 +607,8 @@ class Agent(AgentCalls):
                 return self._reach_sync().begin(name, fingerprint=fingerprint, **begin_options)
 
             if returns_awaitable(function):
-                return cast(Callable[P, T], decorate(idempotency, begin, function))
-            return decorate_sync(idempotency, begin_sync, function)
+                return cast(Callable[P, T], wiring.idempotent.decorate(idempotency, begin, function))
+            return wiring.idempotent.decorate_sync(idempotency, begin_sync, function)
 
         return apply
 
@@ -637,9 +637,9 @@ def _split_idempotent_options(
     retention_ms: int | timedelta | None = None,
     wait: Seconds | None = 0.0,
     timeout: Seconds | None = None,
-) -> tuple[Idempotency, dict[str, Any]]:
+) -> tuple[wiring.idempotent.Idempotency, dict[str, Any]]:
     """Split the options of `Agent.idempotent` into those for the decorator and those for `Client.begin`."""
-    idempotency = Idempotency(
+    idempotency = wiring.idempotent.Idempotency(
         key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
     )
     return idempotency, {"retention_ms": retention_ms, "on_owner_loss": on_owner_loss, "wait": wait, "timeout": timeout}

@@ -16,20 +16,16 @@ import grpc
 import grpc.aio
 
 from tenure import durations
+from tenure._api import wiring
 from tenure._api.client_state import ClientState
 from tenure._api.jobs.approvals import ApprovalRequest, list_approvals
 from tenure._api.jobs.calls import JobCalls, resolve_actor
 from tenure._base import errors
 from tenure._base.forwarding import publish_as
-from tenure._base.names import normalize_name
+from tenure._base.names import job_name, normalize_name
 from tenure._base.runtime import forks, loop
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.mailbox import for_callback
-from tenure._durable.codec import codec
-from tenure._durable.forms.idempotent import Idempotency, decorate
-from tenure._durable.records import admit_key
-from tenure._jobs.handlers import job_name
-from tenure._models.metering.limits import Limit, limit_of
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import CALL_MAX, Connection, Options
 from tenure._session.connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing
@@ -263,14 +259,15 @@ class Client(JobCalls):
     def __init__(self, connection: Connection, session: bool) -> None:
         self._state = ClientState(connection, session)
         self._connection = connection
-        self._worker = self._state.worker
 
-    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> Limit:
+    def limit(
+        self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None
+    ) -> wiring.limits.Limit:
         """Return a shared rate limit, for ``async with client.limit(name):`` around one request. See `Limit`.
 
         ``tokens`` is the number of model tokens that the request uses. ``wait`` is the longest wait, in seconds.
         """
-        return limit_of(self._connection, name, tokens, wait, priority)
+        return wiring.limits.limit_of(self._connection, name, tokens, wait, priority)
 
     # ---- lifecycle -----------------------------------------------------------------------------------------------
 
@@ -287,7 +284,7 @@ class Client(JobCalls):
         task = asyncio.current_task()
         if task in self._state.leases.block_tasks:
             raise RuntimeError("close() was called inside a lease block of this client: exit the block first")
-        if self._worker.runs_user_code(task):
+        if self._state.serving.runs_user_code(task):
             raise RuntimeError("close() was called inside a handler or a guard of this client: leave it first")
         closer = current_owner()
         await self._connection.io_thread.await_shielded(lambda: self._state.begin_close(closer))
@@ -498,7 +495,7 @@ class Client(JobCalls):
             wait=wait,
             fence=fence,
             timeout=timeout,
-            admit=admit_key,
+            admit=wiring.admit_key,
         )
 
     async def get_record(self, key: str, *, timeout: Seconds | None = None) -> RecordInfo:
@@ -535,12 +532,14 @@ class Client(JobCalls):
             )
         if result is not None and not happened:
             raise errors.InvalidArgument("an effect that did not happen has no result", facts={"field": "result"})
+        if result is not None:
+            await wiring.load_in_thread("codec")
         request = dedup_pb2.ResolveRecordRequest(
             tenant=self.tenant,
             key=effect.key,
             attempt=effect.attempt,
             resolution=dedup_pb2.RESOLUTION_COMPLETED if happened else dedup_pb2.RESOLUTION_RETRY,
-            result=b"" if result is None else codec.encode(result),
+            result=b"" if result is None else wiring.codec.encode(result),
             actor=resolve_actor(actor),
             reason=reason,
             request_id=uuid.uuid4().hex,
@@ -614,7 +613,7 @@ class Client(JobCalls):
         begin = functools.partial(
             self.begin, retention_ms=retention_ms, on_owner_loss=on_owner_loss, wait=wait, timeout=timeout
         )
-        idempotency = Idempotency(
+        idempotency = wiring.idempotent.Idempotency(
             key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
         )
         return _Decorator(idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint))
@@ -630,7 +629,9 @@ def abandon(client: Client) -> None:
 
 
 class _Decorator:
-    def __init__(self, idempotency: Idempotency, begin: Callable[[str, bytes], Awaitable[BeginResult]]) -> None:
+    def __init__(
+        self, idempotency: wiring.idempotent.Idempotency, begin: Callable[[str, bytes], Awaitable[BeginResult]]
+    ) -> None:
         self._idempotency = idempotency
         self._begin = begin
 
@@ -639,7 +640,7 @@ class _Decorator:
     @overload
     def __call__(self, function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]: ...
     def __call__(self, function: Callable[P, Any]) -> Callable[P, Coroutine[Any, Any, Any]]:
-        return decorate(self._idempotency, self._begin, function)
+        return wiring.idempotent.decorate(self._idempotency, self._begin, function)
 
 
 publish_as("tenure.client", __name__)

@@ -10,17 +10,16 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from tenure import durations
-from tenure._api.run import Run
+from tenure._api import wiring
 from tenure._base import errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
-from tenure._jobs.every_replica import EveryReplica
-from tenure._jobs.worker import Worker
 from tenure._session.connection.connection import CALL_MAX, Connection
 from tenure._session.leases.candidacy import Candidacy
 from tenure._session.leases.leases import Leases
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.attempts import Owner
+from tenure._session.serving.serving import Serving
 from tenure.durations import Seconds
 from tenure.v1 import lease_pb2
 
@@ -43,13 +42,47 @@ class ClientState:
         self.connection = connection
         self.with_session = with_session
         self.leases = Leases(connection)
-        self.worker = Worker(connection, self.leases, create_view=Run)
-        self.every_replica = EveryReplica(connection)
-        connection.feed(self.worker)
+        self.serving = Serving(connection, self.leases)
+        connection.feed(self.serving)
+        self._attaching = threading.Lock()
+        self._leaders: wiring.leaders.Leaders | None = None
+        self._worker: wiring.worker.Worker | None = None
+        self._every_replica: wiring.every_replica.EveryReplica | None = None
         self.closed: asyncio.Task[None] | None = None  # exists once closing has started
         # Close the client when the process exits, or when the event loop that opened it ends.
         connection.io_thread.open[self] = functools.partial(self.close, threading.main_thread())
         connection.on_orphaned = self.begin_close
+
+    @property
+    def leaders(self) -> wiring.leaders.Leaders:
+        create = wiring.leaders.Leaders
+        with self._attaching:
+            if self._leaders is None:
+                self._leaders = create(self.connection, self.leases, self.serving)
+                self.serving.parts = (self._leaders, *self.serving.parts)
+        return self._leaders
+
+    @property
+    def worker(self) -> wiring.worker.Worker:
+        from tenure._api.run import Run  # It needs jobs, and uses the wiring itself.
+
+        create = wiring.worker.Worker
+        with self._attaching:
+            if self._worker is None:
+                self._worker = create(self.connection, self.serving, Run, wiring.is_ready)
+                self.serving.parts += (self._worker,)
+        return self._worker
+
+    @property
+    def every_replica(self) -> wiring.every_replica.EveryReplica:
+        create = wiring.every_replica.EveryReplica
+        with self._attaching:
+            self._every_replica = self._every_replica or create(self.connection)
+        return self._every_replica
+
+    @property
+    def in_handler_thread(self) -> bool:
+        return self._worker is not None and self._worker.handlers.in_handler_thread
 
     def timeout(self, timeout: Seconds | None) -> float:
         return min(durations.resolve_timeout(timeout, self.connection.options.timeout), CALL_MAX)
@@ -105,9 +138,9 @@ class ClientState:
 
     async def _close(self, closer: Owner | None) -> None:
         """Stop all work first, and the session last. ``closer`` is the task or thread that has asked to close."""
-        self.connection.limit_work(WORK_TIMEOUT_AFTER_WORK if self.worker.recently_cancelled else WORK_TIMEOUT)
+        self.connection.limit_work(WORK_TIMEOUT_AFTER_WORK if self.serving.recently_cancelled else WORK_TIMEOUT)
         self.leases.waits.close()
-        await self.worker.close()
+        await self.serving.close()
         await self.leases.stop_blocks()
         await self._wait_for_attempts(closer)
         await self.connection.flush_late_reports()

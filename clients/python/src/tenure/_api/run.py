@@ -19,31 +19,23 @@ from subprocess import CompletedProcess
 from typing import Any, TypeVar, overload
 
 from tenure import durations
-from tenure._api.wiring import create_run
+from tenure._api import wiring
 from tenure._base import errors
+from tenure._base.amounts import Cost, Dollars
 from tenure._base.forwarding import publish_as
-from tenure._base.marks import HandedOver
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import encode_value
-from tenure._durable.calls import Call
-from tenure._durable.definitions import Caller
-from tenure._durable.effects import Effect
-from tenure._durable.forms.older_forms import bind_arguments, once_effect, once_policy, run_step
-from tenure._durable.idempotency import InDoubt
-from tenure._durable.identity.arguments import captured_by
 from tenure._jobs import views
-from tenure._jobs.account import account_of
+from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.commands.command import Command, StrPath
 from tenure._jobs.handler_errors import NotNow, Permanent, Retry
 from tenure._jobs.unawaited import CHECKPOINT_CALL, as_coroutine_function
 from tenure._jobs.views import state_of as state_of
-from tenure._models.metering.budgets import Reservation, amounts, warn_unreadable
-from tenure._models.metering.usage import Cost, Dollars, Price
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import CHECKPOINT, Session
-from tenure._session.records.dedup import Classify, ErrorOutcome
+from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
 from tenure.durations import Seconds
 from tenure.switches import enum_name
 from tenure.v1 import job_pb2
@@ -79,8 +71,8 @@ class Run:
     """One attempt at one occurrence of a job. The agent creates it and passes it to the job's handler."""
 
     def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
-        self._state = create_run(connection, session, message)
-        self._account = account_of(self._state)
+        self._state = ActiveRun(connection, session, message, wiring.before_handler)
+        self._account = self._state.account
         self._message = message
         self.received_at = self._state.received_at
         self._tracker: SpawnTracker | None = None
@@ -315,7 +307,8 @@ class Run:
     @property
     def last_checkpoint(self) -> bytes | None:
         """The last state that this or an earlier attempt stored with `checkpoint`, or None."""
-        self._state.facts.note_checkpoint_loaded()
+        self._state.has_loaded_checkpoint = True
+        self._state.durable.note_checkpoint_loaded()
         return self._state.checkpoint or None
 
     @_must_be_awaited
@@ -336,13 +329,7 @@ class Run:
         connection.owner.check()
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
-        # A handler may have caught the error of a stop, a hand-over or a wait for approval, and continued. Reject its
-        # checkpoint, which would make the next attempt skip work that was never done.
-        self._state.check_not_stopped(Call("", "the checkpoint"))
-        if self._state.stopping.stopped_before:
-            raise HandedOver("the checkpoint was not saved, because another replica continues the run")
-        if self._state.has_raised_wait:
-            self._state.check_not_waiting(Call("", "run.checkpoint"))
+        self._state.durable.check_checkpoint()
 
         data = encode_value(state, "state")
         if len(data) > CHECKPOINT_BYTES_MAX:
@@ -389,10 +376,10 @@ class Run:
         *,
         usd: Dollars | None = None,
         tokens: int | None = None,
-        price: Price | None = None,
+        price: wiring.usage.Price | None = None,
         model: str | None = None,
         wait: Seconds = 30.0,
-    ) -> Reservation:
+    ) -> wiring.budgets.Reservation:
         """Reserve the maximum cost of one call from the budgets: ``async with run.reserve(usd=0.05) as call``.
 
         Make one call in the block, and then report its real cost with ``call.settle(response.usage)``. A handler in a
@@ -406,7 +393,7 @@ class Run:
         Entering raises OverBudget if a budget is exhausted. It raises Unavailable or Indefinite if the run's allowance
         is used up and the cluster cannot be reached.
         """
-        return Reservation(self._state, usd, tokens, price, wait, model)
+        return wiring.budgets.Reservation(self._state, usd, tokens, price, wait, model)
 
     def spend(
         self,
@@ -414,7 +401,7 @@ class Run:
         *,
         usd: Dollars | None = None,
         tokens: int | None = None,
-        price: Price | None = None,
+        price: wiring.usage.Price | None = None,
         model: str | None = None,
     ) -> None:
         """Record a cost that is known only after the call. This never waits, so it can exceed a budget.
@@ -427,13 +414,17 @@ class Run:
             if not is_usage_given:
                 raise errors.UnsupportedType("pass the cost: a usage object, usd= or tokens=", facts={"field": "usage"})
             if usage is None:
-                warn_unreadable("None", "a stream has usage only with stream_options={'include_usage': True}")
+                wiring.budgets.warn_unreadable(
+                    "None", "a stream has usage only with stream_options={'include_usage': True}"
+                )
         if self._account.has_metered and is_usage_given:
             warn_once(
                 "run.spend was given a usage in a run that also uses a metered client. If that client made the call, "
                 "it now counts twice: remove run.spend"
             )
-        usd_micros, used_tokens = amounts(self._account, usage if is_usage_given else None, usd, tokens, price, model)
+        usd_micros, used_tokens = wiring.budgets.amounts(
+            self._account, usage if is_usage_given else None, usd, tokens, price, model
+        )
         self._state.calls.current().charge(usd_micros, used_tokens)
         self._account.spend(usd_micros, used_tokens)
 
@@ -465,7 +456,7 @@ class Run:
         An exception is not stored. If a result exceeds 900,000 bytes or cannot be stored, it is still returned and a
         warning is logged. A later attempt then repeats the step.
         """
-        return await run_step(self._state, IN_LOOP, name, function, args, kwargs, key)
+        return await wiring.older_forms.run_step(self._state, IN_LOOP, name, function, args, kwargs, key)
 
     @_must_be_awaited
     async def once(
@@ -498,23 +489,10 @@ class Run:
         * A function: it is called with the arguments before each further try. It returns the effect's result, or None
           if the effect has not happened.
         """
-        return await self._once(name, arguments, function, key, in_doubt, classify, other_errors).run(IN_LOOP)
-
-    def _once(
-        self,
-        name: str,
-        arguments: object,
-        function: Callable[..., Any],
-        key: str | None,
-        in_doubt: InDoubt,
-        classify: Classify | None,
-        other_errors: ErrorOutcome,
-    ) -> Effect:
-        """Build the effect for `once`."""
-        bound = bind_arguments(function, arguments)
-        caller = Caller(function, captured_by(function))
-        policy = once_policy(in_doubt, classify, other_errors)
-        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, policy)
+        effect = wiring.older_forms.build_once(
+            self._state, name, arguments, function, key, in_doubt, classify, other_errors
+        )
+        return await effect.run(IN_LOOP)
 
 
 class SyncRun(Run):
@@ -533,7 +511,7 @@ class SyncRun(Run):
 
     def step(self, name: str, function: Callable[..., T], /, *args: Any, key: object = None, **kwargs: Any) -> T:  # type: ignore[override]
         """Call a function in this thread, and store its result for later attempts. See `Run.step`."""
-        value: T = run_blocking(run_step(self._state, IN_THREAD, name, function, args, kwargs, key))
+        value: T = run_blocking(wiring.older_forms.run_step(self._state, IN_THREAD, name, function, args, kwargs, key))
         return value
 
     def once(
@@ -548,7 +526,10 @@ class SyncRun(Run):
         other_errors: ErrorOutcome = "not_done",
     ) -> Any:
         """Call a function in this thread, once across all attempts at this occurrence. See `Run.once`."""
-        return run_blocking(self._once(name, arguments, function, key, in_doubt, classify, other_errors).run(IN_THREAD))
+        effect = wiring.older_forms.build_once(
+            self._state, name, arguments, function, key, in_doubt, classify, other_errors
+        )
+        return run_blocking(effect.run(IN_THREAD))
 
     def command(  # type: ignore[override]
         self,

@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from tenure import durations
+from tenure._api import wiring
 from tenure._api.client import Client, ConnectOptions, abandon, connect
 from tenure._api.client import state_of as client_state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
@@ -28,9 +29,6 @@ from tenure._base.forwarding import publish_as
 from tenure._base.runtime import forks
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import for_callback
-from tenure._durable.forms.idempotent import Idempotency, decorate_sync
-from tenure._jobs.handlers import is_async
-from tenure._models.metering.limits import SyncLimit
 from tenure._session.connection.session import LeaseEvent
 from tenure._session.leases.lease import Lease, state_of
 from tenure._session.leases.state import LeaseState
@@ -47,6 +45,7 @@ from tenure._session.records.dedup import (
     UnknownOutcome,
 )
 from tenure._session.records.records import begin_in_thread
+from tenure._session.serving.handler_calls import is_async
 from tenure.durations import Seconds
 from tenure.switches import SwitchState
 from tenure.values import Event, EventKind, TokenCheck
@@ -220,7 +219,7 @@ class SyncClient:
         """
         if not self._io_thread.owner.is_current:
             return  # this is a forked child, and the client belongs to the parent
-        if self._state.worker.handlers.in_handler_thread:
+        if self._state.in_handler_thread:
             raise RuntimeError("close() was called inside a handler of this client: leave it first")
         thread = threading.current_thread()
         if thread in list(self._block_threads.values()):
@@ -277,7 +276,7 @@ class SyncClient:
         """
         self._state.need_session()
         with ShortTraceback(only_rejections=True):
-            self._state.worker.serve_in_thread(slots, finish_timeout)
+            self._state.serving.serve_in_thread(slots, finish_timeout)
 
     def stop_work(self) -> None:
         """Shut `work` down gracefully. Any thread or handler can call this. It does nothing unless `work` runs."""
@@ -306,9 +305,13 @@ class SyncClient:
         """The number of minutes in which work continued with an unknown switch state. See `Client.went_on_unknown`."""
         return self._client.went_on_unknown
 
-    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> SyncLimit:
+    def limit(
+        self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None
+    ) -> wiring.limits.SyncLimit:
         """Return a shared rate limit, for ``with client.limit(name):`` around one request. See `Client.limit`."""
-        return SyncLimit(self._client.limit(name, tokens=tokens, wait=wait, priority=priority), self._io_thread)
+        return wiring.limits.SyncLimit(
+            self._client.limit(name, tokens=tokens, wait=wait, priority=priority), self._io_thread
+        )
 
     set_switch = _blocking(Client.set_switch)
     clear_switch = _blocking(Client.clear_switch)
@@ -449,7 +452,7 @@ class SyncClient:
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """Decorate a function so that it takes effect once per key, in the caller's thread. See `Client.idempotent`."""
 
-        idempotency = Idempotency(
+        idempotency = wiring.idempotent.Idempotency(
             key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
         )
         begin = functools.partial(
@@ -458,7 +461,9 @@ class SyncClient:
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
             _reject_async(function)
-            return decorate_sync(idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint), function)
+            return wiring.idempotent.decorate_sync(
+                idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint), function
+            )
 
         return decorate
 

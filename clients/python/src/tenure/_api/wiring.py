@@ -1,29 +1,99 @@
-"""Attaches the extensions to each run. The worker and the engine of steps and effects import none of them."""
+"""The API's way to election, jobs, durable calls and models. ``wiring.NAME`` loads that module at its first use.
+
+Rules
+  * A part is loaded when the program first uses it, and never on the I/O thread.
+  * An occurrence with a recorded path needs durable calls even if its handler makes none, to find what it has skipped.
+  * A shutdown loads nothing. It hands back a run that would need that.
+"""
 
 from __future__ import annotations
 
-from tenure._jobs.account import Account
-from tenure._jobs.active_run import ActiveRun, Extensions
-from tenure._jobs.commands.command import stop_commands
-from tenure._jobs.deferrals.deferrals import delay_source
-from tenure._jobs.deferrals.limit_holds import hold_limits
-from tenure._jobs.deferrals.wrapped_errors import unwrap
-from tenure._models.loops.sharing import note_older_objects
+import asyncio
+import sys
+from contextlib import suppress
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING
+
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.session import Session
+from tenure._session.records.records import Admission
 from tenure.v1 import job_pb2
 
-__all__ = ["create_run"]
+_MODULES = {
+    "leaders": "tenure._election.leaders",
+    "active_run": "tenure._jobs.active_run",
+    "every_replica": "tenure._jobs.every_replica",
+    "handler_specs": "tenure._jobs.handler_specs",
+    "handlers": "tenure._jobs.handlers",
+    "worker": "tenure._jobs.worker",
+    "attachment": "tenure._durable.attachment",
+    "codec": "tenure._durable.codec.codec",
+    "idempotent": "tenure._durable.forms.idempotent",
+    "older_forms": "tenure._durable.forms.older_forms",
+    "sharing": "tenure._models.loops.sharing",
+    "budgets": "tenure._models.metering.budgets",
+    "limits": "tenure._models.metering.limits",
+    "usage": "tenure._models.metering.usage",
+}
 
-EXTENSIONS = Extensions(
-    before_handler=note_older_objects,
-    after_handler=stop_commands,
-    unwrap=unwrap,
-    delay_source=delay_source,
-    before_deferral=hold_limits,
-)
+
+def _load(name: str) -> ModuleType:
+    """Make a module a global of this one. If another thread is importing it, this waits for that thread."""
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    module = globals()[name] = globals().get(name) or import_module(_MODULES[name])
+    return module
 
 
-def create_run(connection: Connection, session: Session, message: job_pb2.Run) -> ActiveRun:
-    account = Account(connection, session, message)
-    return ActiveRun(connection, session, message, account, EXTENSIONS)
+if TYPE_CHECKING:
+    from tenure._durable import attachment as attachment
+    from tenure._durable.codec import codec as codec
+    from tenure._durable.forms import idempotent as idempotent
+    from tenure._durable.forms import older_forms as older_forms
+    from tenure._election import leaders as leaders
+    from tenure._jobs import active_run as active_run
+    from tenure._jobs import every_replica as every_replica
+    from tenure._jobs import handler_specs as handler_specs
+    from tenure._jobs import handlers as handlers
+    from tenure._jobs import worker as worker
+    from tenure._models.loops import sharing as sharing
+    from tenure._models.metering import budgets as budgets
+    from tenure._models.metering import limits as limits
+    from tenure._models.metering import usage as usage
+else:
+    __getattr__ = _load
+
+
+def _is_used(name: str) -> bool:
+    return _MODULES[name] in sys.modules
+
+
+async def load_in_thread(name: str) -> None:
+    """Load a module for a coroutine that may be running on the I/O thread."""
+    if name not in globals():
+        with suppress(RuntimeError):  # No thread starts while the process exits.
+            await asyncio.to_thread(_load, name)
+        _load(name)
+
+
+def is_ready(message: job_pb2.Run) -> bool:
+    return not message.has_path or _is_used("attachment")
+
+
+def before_handler(run: active_run.ActiveRun, handler: object) -> None:
+    """Attach the parts that the program or the occurrence needs. Runs in the handler's thread or task."""
+    if run.message.has_path or _is_used("attachment"):
+        _load("attachment")
+        attachment.enter(run)
+        # The run has started before if its plain handler has returned a coroutine.
+        if _is_used("sharing") and handler is not None and not run.started:
+            _load("sharing")
+            sharing.note_older_objects(attachment.attach(run), handler)
+
+
+async def admit_key(connection: Connection, key: str) -> Admission:
+    """Admit a key that a program begins itself. A key that belongs to a run is an effect on that run's path."""
+    if "worker" not in globals() or (run := _load("active_run").owner_of(connection, key)) is None:
+        return Admission(key)
+    await load_in_thread("attachment")
+    return await attachment.admit_key(run, key)

@@ -1,7 +1,23 @@
-"""The largest number of model tokens, or of millionths of a dollar, that a report may state."""
+"""Amounts of money and of model tokens."""
 
-from __future__ import annotations
+from decimal import Decimal
+from typing import NamedTuple
 
-__all__ = ["AMOUNT_MAX"]
-
+# The largest number of model tokens, or of millionths of a dollar, that a report may state.
 AMOUNT_MAX = 10**15
+Dollars = float | Decimal
+
+
+class Cost(NamedTuple):
+    """A cost in millionths of a dollar and in model tokens."""
+
+    usd_micros: int = 0
+    tokens: int = 0
+
+    @property
+    def usd(self) -> float:
+        return self.usd_micros / 1e6
+
+
+Cost.__module__ = "tenure.usage"  # Stored results and pickles refer to this path.
+NOTHING = Cost()

@@ -8,7 +8,7 @@ from hashlib import blake2b
 
 from tenure._base import errors
 
-__all__ = ["file_name", "normalize_name"]
+__all__ = ["file_name", "job_name", "normalize_name"]
 
 _PLAIN = re.compile(r"[a-z0-9]+([._-][a-z0-9]+)*")
 PLAIN_MAX = 64
@@ -35,3 +35,13 @@ def file_name(text: str) -> str:
         return text
     start = re.sub("[^A-Za-z0-9]+", "-", text[:PLAIN_MAX]).strip("-")
     return f"{start}-{blake2b(text.encode(errors='surrogatepass'), digest_size=8).hexdigest()}".lstrip("-")
+
+
+def job_name(name: str, tenant: str) -> str:
+    """Return NAME from NAME or TENANT/NAME. Raise ValueError if TENANT is not the client's tenant."""
+    prefix, slash, rest = normalize_name(name, "job").rpartition("/")
+    if not rest or "/" in prefix:
+        raise ValueError(f"a job is written NAME or TENANT/NAME, not {name!r}")
+    if slash and prefix != tenant:
+        raise ValueError(f"job {name!r} is in tenant {prefix!r}, but this client uses {tenant!r}: connect(tenant=...)")
+    return rest

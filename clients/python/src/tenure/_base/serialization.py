@@ -6,7 +6,6 @@ import inspect
 import json
 import types
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
 from typing import (
     Annotated,
     Any,
@@ -20,10 +19,8 @@ from typing import (
 )
 
 from tenure._base import errors
-from tenure._durable.codec import codec
-from tenure._stored_response import summarize_response
 
-__all__ = ["JsonSerializer", "ResultSerializer", "Serializer", "encode_value", "serializer_for", "type_hints", "yields"]
+__all__ = ["JsonSerializer", "Serializer", "encode_value", "serializer_for", "type_hints", "yields"]
 
 # Types that are stored as plain JSON, without pydantic. `Any` is listed because it is a class since Python 3.11.
 _PLAIN = (str, int, float, bool, dict, list, tuple, type(None), object, Any)
@@ -73,35 +70,6 @@ class TypedSerializer:
     def loads(self, data: bytes, /) -> Any:
         # The data is empty if an operator marked the effect as done without giving a result.
         return self._pydantic().validate_json(data) if data else None
-
-
-class ResultSerializer:
-    """The default serializer of effects. It stores every result that a step can store.
-
-    It prefers the formats that older clients can read, although they lose some types. With ``exact``, it does not.
-    """
-
-    def __init__(self, function: Callable[..., Any], *, exact: bool) -> None:
-        self._released = serializer_for(function)
-        self._hint = return_hint(function)
-        self._exact = exact
-
-    def dumps(self, value: Any, /) -> bytes:
-        if not self._exact:
-            # Try the format that older clients can read. If it cannot hold the value, use the codec below.
-            with suppress(Exception):  # pydantic raises many kinds
-                data = self._released.dumps(value)
-                self._released.loads(data)  # raises if a replay could not read it
-                return data
-        return codec.encode(summarize_response(value) or value)
-
-    def loads(self, data: bytes, /) -> Any:
-        try:
-            if codec.is_tagged(data):
-                return codec.decode(data, self._hint)
-            return self._released.loads(data)
-        except (ValueError, TypeError):
-            return codec.decode(data)  # The result does not fit the function's annotation.
 
 
 def serializer_for(function: Callable[..., Any]) -> Serializer:

@@ -4,9 +4,12 @@ The codec keeps writing the released name, so that replicas of both releases rea
 in aliases.py, this one is always loaded.
 """
 
-__all__ = ["CURRENT_MODULES", "STORED_MODULES"]
+__all__ = ["CURRENT_MODULES", "current_module", "stored_module"]
 
 CURRENT_MODULES = {
+    # Only pickles have these two. Of several rows for one module, the codec writes the last.
+    "tenure._base.library_errors.provider_errors": "tenure._jobs.library_errors.provider_errors",
+    "tenure._base.library_errors.provider_names": "tenure._jobs.library_errors.provider_names",
     "tenure._compat.formats": "tenure._session.records.older_formats",  # the error of an interrupted effect
     "tenure._effects.doubts": "tenure._session.records.doubts",  # EffectInDoubt
     "tenure._effects.serialization": "tenure._base.serialization",  # JsonSerializer
@@ -14,4 +17,29 @@ CURRENT_MODULES = {
     "tenure._providers.errors": "tenure._jobs.library_errors.provider_errors",  # the verdict inside a NotNow
     "tenure._providers.names": "tenure._jobs.library_errors.provider_names",  # the provider inside that verdict
 }
-STORED_MODULES = {current: stored for stored, current in CURRENT_MODULES.items()}
+# Any other private class can be stored too, for example as the cause of an error. A package stands for its modules.
+_CURRENT = CURRENT_MODULES | {
+    "tenure._base.codec": "tenure._durable.codec",
+    "tenure._base.lazy_values": "tenure._durable.databases.lazy_values",
+    "tenure._extensions": "tenure._models",
+    "tenure._extensions.commands": "tenure._jobs.commands",
+    "tenure._replay": "tenure._durable",
+}
+_STORED = {current: stored for stored, current in _CURRENT.items()}
+
+
+def current_module(stored: str) -> str:
+    return _translate(stored, _CURRENT)
+
+
+def stored_module(current: str) -> str:
+    return _translate(current, _STORED)
+
+
+def _translate(module: str, table: dict[str, str]) -> str:
+    prefix = module
+    while prefix.startswith("tenure._"):
+        if prefix in table:
+            return table[prefix] + module.removeprefix(prefix)
+        prefix = prefix.rpartition(".")[0]
+    return module

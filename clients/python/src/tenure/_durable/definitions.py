@@ -24,20 +24,14 @@ from tenure._base import errors
 from tenure._base.serialization import yields
 from tenure._durable.calls import current_call
 from tenure._durable.changes.rows import find_session
-from tenure._durable.databases.lazy_values import is_proxy
-from tenure._durable.identity.arguments import (
-    NAME_BYTES_MAX,
-    captured_by,
-    comparable_fields,
-    digest,
-    fields_of,
-    summarize,
-)
+from tenure._durable.identity.arguments import captured_by, comparable_fields, digest, fields_of, summarize
 from tenure._durable.identity.expired_rows import would_only_reload_keys
 from tenure._durable.identity.graph_arguments import describe_objects, list_threads, stabilize
 from tenure._durable.identity.hashing import EMPTY_HASH, Conversations, Hash, start_step_hash
 from tenure._durable.identity.instances import plain_data, public_attributes
 from tenure._durable.identity.tool_contexts import identify_context, is_context, list_agent_runs
+from tenure._jobs.call_log import NAME_BYTES_MAX
+from tenure._jobs.proxies import is_proxy
 
 __all__ = ["Caller", "Definition", "Key", "is_current"]
 

@@ -41,11 +41,11 @@ from tenure._durable.definitions import Caller
 from tenure._durable.facts import Lookup
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.idempotency import EffectOptions, keep, perform
-from tenure._durable.identity.arguments import NAME_BYTES_MAX
 from tenure._durable.passages import Passage
 from tenure._durable.records import hold_path, report_never_started
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
+from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._session.older_sidecars import Feature
 from tenure._session.records import records
 from tenure._session.records.attempts import AttemptState, current_owner
@@ -197,7 +197,7 @@ class Effect:
         call = self._call
         attempt.owner = current_owner()
         state.callers[call.key] = self._caller
-        state.observer.note_performed()
+        state.account.note_performed()
         try:
             with state.stopping.performing(call, attempt.owner, is_repeatable=self._options.owner_loss == "retry"):
                 return await self._perform(driver, attempt, check, is_after_request)
@@ -415,9 +415,9 @@ class Effect:
         if state.message.restored and self._options.owner_loss == "retry":
             attempt.may_repeat = True  # A restore may have erased the record of an earlier try.
         # Forget the run's other tries that have left ``connection.attempts``, because their outcomes are reported.
-        reported = [each for each in list(state.open_effects) if each not in state.connection.attempts]
-        state.open_effects.difference_update(reported)
-        state.open_effects.add(attempt)
+        reported = [each for each in list(state.active.open_effects) if each not in state.connection.attempts]
+        state.active.open_effects.difference_update(reported)
+        state.active.open_effects.add(attempt)
 
     def _note_record(self, record: dedup_pb2.Record) -> None:
         self._recorded_arguments = record.placement.arguments
@@ -466,7 +466,7 @@ class Effect:
             self._compare_with_first_call()
             if self._was_settled and call.parent is not None:
                 call.parent.has_settled_effect = True
-        state.observer.note_replayed()
+        state.account.note_replayed()
         try:
             state.calls.current().mark_reused()
             return self._options.replay(begun)

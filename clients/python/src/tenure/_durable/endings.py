@@ -14,14 +14,15 @@ from tenure._durable.journal.releases import AttemptFacts, FailureFacts, decide_
 from tenure._durable.records import hold_path
 from tenure._durable.rehearsals import needs_rehearsal
 from tenure._durable.replay import Replay
-from tenure._jobs.active_run import ActiveRun
+from tenure._durable.state import RunState
+from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import job_pb2
 
 __all__ = ["check_success", "close_journal"]
 
 
-async def check_success(run: ActiveRun) -> BaseException | None:
+async def check_success(run: RunState) -> BaseException | None:
     """Return the error that keeps a handler's return from being a success, or None."""
     # No earlier attempt has come to a decorated effect, so this one cannot have skipped any.
     if not run.message.has_path:
@@ -37,7 +38,7 @@ async def check_success(run: ActiveRun) -> BaseException | None:
     return None
 
 
-async def _hold_unfinished(run: ActiveRun) -> None:
+async def _hold_unfinished(run: RunState) -> None:
     """Hold the occurrence for review if the handler has returned without finishing the work of earlier attempts."""
     for hold in decisions.decide_return(run.facts, run.replay.journal.stopped_before.values()):
         record = hold.about
@@ -50,7 +51,7 @@ async def _hold_unfinished(run: ActiveRun) -> None:
             await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
 
 
-async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
+async def close_journal(run: RunState, error: BaseException | None) -> bool:
     """Save the journal. Return True if this attempt does not count, and the next one should start at once."""
     if error is None and not run.has_used_journal:
         return False
@@ -77,7 +78,7 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
     return is_saved and not ending.counts
 
 
-def _describe_attempt(run: ActiveRun) -> AttemptFacts[Entry]:
+def _describe_attempt(run: RunState) -> AttemptFacts[Entry]:
     replay = run.replay
     last_page = replay.journal.last_page
     replayed = frozenset(replay.replayed)
@@ -90,7 +91,7 @@ def _describe_attempt(run: ActiveRun) -> AttemptFacts[Entry]:
         is_retried_by_operator=run.message.retries > 0,
         has_retried=replay.has_retried,
         has_new_effect=replay.has_new_effect,
-        has_new_checkpoint=run.checkpoint != run.message.checkpoint,
+        has_new_checkpoint=run.active.checkpoint != run.message.checkpoint,
         has_new_step=replay.has_new_step,
         # An entry that this attempt has reached has this attempt's token.
         has_skipped_call=any(each.token == last_page.token for each in replay.expected),
@@ -101,7 +102,7 @@ def _describe_attempt(run: ActiveRun) -> AttemptFacts[Entry]:
     )
 
 
-def _describe_failure(run: ActiveRun, error: BaseException) -> FailureFacts[Entry]:
+def _describe_failure(run: RunState, error: BaseException) -> FailureFacts[Entry]:
     replay = run.replay
     journal = replay.journal
     functions = dict(replay.replayed)
@@ -111,9 +112,9 @@ def _describe_failure(run: ActiveRun, error: BaseException) -> FailureFacts[Entr
     uncaught = _list_uncaught(replay, ending)
     enclosing = {call for each in functions for call in _enclosing_calls(each)}
     raised_later = {functions[each] for each in ending - uncaught if each in functions}
-    unwrapped = map(run.extensions.unwrap, errors.flatten_group(error))
+    unwrapped = map(unwrap, errors.flatten_group(error))
     return FailureFacts(
-        is_deferral=run.is_deferred(error),
+        is_deferral=run.active.is_deferred(error),
         is_forced=run.root.rejection is not None or not isinstance(error, Exception),
         is_tenure_error=any(isinstance(each, errors.TenureError) for each in unwrapped),
         is_raised_again=_is_raised_again(replay, ending),

@@ -67,7 +67,7 @@ async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> No
     if stopping.is_inside_effect(call) or _blocks_event_loop(driver):
         return  # Waiting would keep the begun effects from finishing.
     # The wait ends when the worker really cancels the handler (_jobs/begun_effects.py).
-    while stopping.spares_effects and run.facts.has_path and not run.valid and not run.ended:
+    while stopping.spares_effects and run.facts.has_path and not run.valid and not run.active.ended:
         await driver.wait(Future(), POLL_S)
 
 
@@ -150,7 +150,7 @@ def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     if run.facts.doubts or run.facts.why_no_effects or run.requests:
         return False
     # An idempotency key that one of the handler's tasks has begun would be interrupted in the middle of its work.
-    other_attempts = [each for each in list(run.connection.attempts) if each not in run.open_effects]
+    other_attempts = [each for each in list(run.connection.attempts) if each not in run.active.open_effects]
     owners = [current_owner(), *list_handler_tasks()] if other_attempts else []
     is_under_a_key = any(each.begun_by(owner) for each in other_attempts for owner in owners)
     return not is_under_a_key and not _has_unrepeatable_error(run)

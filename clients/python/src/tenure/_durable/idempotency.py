@@ -7,21 +7,23 @@ import logging
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
 from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver
 from tenure._base.runtime.spawned import SpawnTracker
-from tenure._base.serialization import ResultSerializer, Serializer, yields
+from tenure._base.serialization import Serializer, yields
 from tenure._durable.calls import Call
 from tenure._durable.codec.codec import is_tagged
+from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.error_policy import ErrorPolicy, ProofPolicy
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
 from tenure._session.records.dedup import (
     Completed,
     Failed,
+    InDoubt,
     InProgress,
     Known,
     OwnerLoss,
@@ -29,12 +31,9 @@ from tenure._session.records.dedup import (
 )
 from tenure._session.records.older_formats import cancelled_error, is_interrupted
 
-__all__ = ["EffectOptions", "InDoubt", "effect_options", "keep", "owner_loss_of", "perform", "reject_generator"]
+__all__ = ["EffectOptions", "effect_options", "keep", "owner_loss_of", "perform", "reject_generator"]
 
 log = logging.getLogger("tenure")
-
-
-InDoubt = Literal["raise", "repeat"] | Callable[..., Any]
 
 
 @dataclass(frozen=True, slots=True)

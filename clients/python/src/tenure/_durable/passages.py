@@ -24,11 +24,12 @@ from tenure._durable.codec.exceptions import decode_error, encode_error
 from tenure._durable.decisions import Action
 from tenure._durable.facts import FailedCall
 from tenure._durable.journal.entries import Entry, Outcome
-from tenure._durable.journal.trails import current_trail, find_trail
+from tenure._durable.journal.trails import find_trail
 from tenure._durable.order import Position, Rank
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_changes import CallChanges
 from tenure._durable.state import RunState
+from tenure._jobs.origins import current_trail
 
 __all__ = ["Passage"]
 

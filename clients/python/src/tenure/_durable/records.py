@@ -7,24 +7,15 @@ import shlex
 from contextlib import suppress
 
 from tenure._base import errors
-from tenure._base.runtime.drivers import IN_LOOP, Driver
+from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call
-from tenure._durable.state import RunState, owner_of
-from tenure._session.connection.connection import Connection
+from tenure._durable.state import RunState
 from tenure._session.connection.session import FAIL, GET_RECORD
 from tenure._session.records.late_outcomes import report_late, send_in_any_session
 from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import dedup_pb2
 
-__all__ = ["admit_key", "hold_path", "report_never_started"]
-
-
-async def admit_key(connection: Connection, key: str) -> Admission:
-    """Admit a key that a program begins itself. A key that belongs to a run is an effect on that run's path."""
-    run = owner_of(connection, key)
-    if run is None:
-        return Admission(key)
-    return await run.admit(IN_LOOP, Call(key))
+__all__ = ["hold_path", "report_never_started"]
 
 
 async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> errors.RecordUnknown:

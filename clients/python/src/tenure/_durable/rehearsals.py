@@ -11,7 +11,7 @@ from tenure._durable.calls import call_id
 from tenure._durable.state import RunState
 from tenure.v1 import job_pb2
 
-__all__ = ["choose_requests", "explain_withheld", "needs_rehearsal"]
+__all__ = ["choose_requests", "needs_rehearsal"]
 
 
 def choose_requests(run: RunState) -> list[job_pb2.ActionRequest]:
@@ -33,11 +33,3 @@ def needs_rehearsal(run: RunState) -> bool:
     """Return whether this attempt has withheld its requests, and was not itself a rehearsal."""
     journal = run.replay.journal
     return bool(journal.withheld) and not journal.last_page.withheld
-
-
-def explain_withheld(run: RunState) -> str:
-    function = next(iter(run.requests.values())).function
-    return (
-        f"nobody was asked to approve {function}, because a replay may not come to the same request: "
-        f"{run.replay.why_unreplayable}. Return plain data or a reference, and then retry the occurrence"
-    )

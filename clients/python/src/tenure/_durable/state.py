@@ -1,6 +1,6 @@
 """The state that the steps and effects of one run share.
 
-It builds on the run's right to act (_jobs/run_right.py). The worker adds its own state in _jobs/active_run.py.
+attachment.py attaches it to the run of the worker (_jobs/active_run.py).
 
 Rules
   * A call belongs to the run whose handler is executing in its context. Tasks inherit that context, and so do the calls
@@ -17,11 +17,10 @@ import functools
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, Protocol, TypeVar
+from contextlib import contextmanager, nullcontext
+from typing import Any, TypeVar
 
 from tenure._base import errors
-from tenure._base.names import file_name
 from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id, current_call
@@ -30,67 +29,38 @@ from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
 from tenure._durable.identity.hashing import Conversations
 from tenure._durable.journal.journal_pages import JournalPages
-from tenure._durable.journal.trails import start_trail
 from tenure._durable.path import Path
 from tenure._durable.read_ahead import EffectScan, StepScan
 from tenure._durable.replay import Replay
-from tenure._jobs.call_log import CallLog
-from tenure._jobs.run_right import RunRight
-from tenure._jobs.stopping import Stopping
-from tenure._jobs.unawaited import Unawaited
+from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import persist
 from tenure._session.connection.session import Kind, Session
 from tenure._session.records.doubts import list_records
-from tenure._session.records.older_formats import KEY_SEPARATORS, old_key
 from tenure._session.records.records import Admission
 from tenure.v1 import dedup_pb2, job_pb2
 
-__all__ = ["CallObserver", "RunState", "has_active_runs", "owner_of"]
+__all__ = ["RunState"]
 
 E = TypeVar("E", bound=BaseException)
 
 
-# The runs whose handlers have started and not ended, by connection and idempotency key.
-_active: dict[tuple[object, str], RunState] = {}
-
-
-def has_active_runs() -> bool:
-    return bool(_active)
-
-
-def owner_of(connection: Connection, key: str) -> RunState | None:
-    """Return the run that the cluster will link a record to. The key starts with that run's idempotency key."""
-    if not _active:
-        return None
-    # An idempotency key can contain separators itself, so try each prefix, longest first.
-    for end in range(len(key) - 1, 0, -1):
-        if key[end] in KEY_SEPARATORS:
-            run = _active.get((connection, key[:end]))
-            if run is not None:
-                return run
-    return None
-
-
-class CallObserver(Protocol):
-    """Follows the steps and effects of one run. The engine never reads anything back."""
-
-    def around_call(self, key: str) -> AbstractContextManager[None]:
-        """Enclose all the work of one call, including its replay."""
-
-    def note_replayed(self) -> None:
-        """A call is returning its stored outcome."""
-
-    def note_performed(self) -> None:
-        """A call has no stored outcome, so its function is about to run."""
-
-
-class RunState(RunRight):
-    def __init__(self, connection: Connection, session: Session, message: job_pb2.Run, observer: CallObserver) -> None:
-        self.calls = CallLog(connection, session, message)
-        super().__init__(connection, session, message, on_cancel=self.calls.interrupt)
-        self.observer = observer
-        self.checkpoint = message.checkpoint
+class RunState:
+    def __init__(self, run: ActiveRun) -> None:
+        self.active = run
+        # The parts of the run that most calls need. None of them is ever replaced.
+        self.connection = connection = run.connection
+        self.session = session = run.session
+        self.message = message = run.message
+        self.run_id = run.run_id
+        self.job = run.job
+        self.token = run.token
+        self.calls = run.calls
+        self.account = run.account
+        self.key = run.key
+        self.ask = run.ask
+        self.remaining = run.remaining
+        self.raise_if_cancelled = run.raise_if_cancelled
         self.step_scan = StepScan(connection, message)
         self.effect_scan = EffectScan(connection, message)
         list_effects = functools.partial(_list_effects, connection, session, message, self.effect_scan)
@@ -98,11 +68,12 @@ class RunState(RunRight):
         self.facts = self.path.facts
         self._replay: Replay | None = None
         self._creating_replay = threading.RLock()
-        self._threads: set[int] = set()  # see `Order.threads`
         self.changes = Tracker(message.token)
-        self.unawaited = Unawaited()
+        self.unawaited = run.unawaited
         self.conversations = Conversations()
         self.root = Call("")  # stands for the handler, which encloses all calls
+        self.root.parent = None
+        self.root.rejections = run.rejections
         # The first caller of each record and step, to detect a different call that would share it.
         self.callers: dict[str, Caller] = {}
         # The identities that effects have given their own arguments by changing them, as name and digest.
@@ -112,14 +83,11 @@ class RunState(RunRight):
         self.unstored_results: dict[str, list[Any]] = {}  # by step key, for a caller that repeats such a step
         # The decisions about actions, and the requests that this attempt will file (approvals.py), by their keys.
         self.decisions = {each.key: each for each in message.decisions}
-        self.requests: dict[str, job_pb2.ActionRequest] = {}
-        # The attempts at effects whose outcome the cluster may not know yet.
-        self.open_effects: set[Any] = set()
+        self.requests = run.requests
         # For each effect's key, the number of the last try that this run has begun.
         self.last_tries: dict[str, int] = {}
-        self.stopping = Stopping()
+        self.stopping = run.stopping
         self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
-        self.replayed_step = False
 
     @property
     def replay(self) -> Replay:
@@ -139,40 +107,25 @@ class RunState(RunRight):
         ask = functools.partial(_ask_until_answered, connection, self.session, message)
         pages = JournalPages(message, ask, reading=lambda: connection.reading_page(asyncio.Lock()))
         replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
-        replay.order.threads = self._threads
+        replay.order.threads = self.active.threads
         return replay
 
-    def enter(self) -> None:
-        """Record that the handler is about to start in the current context."""
-        current_call.set(None)
-        start_trail()
-        if asyncio._get_running_loop() is None:
-            self._threads.add(threading.get_ident())
-        else:
-            self.stopping.handler_task = asyncio.current_task()
-        self.path.handler_thread = threading.current_thread()
-        if not self.ended:
-            _active[self.connection, self.message.idempotency_key] = self
+    @property
+    def valid(self) -> bool:
+        return self.active.valid
+
+    @property
+    def cancelled(self) -> bool:
+        return self.active.cancelled
 
     def end(self) -> None:
-        super().end()
-        key = (self.connection, self.message.idempotency_key)
-        # The next attempt at the occurrence has the same key, and may already have replaced this one.
-        if _active.get(key) is self:
-            del _active[key]
-        self.stopping.handler_task = None
-        self.unawaited.close()
-        self.calls.close()
         self.changes.end()
         self.conversations.clear()
         self.step_scan.close()
         self.effect_scan.close()
         # These refer to the user's objects and exceptions, which must not stay alive with the run.
-        for each in (self.callers, self.facts.doubts, self.open_effects, self.root.rejections, self.unstored_results):
+        for each in (self.callers, self.facts.doubts, self.unstored_results):
             each.clear()
-
-    def key(self, suffix: str) -> str:
-        return old_key(self.message, suffix) or f"{self.message.idempotency_key}-{file_name(str(suffix))}"
 
     def reject(self, error: E) -> E:
         """Keep the run from succeeding because a call was not made. Return the error, for the caller to raise."""
@@ -216,7 +169,7 @@ class RunState(RunRight):
             each.rejections.pop(call.key, None)
         try:
             shown = self.calls.recording(kind, call.name, call.detail, call.key, arguments) if kind else nullcontext()
-            with shown, self.observer.around_call(call.key):
+            with shown, self.account.around_call(call.key):
                 self.raise_if_cancelled()
                 yield
         except BaseException as error:

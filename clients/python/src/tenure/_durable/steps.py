@@ -30,11 +30,11 @@ from tenure._durable.changes.stored import detach
 from tenure._durable.codec import codec
 from tenure._durable.decisions import Action
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
-from tenure._durable.identity.arguments import NAME_BYTES_MAX
 from tenure._durable.older_steps import load_from_record, save_as_record
 from tenure._durable.passages import Passage
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
+from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
 from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._session.older_sidecars import Feature
@@ -176,8 +176,8 @@ class Step:
     def _note_replayed(self, step: job_pb2.GetStepResponse) -> None:
         state = self._state
         state.saved_steps.add(self._key)
-        state.replayed_step = True
-        state.observer.note_replayed()
+        state.active.replayed_step = True
+        state.account.note_replayed()
         state.facts.note_replay(self._key)
         if self.passage is not None:
             self.passage.note_stored(step.saved_ms, step.position)
@@ -203,7 +203,7 @@ class Step:
     async def _perform(self, driver: Driver) -> Any:
         """Call the function, store its result and return it."""
         await self._prepare(driver)
-        self._state.observer.note_performed()
+        self._state.account.note_performed()
         started_at = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
         function: Callable[[], Any] = self._function

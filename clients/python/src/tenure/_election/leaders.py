@@ -29,12 +29,21 @@ from tenure._base import errors
 from tenure._base.names import normalize_name
 from tenure._base.serialization import yields
 from tenure._election.terms import POLL_S, Term
-from tenure._jobs.handlers import CallerContext, Handler, is_redefinition, returns_awaitable, takes_one_argument
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.jitter import positive_jitter
+from tenure._session.connection.session import Session
 from tenure._session.leases.candidacy import Candidacy
 from tenure._session.leases.leases import Leases
 from tenure._session.leases.state import LeaseState
+from tenure._session.serving.handler_calls import (
+    CallerContext,
+    Handler,
+    is_redefinition,
+    returns_awaitable,
+    takes_one_argument,
+)
+from tenure._session.serving.parts import Part
+from tenure._session.serving.serving import Serving
 from tenure._session.serving.stall_reports import build_stall
 from tenure.v1 import election_pb2, lease_pb2
 
@@ -95,26 +104,33 @@ def check_function(name: str, function: Handler, existing: Leader | None) -> Non
         raise ValueError(f"leader {name!r} has a function already: give each function its own name")
 
 
-class Leaders:
-    """The leaders of one client, which campaign while its worker serves."""
+class Leaders(Part):
+    """The leaders of one client, which campaign while it serves."""
 
-    def __init__(self, connection: Connection, leases: Leases) -> None:
+    must_end_before_close = True
+
+    def __init__(self, connection: Connection, leases: Leases, serving: Serving) -> None:
         self._connection = connection
         self._leases = leases
-        self._caller: CallerContext | None = None  # exists only while the worker serves
+        self._serving = serving
         self._campaigns: dict[asyncio.Task[None], _Campaign] = {}
         self.registered: dict[str, Leader] = {}
 
     @property
-    def leading(self) -> list[str]:
-        """The names of the functions that are running. Any thread may read this."""
-        return [each.leader.name for each in list(self._campaigns.values()) if each.term is not None]
+    def has_functions(self) -> bool:
+        return bool(self.registered)
 
     @property
-    def needs_loop(self) -> bool:
-        return any(each.leader.needs_loop for each in self._campaigns.values())
+    def running(self) -> list[str]:
+        return [each.leader.name for each in list(self._campaigns.values()) if each.term is not None]
+
+    def needs_switches(self, session: Session) -> bool:
+        return bool(self.running)
 
     def check_stalls(self) -> list[election_pb2.Stall]:
+        mailbox = self._serving.caller.mailbox
+        if mailbox is not None and any(each.leader.needs_loop for each in self._campaigns.values()):
+            mailbox.stall_detector.ping()
         return [stall for each in self._campaigns.values() if (stall := each.check_stall()) is not None]
 
     def runs_in(self, task: asyncio.Task[Any]) -> bool:
@@ -124,18 +140,14 @@ class Leaders:
     def add(self, leader: Leader) -> None:
         """Register a leader. Any thread may call this."""
         self.registered[leader.name] = leader
-        self._connection.io_thread.post(self._start_campaigns)
+        self._connection.io_thread.post(self.start)
 
-    def start(self, caller: CallerContext) -> None:
-        self._caller = caller
-        self._start_campaigns()
-
-    def _start_campaigns(self) -> None:
-        """Start a campaign for each leader that has none, if the worker is serving."""
+    def start(self) -> None:
+        """Start a campaign for each leader that has none, if the client is serving."""
         started = {each.leader for each in self._campaigns.values() if not each.is_stopped}
         for leader in list(self.registered.values()):
-            if self._caller is not None and leader not in started:
-                campaign = _Campaign(leader, self._connection, self._leases, self._caller)
+            if self._serving.is_working and not self._serving.stop_pending and leader not in started:
+                campaign = _Campaign(leader, self._connection, self._leases, self._serving.caller)
                 task = self._connection.spawn(campaign.run())
                 self._campaigns[task] = campaign
                 task.add_done_callback(self._campaigns.pop)
@@ -145,9 +157,11 @@ class Leaders:
             campaign.check_switches()
 
     def stop(self) -> None:
-        self._caller = None
         for campaign in self._campaigns.values():
             campaign.stop()
+
+    async def drain(self, deadline: float) -> None:
+        await self.wait_until_stopped(deadline - asyncio.get_running_loop().time())
 
     async def wait_until_stopped(self, timeout: float) -> None:
         if self._campaigns:

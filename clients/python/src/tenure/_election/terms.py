@@ -15,9 +15,9 @@ from tenure._base import errors
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime import forks
 from tenure._base.tracebacks import describe_error
-from tenure._jobs.handlers import SUCCESS, CallerContext, Handler, HandlerCall, is_async
 from tenure._session.connection.session import GET_LEASE
 from tenure._session.leases.state import LeaseState
+from tenure._session.serving.handler_calls import SUCCESS, CallerContext, Handler, HandlerCall, is_async
 from tenure._session.serving.stall_reports import build_stall
 from tenure.v1 import election_pb2, lease_pb2
 

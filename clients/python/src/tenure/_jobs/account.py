@@ -24,16 +24,12 @@ import math
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from tenure._base import errors
-from tenure._base.amounts import AMOUNT_MAX
-from tenure._durable.state import RunState
-from tenure._models.metering.fees import warn_unpriced
-from tenure._models.metering.usage import Cost
-from tenure._models.providers.outages import RunRequests
+from tenure._base.amounts import AMOUNT_MAX, Cost
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import EXTEND_SHARE, Session
 from tenure._session.connection.unary import call_unary
@@ -41,6 +37,8 @@ from tenure._session.older_sidecars import Feature, drop_new_fields
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
 
 log = logging.getLogger("tenure")
+
+T = TypeVar("T")
 
 BACKOFF_FIRST_S = 0.05
 BACKOFF_MAX_S = 1.0
@@ -94,7 +92,7 @@ class Account:
         self._saved = Cost()  # the part that it need not repeat either: see `checkpointed` and `around_call`
         self._failed_tries: dict[str, Cost] = {}  # by the key of their step or effect
         self.has_metered = False  # whether a metered client has charged this run
-        self.requests = RunRequests()
+        self._notes: dict[type, Any] = {}
         self.has_replayed = False  # whether a step or an effect has returned its stored result
         self.has_performed = False  # whether the function of one has been called
         self._closing_callbacks: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
@@ -120,11 +118,10 @@ class Account:
         self._saved = self._answered
         self._failed_tries.clear()
 
-    def warn_unpriced(self, names: Iterable[str]) -> None:
-        """Warn about fees that are not counted, if the run has a cap that they escape."""
-        for name in names:
-            if self.caps_dollars:
-                warn_unpriced(name)
+    def notes(self, kind: type[T]) -> T:
+        """Return this run's one instance of ``kind``, in which metering keeps its own facts."""
+        notes: T = self._notes.setdefault(kind, kind())
+        return notes
 
     def before_close(self, callback: Callable[[Account], None]) -> None:
         """Call ``callback`` once before the final cost is read, or at once if that has happened."""
@@ -530,12 +527,6 @@ class Account:
             except errors.TenureError as error:
                 self.fall_back(request, error)
                 log.info("the cost of the lost run %s of %s is not settled: %s", run.run_id, run.job, error)
-
-
-def account_of(run: RunState) -> Account:
-    """Return a run's account, which the lower layers know only by their interfaces."""
-    assert isinstance(run.observer, Account)
-    return run.observer
 
 
 def _allowance_of(share: job_pb2.Share) -> _Allowance:

@@ -1,68 +1,87 @@
-"""A run as the worker sees it, and the two interfaces through which the extensions attach to it.
-
-The worker imports no extension. _api/wiring.py supplies them when a run is created.
-"""
+"""A run as the worker sees it, and the interface through which durable calls attach to it (_api/wiring.py)."""
 
 from __future__ import annotations
 
+import asyncio
 import functools
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+import threading
+from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, Protocol
+from typing import Any
+from weakref import ref
 
-from tenure._base import errors
-from tenure._durable.state import CallObserver, RunState
-from tenure._jobs.handler_errors import Retry, is_deferred
+from tenure._base.names import file_name
+from tenure._jobs.account import Account
+from tenure._jobs.call_log import CallLog
+from tenure._jobs.deferrals.wrapped_errors import unwrap
+from tenure._jobs.handler_errors import is_deferred
+from tenure._jobs.origins import Origin, current_trail
+from tenure._jobs.run_right import RunRight
+from tenure._jobs.stopping import Stopping
+from tenure._jobs.unawaited import Unawaited
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import Session
+from tenure._session.records.older_formats import KEY_SEPARATORS, old_key
 from tenure.v1 import job_pb2
 
-__all__ = ["ActiveRun", "Extensions", "RunAccount"]
+__all__ = ["ActiveRun", "DurableCalls", "has_active_runs", "owner_of"]
+
+# The runs whose handlers have started and not ended, by connection and idempotency key.
+_active: dict[tuple[object, str], ActiveRun] = {}
 
 
-class RunAccount(CallObserver, Protocol):
-    """The costs of one run."""
+def has_active_runs() -> bool:
+    return bool(_active)
 
-    has_performed: bool  # whether the function of a step or an effect has been called
+
+def owner_of(connection: Connection, key: str) -> ActiveRun | None:
+    """Return the run that the cluster will link a record to. The key starts with that run's idempotency key."""
+    if not _active:
+        return None
+    # An idempotency key can contain separators itself, so try each prefix, longest first.
+    for end in range(len(key) - 1, 0, -1):
+        if key[end] in KEY_SEPARATORS:
+            run = _active.get((connection, key[:end]))
+            if run is not None:
+                return run
+    return None
+
+
+class DurableCalls:
+    """What a run asks of its steps and effects. This base class answers for a run that has none."""
 
     @property
-    def spent(self) -> tuple[int, int]:
-        """The millionths of a dollar and the model tokens so far."""
+    def has_path(self) -> bool:
+        return False
 
-    def spend(self, usd: int | None, tokens: int | None) -> None:
-        """Record a cost."""
+    def note_checkpoint_loaded(self) -> None: ...
 
-    def apply_share(self, share: job_pb2.Share) -> None:
-        """Adopt an allowance that the cluster has sent."""
+    def check_checkpoint(self) -> None:
+        """Raise if a checkpoint would make the next attempt skip work that was never done."""
 
-    def close(self, request: Any) -> bool:
-        """Write the final cost into the run's report. Return False if the cost is unknown."""
+    def commands_of_call(self) -> set[object]:
+        """Return the set in which the enclosing step or effect lists its commands."""
+        return set()
 
-    def fall_back(self, request: Any, error: errors.TenureError) -> bool:
-        """Simplify a report that an older sidecar has rejected. Return True to send it again."""
+    def reject(self, error: BaseException) -> None:
+        """Keep the enclosing steps and effects from succeeding."""
 
-    def settle_lost(self) -> None:
-        """Report the cost of a run that can send no report."""
+    async def check_success(self) -> BaseException | None:
+        """Return the error that keeps a handler's return from being a success, or None."""
+        return None
 
+    def choose_requests(self) -> tuple[list[job_pb2.ActionRequest], str]:
+        """Return the requests for approval to file, and the reason why any are withheld."""
+        return [], ""
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Extensions:
-    """The points in a run's life at which the extensions take part, in the order in which they occur."""
+    async def close_journal(self, error: BaseException | None) -> bool:
+        """Return True if this attempt does not count, and the next one should start at once."""
+        return False
 
-    # Receives the handler, in its context, just before it starts.
-    before_handler: Callable[[ActiveRun, object], None]
-    # Ends the work that must not outlive the run. The report waits for it.
-    after_handler: Callable[[ActiveRun], Awaitable[None]]
-    # Returns the error that decides the outcome, if a library has wrapped it, and otherwise its argument.
-    unwrap: Callable[[BaseException], BaseException]
-    # Returns the origin of a deferral's delay, which decides how the cluster backs off.
-    delay_source: Callable[[Retry], job_pb2.DelaySource.ValueType]
-    # Receives the handler's deferrals before they are reported.
-    before_deferral: Callable[[ActiveRun, Sequence[Retry]], Awaitable[None]]
+    def end(self) -> None: ...
 
 
-class ActiveRun(RunState):
+class ActiveRun(RunRight):
     """A run that is assigned to this process, from its arrival until its report."""
 
     def __init__(
@@ -70,14 +89,26 @@ class ActiveRun(RunState):
         connection: Connection,
         session: Session,
         message: job_pb2.Run,
-        account: RunAccount,
-        extensions: Extensions,
+        before_handler: Callable[[ActiveRun, object], None],
     ) -> None:
-        super().__init__(connection, session, message, observer=account)
-        self.account = account
-        self.extensions = extensions
+        self.calls = CallLog(connection, session, message)
+        super().__init__(connection, session, message, on_cancel=self.calls.interrupt)
+        self._before_handler = before_handler
+        self.account = Account(connection, session, message)
+        self.durable = DurableCalls()
+        self.attaching = threading.RLock()  # guards the replacement of ``durable``
+        self.checkpoint = message.checkpoint
+        self.has_loaded_checkpoint = False
+        self.stopping = Stopping()
+        self.unawaited = Unawaited()
+        self.handler_thread: threading.Thread | None = None
+        self.threads: set[int] = set()  # those that have run the handler or a call outside an event loop
+        self.rejections: dict[str, BaseException] = {}  # the errors of the calls that Tenure has stopped, by key
+        self.requests: dict[str, job_pb2.ActionRequest] = {}  # for approval, by their keys
+        self.open_effects: set[Any] = set()  # the attempts at effects whose outcome the cluster may not know yet
+        self.replayed_step = False
         # The call log keeps this function. A method would form a reference cycle, and keep the payload in memory.
-        self.is_deferred = functools.partial(is_deferred, unwrap=extensions.unwrap)
+        self.is_deferred = functools.partial(is_deferred, unwrap=unwrap)
         self.starting = False  # set before the last check of an async handler, so a later cancellation may be too late
         self.started = False  # true once the handler has been called
         self.running_commands: set[object] = set()
@@ -86,3 +117,38 @@ class ActiveRun(RunState):
     @property
     def due(self) -> datetime:
         return datetime.fromtimestamp(self.message.due_wall_ms / 1000, UTC)
+
+    @property
+    def rejection(self) -> BaseException | None:
+        return next(iter(list(self.rejections.values())), None)
+
+    def key(self, suffix: str) -> str:
+        return old_key(self.message, suffix) or f"{self.message.idempotency_key}-{file_name(str(suffix))}"
+
+    def enter(self, handler: object) -> None:
+        """Record that the handler is about to start in the current context."""
+        task = None
+        if asyncio._get_running_loop() is None:
+            self.threads.add(threading.get_ident())
+        else:
+            task = self.stopping.handler_task = asyncio.current_task()
+        current_trail.set(Origin(self.attaching, None if task is None else ref(task)))
+        self.handler_thread = threading.current_thread()
+        if not self.ended:
+            _active[self.connection, self.message.idempotency_key] = self
+        self._before_handler(self, handler)
+
+    def end(self) -> None:
+        super().end()
+        key = (self.connection, self.message.idempotency_key)
+        # The next attempt at the occurrence has the same key, and may already have replaced this one.
+        if _active.get(key) is self:
+            del _active[key]
+        self.stopping.handler_task = None
+        self.unawaited.close()
+        self.calls.close()
+        with self.attaching:
+            self.durable.end()
+            self.durable = DurableCalls()  # It refers to this run, and that cycle would keep the payload in memory.
+        self.open_effects.clear()
+        self.rejections.clear()

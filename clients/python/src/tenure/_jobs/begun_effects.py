@@ -17,10 +17,10 @@ import logging
 from contextlib import suppress
 
 from tenure._base import errors
-from tenure._durable.state import RunState
+from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection import causes
 
-__all__ = ["DefaultTimeout", "cancel_when_overdue", "is_spared", "wait_for_effects"]
+__all__ = ["cancel_when_overdue", "is_spared", "wait_for_effects"]
 
 log = logging.getLogger("tenure")
 
@@ -30,14 +30,10 @@ AFTER_EFFECTS_S = 2.0
 SPARING_CAUSES = (None, causes.STOPPED, causes.SESSION_IN_DANGER, causes.EXPIRED, causes.SESSION_ENDED)
 
 
-class DefaultTimeout(float):
-    """A ``finish_timeout`` that the user has not chosen."""
-
-
-def is_spared(run: RunState) -> bool:
+def is_spared(run: ActiveRun) -> bool:
     """Return whether the cancellation of the run's handler must wait for its begun effects."""
     stopping = run.stopping
-    has_effects_to_spare = stopping.spares_effects and bool(stopping.effects) and run.facts.has_path
+    has_effects_to_spare = stopping.spares_effects and bool(stopping.effects) and run.durable.has_path
     if not has_effects_to_spare:
         return False
     may_be_retried_elsewhere = run.cancelled and stopping.effects.issubset(stopping.repeatable.copy())
@@ -48,7 +44,7 @@ def is_spared(run: RunState) -> bool:
     return run.interrupt_cause in SPARING_CAUSES and run.remaining() > 0 and not is_killed
 
 
-async def wait_for_effects(run: RunState) -> None:
+async def wait_for_effects(run: ActiveRun) -> None:
     """Wait until the handler of a run that is no longer valid may be cancelled."""
     if is_spared(run):
         # Repeatable effects are cancelled at once, or they would overlap with the next attempt's tries.
@@ -58,7 +54,7 @@ async def wait_for_effects(run: RunState) -> None:
     await _wait_while_spared(run)
 
 
-async def cancel_when_overdue(run: RunState, over: asyncio.Event) -> None:
+async def cancel_when_overdue(run: ActiveRun, over: asyncio.Event) -> None:
     """Cancel a run at the default deadline of a shutdown. ``over`` is set when its handler has ended."""
     run.stopping.is_overdue = True
     if is_spared(run):
@@ -73,6 +69,6 @@ async def cancel_when_overdue(run: RunState, over: asyncio.Event) -> None:
     await _wait_while_spared(run)  # Another thread may have begun an effect at the last moment.
 
 
-async def _wait_while_spared(run: RunState) -> None:
+async def _wait_while_spared(run: ActiveRun) -> None:
     while is_spared(run):  # noqa: ASYNC110  its conditions change in other threads, and with time
         await asyncio.sleep(POLL_S)

@@ -29,7 +29,6 @@ from tenure._base.amounts import AMOUNT_MAX
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.text import shorten
 from tenure._base.tracebacks import describe_error, format_traceback, identify_error, list_causes
-from tenure._durable.identity.arguments import DETAIL_BYTES_MAX, NAME_BYTES_MAX, describe_arguments
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_CALLS, Operation, Session
 from tenure._session.older_sidecars import Feature
@@ -75,6 +74,8 @@ CALLS_MAX = 1_000
 UNSENT_BYTES_MAX = 800_000
 CALL_OVERHEAD_BYTES = 100
 KEY_BYTES_MAX = 512
+NAME_BYTES_MAX = 128
+DETAIL_BYTES_MAX = 256
 
 # The innermost reported call of this context.
 current_entry: ContextVar[LogEntry | None] = ContextVar("tenure_entry", default=None)
@@ -132,7 +133,7 @@ class LogEntry:
                 message.error = describe_error(error)
                 message.state = state
             if self.log.is_on:
-                message.arguments = describe_arguments(self.arguments)
+                message.arguments = self.log.describe_arguments(self.arguments)
                 message.traceback = "" if isinstance(error, str) else format_traceback(error)
         if not isinstance(error, str):
             self.log.note_error(self, error)
@@ -168,6 +169,7 @@ class CallLog:
         # The worker sets these two, because they need modules that import this one.
         self.in_span: Callable[[LogEntry], AbstractContextManager[None]] = lambda _: nullcontext()
         self.is_deferred: Callable[[BaseException], bool] = lambda _: False
+        self.describe_arguments: Callable[[object], str] = lambda _: ""  # Only durable calls have arguments.
         self.notices: dict[tuple[int, str], str] = {}  # by their kind and the effect's key
         self._notice_counts: Counter[int] = Counter()
         self._spared: set[LogEntry] = set()  # the calls of the logged notices, which are never dropped

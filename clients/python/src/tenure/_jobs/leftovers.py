@@ -21,9 +21,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from tenure._base import errors
-from tenure._durable.state import RunState
+from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_errors import Permanent
-from tenure._jobs.handlers import HandlerCall
+from tenure._session.serving.handler_calls import HandlerCall
 
 __all__ = ["Leftovers"]
 
@@ -39,7 +39,7 @@ POLL_MAX_S = 0.5
 class Leftovers:
     """The tasks and executor calls that one handler leaves running. Used on the I/O thread only."""
 
-    def __init__(self, run: RunState, call: HandlerCall) -> None:
+    def __init__(self, run: ActiveRun, call: HandlerCall) -> None:
         self._run = run
         self._call = call
         self._changed = asyncio.Event()

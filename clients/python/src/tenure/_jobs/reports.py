@@ -20,7 +20,7 @@ Rules:
   at-most-once occurrence starts again. Only a kill or another deliberate interrupt cancels it.
 * A deferral (`NotNow`) is not a failure and does not count as an attempt. If the handler raises an exception group with
   both a deferral and a real failure, the run is retried as an ordinary failure.
-* A deferral holds a shared limit before it is reported (`Extensions`), so that no other run takes its slot first.
+* A deferral holds a shared limit before it is reported, so that no other run takes its slot first.
 * An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
 * A run that has requested approvals waits for them, whatever its handler has returned or raised.
 * Otherwise, the same holds for a run that was handed over before one of its calls.
@@ -43,9 +43,10 @@ from tenure._base.notices import warn_once
 from tenure._base.raised import as_exc_info, first_error
 from tenure._base.serialization import encode_value
 from tenure._base.text import shorten
-from tenure._durable.endings import check_success, close_journal
-from tenure._durable.rehearsals import choose_requests, explain_withheld
 from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.deferrals.deferrals import delay_source
+from tenure._jobs.deferrals.limit_holds import hold_limits
+from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import Permanent, Retry, is_deferral
 from tenure._jobs.unawaited import CHECKPOINT_CALL
 from tenure._session.connection import causes
@@ -92,23 +93,23 @@ class Reports:
         suffix = f"; still at work: {', '.join(left)}" if left else ""
         await self._wait_for_effects(run)
         if not outcome.cancelled():
-            run.calls.blame(first_error(outcome.exception(), run.root.rejection))
+            run.calls.blame(first_error(outcome.exception(), run.rejection))
 
         # Requests for approval and a hand-over override the handler's outcome, and an interrupt overrides both.
         if run.requests and not run.interrupted_by_sidecar:
             await self._report_requests(run)
             return
         if run.stopping.stopped_before and not run.interrupted_by_sidecar:
-            await close_journal(run, HandedOver())
+            await run.durable.close_journal(HandedOver())
             await self._report_handed_over(run)
             return
         if outcome.cancelled():
-            await close_journal(run, asyncio.CancelledError())
+            await run.durable.close_journal(asyncio.CancelledError())
             await self._report_cancelled(run, suffix)
             return
 
         error = await _find_error(run, outcome)
-        is_uncounted = await close_journal(run, error)
+        is_uncounted = await run.durable.close_journal(error)
         if is_uncounted:
             await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
         elif error is None:
@@ -118,7 +119,7 @@ class Reports:
 
     async def _report_error(self, run: ActiveRun, error: BaseException, suffix: str) -> None:
         """Report a handler's error as a stop, a permanent failure, a deferral or a retryable failure."""
-        unwrapped = [run.extensions.unwrap(each) for each in errors.flatten_group(error)]
+        unwrapped = [unwrap(each) for each in errors.flatten_group(error)]
         asks_for_retry = any(isinstance(each, Retry) for each in unwrapped)
         disturbed = _is_disturbed(run, unwrapped)
         if run.interrupted_by_sidecar:
@@ -159,8 +160,8 @@ class Reports:
         if not_now and retries:
             provider_failed = needed is None and any(map(Mark.PROVIDER_FAILED.is_on, retries))
             longest = max(retries, key=lambda each: each.after)
-            source = run.extensions.delay_source(longest)
-            await run.extensions.before_deferral(run, retries)
+            source = delay_source(longest)
+            await hold_limits(run, retries)
             if not provider_failed:
                 _warn_if_only_replayed(run)
         await self.report_failure(
@@ -177,15 +178,15 @@ class Reports:
 
     async def _report_requests(self, run: ActiveRun) -> None:
         """File the run's requests for approval. If they are withheld, ask for a rehearsal, or fail after one."""
-        requests = choose_requests(run)
-        is_rehearsed_next = await close_journal(run, errors.AwaitingApproval())
+        requests, why = run.durable.choose_requests()
+        is_rehearsed_next = await run.durable.close_journal(errors.AwaitingApproval())
         if requests:
             await self._report_waiting(run, requests)
         elif is_rehearsed_next:
-            await self._report_replayed(run, f"replays before it asks, because {run.replay.why_unreplayable}")
+            await self._report_replayed(run, f"replays before it asks, because {why}")
         else:
-            log.error("run %s of %s: %s", run.run_id, run.job, explain_withheld(run))
-            await self.report_failure(run, explain_withheld(run))
+            log.error("run %s of %s: %s", run.run_id, run.job, _explain_withheld(run, why))
+            await self.report_failure(run, _explain_withheld(run, why))
 
     async def _report_waiting(self, run: ActiveRun, actions: list[job_pb2.ActionRequest]) -> None:
         text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
@@ -333,12 +334,20 @@ class Reports:
 
 async def _find_error(run: ActiveRun, outcome: asyncio.Future[Any]) -> BaseException | None:
     """Return the handler's error, or the error for a rejected, unawaited or skipped call. None means success."""
-    error = first_error(outcome.exception(), run.root.rejection)
+    error = first_error(outcome.exception(), run.rejection)
     if error is None:
         error = _check_awaited(run)
     if error is None:
-        error = await check_success(run)
+        error = await run.durable.check_success()
     return error
+
+
+def _explain_withheld(run: ActiveRun, why: str) -> str:
+    function = next(iter(run.requests.values())).function
+    return (
+        f"nobody was asked to approve {function}, because a replay may not come to the same request: "
+        f"{why}. Return plain data or a reference, and then retry the occurrence"
+    )
 
 
 def _encode_result(value: object) -> tuple[bytes, str]:

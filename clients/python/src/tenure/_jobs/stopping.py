@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakSet
 
 from tenure._base.runtime.host_process.waits import waits_for_tasks
-from tenure._durable.calls import Call
 from tenure._jobs.effect_durations import EffectDurations
 
 __all__ = ["Stopping"]
+
+
+class Call(Protocol):
+    name: str
+
+    def with_parents(self) -> Iterator[Call]: ...
 
 
 class Stopping:

@@ -17,16 +17,7 @@ from tenure.switches import enum_name
 from tenure.v1 import job_pb2
 from tenure.version import __version__
 
-__all__ = ["current_traceparent", "in_span"]
-
-
-def current_traceparent() -> str:
-    """Return the W3C ``traceparent`` of the current span, or "" if there is no span."""
-    trace: Any = sys.modules.get("opentelemetry.trace")
-    context = trace.get_current_span().get_span_context() if trace is not None else None
-    if context is None or not context.is_valid:
-        return ""
-    return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
+__all__ = ["in_span"]
 
 
 def _build_parent_context(trace: Any, run: ActiveRun, name: str, attributes: dict[str, Any]) -> Any:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 from tenure._base import errors
-from tenure._durable.databases.lazy_values import is_proxy
+from tenure._jobs.proxies import is_proxy
 
 __all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function"]
 

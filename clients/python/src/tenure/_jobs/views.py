@@ -62,11 +62,11 @@ def find_run() -> ActiveRun | None:
     return run
 
 
-def enter(run: RunView) -> None:
+def enter(run: RunView, handler: object = None) -> None:
     """Make ``run`` the run of the current context, in which its handler is about to start."""
     current.set(run)
     run._tracker = SpawnTracker()
-    run._state.enter()
+    run._state.enter(handler)
 
 
 def as_synchronous(run: RunView) -> RunView:

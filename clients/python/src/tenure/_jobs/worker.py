@@ -1,8 +1,7 @@
 """A client's worker: announces the jobs that it serves, starts assigned runs, and cancels runs that must stop.
 
 An *announcement* tells the cluster which jobs this worker serves, and with how many *slots* (concurrent runs).
-``_slots`` is 0 unless it is serving. A *lost run* has ended in the cluster without a report. A *guard* is a
-``with`` block that a kill switch stops.
+A *lost run* has ended in the cluster without a report.
 
 Rules:
 
@@ -19,8 +18,7 @@ Rules:
   that have not started.
 * The worker announces its jobs and slots whenever they change, and again for each new session. If the cluster rejects
   the announcement permanently, `work` raises the error.
-* `work` shuts down gracefully. It stops taking new runs, gives running handlers time to finish, and then cancels them.
-  After a signal, a lifespan or the exit of the process, it hands over the runs that take long (hand_over_timer.py).
+* After a signal, a lifespan or the exit of the process, it hands over the runs that take long (hand_over_timer.py).
   begun_effects.py delays cancellations.
 * A run's id counts only within its session, because a recreated cluster uses the same ids again.
 """
@@ -29,29 +27,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
-import threading
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from tenure._base import errors
 from tenure._base.raised import first_error
-from tenure._base.runtime.host_process import exit_hook, forced_exit, techniques
-from tenure._base.runtime.loop import wait
-from tenure._base.runtime.scopes import wait_uninterrupted
-from tenure._base.runtime.signals import Interrupted, handle_signals
-from tenure._election.leaders import Leaders
 from tenure._jobs import begun_effects, deadlines
 from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.commands.command import stop_commands
 from tenure._jobs.effect_durations import EffectDurations
 from tenure._jobs.hand_over_timer import USUAL_KILL_S, HandOverTimer, wait_before_hand_over
 from tenure._jobs.handler_errors import Permanent, Retry
-from tenure._jobs.handlers import CallerContext, Handler, HandlerCall, Handlers
+from tenure._jobs.handlers import Handlers
 from tenure._jobs.leftovers import Leftovers
 from tenure._jobs.reports import Reports
 from tenure._jobs.slot_warning import Load, SlotWarning
@@ -59,40 +49,25 @@ from tenure._jobs.undefined_jobs import log_unknown
 from tenure._jobs.views import CreateView, state_of
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.session import SERVE, Feed, Session
-from tenure._session.leases.leases import Leases
+from tenure._session.connection.session import SERVE, Session
 from tenure._session.older_sidecars import Feature
-from tenure._session.serving.stall_reports import StallReports, build_stall
-from tenure.durations import Seconds, seconds
-from tenure.switches import Guard
+from tenure._session.serving import serving
+from tenure._session.serving.handler_calls import Handler, HandlerCall
+from tenure._session.serving.parts import Part
+from tenure._session.serving.stall_reports import build_stall
 from tenure.v1 import election_pb2, job_pb2, session_pb2
 
 __all__ = ["Worker"]
 
 log = logging.getLogger("tenure")
 
-SLOTS_MAX = 1_000
 ANNOUNCE_RETRY_S = 0.2
 # The sidecar normally interrupts a run that times out. The worker cancels it this many seconds later as a fallback.
 DEADLINE_SLACK = 0.5
 # For this many seconds after a run arrives, the worker does not cancel it for an unknown switch state. After an outage,
 # a run can arrive before the keepalive reply that refreshes the switch state.
 JUST_ASSIGNED_S = 1.0
-# Seconds that `work` waits for cancelled handlers at shutdown. The wait is limited, because a thread that never checks
-# ``run.cancelled`` cannot be stopped. `close` waits five times as long, because it cancels handlers without first
-# giving them time to finish.
-CANCEL_TIMEOUT_S = 5.0
-# `recently_cancelled` stays true for this many seconds after the wait for cancelled handlers has timed out.
-RECENTLY_CANCELLED_S = 10.0
-# If a shutdown that a signal started runs out of time, the worker terminates the process after this extra delay.
-FORCE_EXIT_DELAY_S = 0.5
-# At shutdown, the timeout for sending final announcements and reports, and for flushing the log.
-FLUSH_TIMEOUT_S = 2.0
-# The number of keepalives to send per ``switch_staleness`` period, so that the switch state stays fresh.
-KEEPALIVES_PER_STALENESS = 4
 STARTED_REMEMBERED_MAX = 4_096
-# The first request to stop is graceful, and the second cancels the handlers.
-STOP_REQUESTS_MAX = 2
 # A worker has as many spare slots as slots, and at least this many.
 SPARE_SLOTS_MIN = 16
 # One retry may start beside a stuck attempt, because a request that hangs often succeeds the next time.
@@ -135,16 +110,23 @@ class _Running:
         return not self.over.is_set()
 
 
-class Worker(Feed):
+class Worker(Part):
     """Runs the job handlers of one client. The module docstring lists the rules."""
 
-    def __init__(self, connection: Connection, leases: Leases, create_view: CreateView) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        parent: serving.Serving,
+        create_view: CreateView,
+        is_ready: Callable[[job_pb2.Run], bool],
+    ) -> None:
+        """``is_ready`` returns False for a run that first needs code to be loaded, which a shutdown does not do."""
+        self._serving = parent
+        self._is_ready = is_ready
         self._create_view = create_view
         self._connection = connection
         self._switches = connection.switches
-        self._leases = leases
         self.handlers = Handlers()
-        self.leaders = Leaders(connection, leases)
         self._definitions: dict[str, Define] = {}
         self._undefined: dict[str, Define] = {}  # the definitions that this session has yet to send
         self._defined_in = ""  # the id of the session in which the jobs were last defined
@@ -153,49 +135,39 @@ class Worker(Feed):
         self._started: OrderedDict[str, str] = OrderedDict()  # the session's id for each run's id
         # One task per run. Each lasts until the cluster has answered the run's report.
         self._tasks: set[asyncio.Task[None]] = set()
-        self.guards: set[Guard] = set()
-        self._serving = False
-        self._caller = CallerContext(None)
-        self._stop_requests = 0  # how many times `work` was asked to stop
-        self._stop_pending = False
-        self._signal: int | None = None  # the first signal that requested a shutdown
-        self._exit_deadline = 0.0  # the monotonic time after which a shutdown by signal is forced
-        self._finish_timeout = 0.0
-        self._has_default_timeout = False
         self._hands_over = False
         self._hand_over_timer = HandOverTimer(self._start_hand_overs)
         self._effect_durations = EffectDurations(self._hand_over_timer.time_left)
-        self._work_ended = threading.Event()
-        self._exit_timer: asyncio.TimerHandle | None = None
-        self._cancel_now = asyncio.Event()
-        self._stopping: asyncio.Event | None = None  # exists only while `work` is running
-        self._slots = 0  # 0 once shutdown has started
-        self._taking = False  # True while an assigned run may start, which includes the first part of a shutdown
         self._announced: _Announcement | None = None  # the last one that the cluster accepted
         self._follows_paths = False  # True if the cluster can record that this client does
         self._announcing: asyncio.Task[None] | None = None
         self._checked_jobs: set[str] = set()  # job names that were already checked for existence
-        self._rejection: BaseException | None = None  # the error that ended the announcements, for `work` to raise
-        self._closing = False
-        # The monotonic time until which to wait for cancelled handlers. None until they are cancelled.
-        self._cancel_deadline: float | None = None
-        self._switches.on_change = self._check_guards
         self.slot_warning = SlotWarning(connection, self._get_load)
         self._is_loop_blocked = False
-        self._stall_reports = StallReports(connection, self._check_stalls, lambda: self._serving or bool(self._runs))
 
     @property
-    def in_owner_process(self) -> bool:
-        """True in the process that created the worker, and False in a forked child."""
-        return self._connection.owner.is_current
+    def has_functions(self) -> bool:
+        return bool(self.handlers.names)
+
+    @property
+    def running(self) -> list[str]:
+        return [each.run.job for each in list(self._runs.values()) if each.active]
 
     @property
     def busy(self) -> bool:
-        return self._serving or bool(self._runs) or bool(self.guards)
+        return bool(self._runs)
+
+    def runs_in(self, task: asyncio.Task[Any]) -> bool:
+        return any(each.call.task is task for each in list(self._runs.values()))
+
+    def needs_switches(self, session: Session) -> bool:
+        return any(each.run.session is session for each in self._runs.values())
 
     def _get_load(self) -> Load:
         return Load(
-            self._slots, [running.run.job for running in self._runs.values() if not running.stuck], self.handlers.names
+            self._serving.slots,
+            [running.run.job for running in self._runs.values() if not running.stuck],
+            self.handlers.names,
         )
 
     def has_ended(self, run_id: str) -> bool:
@@ -212,131 +184,23 @@ class Worker(Feed):
 
     def _on_register(self, name: str, define: Define | None) -> None:
         """Keep a job's definition. If the worker is already serving, define and announce the job now."""
+        self._follows_paths = self._switches.has(Feature.PATHS)  # The session may be older than this worker.
         if define is not None:
             self._definitions[name] = define
-        if self._slots:
+        if self._serving.slots:
             if define is not None:
                 self._undefined[name] = define
             self._announce()
 
-    async def serve(self, slots: int, stop: asyncio.Event | None, finish_timeout: Seconds | None) -> None:
-        """Serve jobs, running async handlers in the caller's event loop. Cancellation starts a graceful shutdown."""
-        self._begin_serving(slots, finish_timeout, CallerContext(self._connection.io_thread.mailbox()))
-        # This task requests the shutdown when the caller sets ``stop``.
-        stopping = None if stop is None else asyncio.ensure_future(self._stop_with(stop))
-        try:
-            with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT), self._stop_at_exit():
-                ended, _ = self._connection.io_thread.submit(lambda: self.work(slots, self._finish_timeout))
-                cancelled = await wait_uninterrupted(ended, self._request_stop)
-        finally:
-            self._end_serving()
-            if stopping is not None:
-                stopping.cancel()
-        if cancelled is not None:
-            raise cancelled
-        ended.result()
+    def start(self) -> None:
+        self._undefined = dict(self._definitions)
+        self._announce()
 
-    def serve_in_thread(self, slots: int, finish_timeout: Seconds | None) -> None:
-        """Serve jobs in a blocking call. An interrupt starts a graceful shutdown and is re-raised after it."""
-        self._begin_serving(slots, finish_timeout, CallerContext(None))
-        has_ctrl_c = False
-
-        def on_signal(number: int) -> None:
-            """Handle SIGTERM and Ctrl-C, so that no KeyboardInterrupt is raised outside the ``try`` below."""
-            nonlocal has_ctrl_c
-            self.hand_over()
-            if number == signal.SIGINT:
-                has_ctrl_c = True
-                # Passing the signal would allow a forced exit, but Ctrl-C must reach the caller as `Interrupted`.
-                self._request_stop()
-            else:
-                self._request_stop(number)
-
-        try:
-            with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT), self._stop_at_exit():
-                ended = self._connection.io_thread.start(lambda: self.work(slots, self._finish_timeout))
-                interrupt = self._wait_through_interrupts(ended)
-        finally:
-            self._end_serving()
-        if interrupt is not None:
-            raise Interrupted(0) if type(interrupt) is KeyboardInterrupt else interrupt
-        if has_ctrl_c:
-            raise Interrupted(0)
-        ended.result()
-
-    def _wait_through_interrupts(self, ended: Future[None]) -> BaseException | None:
-        """Block until `work` has ended, and return the first exception that has interrupted the wait, if any.
-
-        Each interrupt requests a stop. Once a further request would change nothing, the interrupt is raised.
-        """
-        interrupt: BaseException | None = None
-        while not ended.done():
-            try:
-                wait(ended)
-            except BaseException as error:
-                if ended.done():
-                    break  # The error is that of `work` itself, or has come too late to matter.
-                interrupt = interrupt or error
-                if self._stop_requests >= STOP_REQUESTS_MAX:
-                    raise
-                self._request_stop()
-        return interrupt
-
-    def _begin_serving(self, slots: int, finish_timeout: Seconds | None, caller: CallerContext) -> None:
-        timeout = seconds(finish_timeout, "finish_timeout")
-        self._connection.check_usable()
-        if not 1 <= slots <= SLOTS_MAX:
-            raise ValueError(f"slots must be 1 to {SLOTS_MAX}, not {slots}")
-        if not self.handlers.names and not self.leaders.registered:
-            raise ValueError("no handler: decorate a function with client.job(...) or agent.leader(...) first")
-        if self._serving:
-            raise RuntimeError("work() is already running on this client")
-
-        # Reset what an earlier call of `work` has left.
-        self._serving = True
-        self._caller = caller
-        self._stop_requests = 0
-        self._stop_pending = False
-        self._signal = None
-        self._finish_timeout = timeout
-        self._has_default_timeout = isinstance(finish_timeout, begun_effects.DefaultTimeout)
-        self._connection.io_thread.post(self._reset_hand_overs)
-        self._cancel_now.clear()
-        self._work_ended.clear()
-
-    def _stop_at_exit(self) -> AbstractContextManager[None]:
-        """Shut down gracefully if the process exits during the block, which only a daemon thread lets it do."""
-        if not threading.current_thread().daemon:
-            return nullcontext()
-        io_thread = self._connection.io_thread
-        io_thread.post(io_thread.writer.post, lambda: None)  # The log's thread may be unable to start at exit.
-
-        def start(is_hurried: bool, spent_s: float) -> None:
-            self.hand_over(at_once=is_hurried, spent_s=spent_s)
-            io_thread.post(self.stop)
-
-        shutdown = exit_hook.Shutdown(start, lambda: io_thread.post(self._stop_now), self._work_ended)
-        return exit_hook.stop_at_exit(shutdown)
-
-    async def _stop_with(self, stop: asyncio.Event) -> None:
-        await stop.wait()
-        self._connection.io_thread.post(self.stop)
-
-    def _request_stop(self, signal_number: int | None = None) -> None:
-        """Request a graceful shutdown, or an immediate one if called again. Safe to call from any thread."""
-        self._stop_requests += 1
-        is_first_signal = signal_number is not None and self._signal is None
-        if is_first_signal:
-            self._exit_deadline = time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S
-            self._signal = signal_number
-            self.hand_over()
-        self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
-
-    def hand_over(self, *, at_once: bool = False, spent_s: float = 0) -> None:
-        """Hand over the runs that do not finish in time, because the process is ending. Any thread may call this."""
-        wait_s = wait_before_hand_over(self._finish_timeout, is_default=self._has_default_timeout) - spent_s
-        ends_in_s = USUAL_KILL_S if self._has_default_timeout else self._finish_timeout
-        self._connection.io_thread.post(self._hand_over_timer.start, 0 if at_once else wait_s, ends_in_s - spent_s)
+    def hand_over(self, at_once: bool, spent_s: float) -> None:
+        timeout = self._serving.finish_timeout
+        wait_s = wait_before_hand_over(timeout, is_default=self._serving.has_default_timeout) - spent_s
+        ends_in_s = USUAL_KILL_S if self._serving.has_default_timeout else timeout
+        self._hand_over_timer.start(0 if at_once else wait_s, ends_in_s - spent_s)
 
     def _start_hand_overs(self) -> None:
         self._hands_over = True
@@ -345,124 +209,35 @@ class Worker(Feed):
         if self._runs:
             log.info("handing over %d runs at their next calls, where possible", len(self._runs))
 
-    def _reset_hand_overs(self) -> None:
+    def reset(self) -> None:
         self._hand_over_timer.cancel()
         self._hands_over = False
 
-    async def work(self, slots: int, finish_timeout: float) -> None:
-        """Serve jobs until `stop` is called, and then shut down gracefully. Runs on the I/O thread."""
-        self._stopping = asyncio.Event()
-        self._rejection = None
-        if self._stop_pending:  # `stop` was called before this task started
-            self._stopping.set()
-        else:
-            self.leaders.start(self._caller)
-        self._cancel_deadline = None
-        self._slots = slots
-        self._taking = True
-        self._undefined = dict(self._definitions)
-        self._adjust_keepalives(self._connection.session)
-        self._announce()
-        self._stall_reports.start()
-        await self._stopping.wait()
-
-        self._begin_shutdown(finish_timeout)
-        await self._finish(finish_timeout)
-        self._hand_over_timer.cancel()
-        self._work_ended.set()
-        if self._signal is not None and techniques.enabled("exit"):
-            self._schedule_forced_exit()
-        if self._rejection is not None:
-            raise self._rejection
-
-    def _begin_shutdown(self, finish_timeout: float) -> None:
+    def begin_shutdown(self) -> None:
         """Offer no more slots, and notify the runs of the shutdown."""
         if self._runs:
             message = "stopping: %d runs have %g s to finish or to be handed over; a second signal cancels them"
-            log.info(message, len(self._runs), finish_timeout)
-        self._slots = 0
+            log.info(message, len(self._runs), self._serving.finish_timeout)
         self.slot_warning.cancel()
         for running in self._runs.values():
             running.leftovers.wake(shutting_down=True)
+        self._announce()
 
-    def _schedule_forced_exit(self) -> None:
-        """End the process after a signal even if `work` cannot return, as in a blocked event loop."""
-        delay_s = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
-        if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
-            delay_s = FORCE_EXIT_DELAY_S
-        self._exit_timer = asyncio.get_running_loop().call_later(delay_s, self._force_exit)
-
-    def _end_serving(self) -> None:
-        """Record that `work` has returned. Cancel the forced exit unless a handler is still running."""
-        self._serving = False
-        self._work_ended.set()
-        if not self.leaders.leading and not any(running.active for running in list(self._runs.values())):
-            self._connection.io_thread.post(self._cancel_exit)
-
-    def _cancel_exit(self) -> None:
-        if self._exit_timer is not None:
-            self._exit_timer.cancel()
-
-    def _force_exit(self) -> None:
-        """Terminate the process, as an unhandled signal would, because the shutdown has run out of time."""
-        assert self._signal is not None
-        active = [running.run.job for running in self._runs.values() if running.active] + self.leaders.leading
-        what = f"the handlers of {', '.join(active)} are still running" if active else "the event loop is blocked"
-        log.error("shutdown after signal %d timed out because %s; exiting now", self._signal, what)
-        self._connection.io_thread.writer.flush(FLUSH_TIMEOUT_S)
-        forced_exit.exit_now(self._signal)
-
-    def stop(self) -> None:
-        self._stop_pending = True
-        self.leaders.stop()
-        if self._stopping is not None:
-            self._stopping.set()
-
-    def _stop_now(self) -> None:
-        """Stop serving and cancel running handlers without waiting for them to finish."""
-        self.stop()
-        self._cancel_now.set()
-
-    async def _finish(self, timeout: float) -> None:
-        """Stop taking runs and wait for running handlers. Cancel them after ``timeout`` or on a second stop request."""
-        if not self._closing:  # `close` gives handlers no time to finish.
-            self._announce()  # The cluster learns that no slots are left.
-            await self._drain_until_second_stop(timeout)
-        self._taking = False
-        # `begin_close` may already have set a longer deadline.
-        if not self._cancel_deadline:
-            self._cancel_deadline = time.monotonic() + CANCEL_TIMEOUT_S
-        # Begun effects may have outlasted the timeout, and that must not shorten the rest of the shutdown.
-        self._exit_deadline = max(self._exit_deadline, time.monotonic() + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S)
-        self._cancel_all(causes.STOPPED)
-        await self._wait_for_final_reports()
-        self._stopping = None
-        self._adjust_keepalives(self._connection.session)
-
-    async def _drain_until_second_stop(self, timeout: float) -> None:
-        draining = asyncio.ensure_future(self._drain(timeout))
-        second_stop = asyncio.ensure_future(self._cancel_now.wait())
-        await asyncio.wait([draining, second_stop], return_when=asyncio.FIRST_COMPLETED)
-        draining.cancel()
-        second_stop.cancel()
-
-    async def _drain(self, timeout: float) -> None:
-        """Give runs and leaders ``timeout`` seconds to finish. Begun effects may outlast a default timeout."""
-        deadline = asyncio.get_running_loop().time() + timeout
+    async def drain(self, deadline: float) -> None:
+        """Let the runs finish. Begun effects may outlast a default timeout."""
         await self._wait_for_announcement(deadline)
         await self._wait_for_runs(deadline)
-        if self._has_default_timeout:
-            self._taking = False
+        if self._serving.has_default_timeout:
+            self._serving.taking = False
             await asyncio.gather(
                 *(begun_effects.cancel_when_overdue(each.run, each.over) for each in self._runs.values())
             )
-        await self.leaders.wait_until_stopped(deadline - asyncio.get_running_loop().time())
 
     async def _wait_for_announcement(self, deadline: float) -> None:
         """Wait briefly for the cluster to accept a pending announcement. Skip the wait if there is no session."""
         if self._connection.session.id and self._announcing is not None and not self._announcing.done():
             left = deadline - asyncio.get_running_loop().time()
-            await asyncio.wait({self._announcing}, timeout=min(max(left, 0), FLUSH_TIMEOUT_S))
+            await asyncio.wait({self._announcing}, timeout=min(max(left, 0), serving.FLUSH_TIMEOUT_S))
 
     async def _wait_for_runs(self, deadline: float) -> None:
         """Wait until every run has been reported, including runs that arrive meanwhile, or until the deadline."""
@@ -473,74 +248,37 @@ class Worker(Feed):
             if not done:
                 return
 
-    async def _wait_for_final_reports(self) -> None:
-        """Wait for cancelled handlers to finish, and then for their reports to be sent."""
+    def end_shutdown(self) -> None:
+        self._hand_over_timer.cancel()
+
+    async def flush(self) -> None:
+        """Log the handlers that have not stopped, and wait for the reports of the others."""
         loop = asyncio.get_running_loop()
-        await self._wait_for_cancelled_handlers()
+        for running in self._runs.values():
+            self._log_stuck(running)
 
         # A handler that is still active ignores its cancellation, so its report is not waited for.
-        deadline = loop.time() + FLUSH_TIMEOUT_S
+        deadline = loop.time() + serving.FLUSH_TIMEOUT_S
         await self._wait_for_announcement(deadline)
         stuck = {running.task for running in self._runs.values() if running.active}
         reports = self._tasks - stuck
         if reports:
             await asyncio.wait(reports, timeout=max(deadline - loop.time(), 0))
 
-    async def _wait_for_cancelled_handlers(self) -> None:
-        """Wait for handlers and leaders until the cancel deadline, and log the handlers that have not stopped."""
+    async def wait_until_stopped(self, timeout: float) -> None:
         waiters = [asyncio.ensure_future(running.over.wait()) for running in self._runs.values() if running.active]
         if waiters:
-            _, unfinished = await asyncio.wait(waiters, timeout=self._seconds_to_cancel_deadline())
+            _, unfinished = await asyncio.wait(waiters, timeout=timeout)
             for waiter in unfinished:
                 waiter.cancel()
-        await self.leaders.wait_until_stopped(self._seconds_to_cancel_deadline())
-        for running in self._runs.values():
-            self._log_stuck(running)
-
-    def _seconds_to_cancel_deadline(self) -> float:
-        if self._cancel_deadline is None:
-            return 0
-        return max(self._cancel_deadline - time.monotonic(), 0)
-
-    @property
-    def recently_cancelled(self) -> bool:
-        """True if the worker has recently cancelled its handlers and waited for them."""
-        return self._cancel_deadline is not None and time.monotonic() < self._cancel_deadline + RECENTLY_CANCELLED_S
-
-    def begin_close(self) -> None:
-        """Stop taking runs, and cancel all handlers and guarded blocks."""
-        self._closing = True
-        self._taking = False
-        if not self._cancel_deadline:
-            # Wait longer than `work` does, because these handlers have had no time to finish.
-            self._cancel_deadline = time.monotonic() + 5 * CANCEL_TIMEOUT_S
-        self.stop()
-        self._cancel_all(causes.CLIENT_CLOSED)
-        for guard in list(self.guards):
-            guard.cut(errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED"))
-
-    async def close(self) -> None:
-        """Cancel all handlers and guarded blocks. Wait for the handlers to finish and for their reports."""
-        self.begin_close()
-        await self._wait_for_final_reports()
-
-    def runs_user_code(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether ``task`` runs a handler, a leader or a guarded block. It must not wait for `close`."""
-        if task is None:
-            return False
-        if self.leaders.runs_in(task):
-            return True
-        if any(running.call.task is task for running in list(self._runs.values())):
-            return True
-        return any(guard.task is task for guard in list(self.guards))
 
     # ---- announcing jobs ---------------------------------------------------------------------------------------
 
     def _build_announcement(self, session: Session) -> _Announcement:
         # The cluster no longer counts a lost run, but its handler keeps a slot until it has stopped or is replaced.
         lost = sum(each.lost for each in self._runs.values())
-        replaced = min(sum(each.stuck for each in self._runs.values()), max(self._slots, SPARE_SLOTS_MIN))
-        slots = max(self._slots - lost + replaced, 0)
+        replaced = min(sum(each.stuck for each in self._runs.values()), max(self._serving.slots, SPARE_SLOTS_MIN))
+        slots = max(self._serving.slots - lost + replaced, 0)
         startable = self.handlers.plain_names if self._is_loop_blocked else self.handlers.names
         return _Announcement(
             session.id, startable or self.handlers.names, slots if startable else 0, self._follows_paths
@@ -548,7 +286,7 @@ class Worker(Feed):
 
     def _announce(self) -> None:
         """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
-        if not self.handlers.names or self._closing:
+        if not self.handlers.names or self._serving.closing:
             return
         # A task that is still running picks up the change by itself.
         if self._announcing is None or self._announcing.done():
@@ -557,24 +295,24 @@ class Worker(Feed):
 
     def _announcing_ended(self, task: asyncio.Task[None]) -> None:
         """Stop serving if a definition or an announcement was rejected. `work` then raises that error."""
-        if not task.cancelled() and task.exception() is not None and self._rejection is None:
-            self._rejection = task.exception()
-            log.error("stopped serving jobs: %s", self._rejection)
-            self.stop()
+        if not task.cancelled() and task.exception() is not None and self._serving.rejection is None:
+            self._serving.rejection = task.exception()
+            log.error("stopped serving jobs: %s", self._serving.rejection)
+            self._serving.stop()
 
     def defines(self, job: str) -> bool:
         return job in self._definitions
 
     async def _announce_until_known(self) -> None:
         """Send the definitions that this session lacks, and then announcements until the cluster has the latest."""
-        while not self._closing:
+        while not self._serving.closing:
             session = self._connection.session
             # A new session may belong to a recreated cluster, which lacks the jobs.
-            if session.id != self._defined_in and self._slots:
+            if session.id != self._defined_in and self._serving.slots:
                 self._defined_in = session.id
                 self._undefined = dict(self._definitions)
             try:
-                if self._slots and self._undefined:
+                if self._serving.slots and self._undefined:
                     await self._send_next_definition()
                     continue
                 wanted = self._build_announcement(session)
@@ -600,7 +338,7 @@ class Worker(Feed):
     async def _send_announcement(self, session: Session, wanted: _Announcement) -> None:
         # A request without an answer may still take effect, so the previous announcement no longer counts.
         self._announced = None
-        if self._slots:  # Report late outcomes first, or the next attempts would find those effects in doubt.
+        if self._serving.slots:  # Report late outcomes first, or the next attempts would find those effects in doubt.
             await self._connection.flush_late_reports()
         await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
         self._announced = wanted
@@ -624,10 +362,7 @@ class Worker(Feed):
     # ---- session events ----------------------------------------------------------------------------------------
 
     def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
-        self._switches.update(session, attached.switches if attached.HasField("switches") else None)
         self._follows_paths = Feature.PATHS.is_in(attached.switches)
-        self._leases.declare_candidacies()
-        self._adjust_keepalives(session)
         listed = {message.run_id for message in attached.runs}
         for (_, run_id), running in list(self._runs.items()):
             if run_id not in listed:
@@ -636,8 +371,7 @@ class Worker(Feed):
                 self._lose(running, causes.LOST)
         for message in attached.runs:
             self._on_assigned(session, message)
-        is_work_running = self._stopping is not None
-        if is_work_running:
+        if self._serving.is_working:
             self._announce()
 
     def on_push(self, session: Session, push: session_pb2.Push) -> None:
@@ -649,16 +383,12 @@ class Worker(Feed):
         elif kind == "run_assigned":
             self._on_assigned(session, push.run_assigned.run)
         elif kind == "switches":
-            self._switches.update(session, push.switches)
             # This push also shows the cluster's features. After an upgrade, the announcement may have to change.
             self._follows_paths = Feature.PATHS.is_in(push.switches)
-            self._leases.declare_candidacies()
-            if self._slots:
+            if self._serving.slots:
                 self._announce()
         elif kind == "draining":
             self._hand_over_timer.note_drain(push.draining.stops_in_ms / 1000)
-        elif kind == "step_down":
-            self._leases.step_down(session, push.step_down.name, push.step_down.token)
         elif kind == "run_interrupted":
             if running := self._runs.get((session, push.run_interrupted.run_id)):
                 deadlines.interrupt(running.run, push.run_interrupted)
@@ -678,58 +408,28 @@ class Worker(Feed):
         Return the time of the next check.
         """
         runs = [each.run for each in self._runs.values() if each.run.session is session]
-        next_switch_check = float("inf")
-        if runs or self.guards or self.leaders.leading:
-            next_switch_check = self._enforce_switch_freshness(runs, now)
+        if runs and self._switches.stops():
+            for run in runs:
+                # A run that has just arrived continues, because the cluster checked the switches before assigning it.
+                if now >= run.received_at + JUST_ASSIGNED_S:
+                    run.cancel(causes.SWITCH_STATE_UNKNOWN)
         next_deadline = _enforce_deadlines(session, runs, now)
         for running in self._runs.values():
             running.call.check_loop_closed()
             if running.run.grace_over:
                 self._log_stuck(running)
-        return min(next_switch_check, next_deadline)
-
-    def _enforce_switch_freshness(self, runs: list[ActiveRun], now: float) -> float:
-        """Stop runs, guards and leaders if the switch state is too old. Return when to check again, or infinity."""
-        is_too_old = self._switches.stops()
-        if not is_too_old:
-            if self._switches.fail_open:  # With this setting, an old switch state never stops any work.
-                return float("inf")
-            return self._switches.stops_at()
-        for run in runs:
-            # A run that has just arrived continues, because the cluster checked the switches before assigning it.
-            if now >= run.received_at + JUST_ASSIGNED_S:
-                run.cancel(causes.SWITCH_STATE_UNKNOWN)
-        self._check_guards()
-        return float("inf")
+        return next_deadline
 
     def on_session_end(self, session: Session) -> None:
         for running in list(self._runs.values()):
             if running.run.session is session:
                 self._lose(running, session.ended or causes.SESSION_ENDED)
 
-    def _check_guards(self) -> None:
-        for guard in list(self.guards):
-            guard.check_switches()
-        self.leaders.check_switches()
-
-    def watch_switches(self) -> None:
-        """Adjust the keepalive rate after a `Client.guard` block starts or ends."""
-        session = self._connection.session
-        self._adjust_keepalives(session)
-        session.hooks.rearm()
-
-    def _adjust_keepalives(self, session: Session) -> None:
-        """Send keepalives often enough to keep the switch state fresh, but only while any work depends on it."""
-        is_work_running = self._stopping is not None
-        needed = is_work_running or bool(self._runs) or bool(self.guards)
-        within = self._switches.staleness / KEEPALIVES_PER_STALENESS if needed else float("inf")
-        session.renew_within(within)
-
     # ---- stalls ------------------------------------------------------------------------------------------------
 
-    def _check_stalls(self) -> list[election_pb2.Stall]:
+    def check_stalls(self) -> list[election_pb2.Stall]:
         """Adapt the announcement to a blocked loop and to stuck handlers, and return all stalls."""
-        stalls = self.leaders.check_stalls() + self._check_loop()
+        stalls = self._check_loop()
         now = time.monotonic()
         for running in self._runs.values():
             run = running.run
@@ -748,13 +448,13 @@ class Worker(Feed):
         return stalls
 
     def _check_loop(self) -> list[election_pb2.Stall]:
-        mailbox = self._caller.mailbox
+        mailbox = self._serving.caller.mailbox
         if mailbox is None:
             return []
         detector = mailbox.stall_detector
-        if self.handlers.needs_loop or self.leaders.needs_loop:
+        if self.handlers.needs_loop:
             detector.ping()
-        is_blocked = self.handlers.needs_loop and self._caller.is_blocked_for(self._connection.session.ttl_s)
+        is_blocked = self.handlers.needs_loop and self._serving.caller.is_blocked_for(self._connection.session.ttl_s)
         if is_blocked != self._is_loop_blocked:
             self._is_loop_blocked = is_blocked
             self._announce()
@@ -802,7 +502,8 @@ class Worker(Feed):
         run = state_of(view)
         deadlines.set_deadline(run)
         handler = self.handlers.of(message.job)
-        if message.interrupted or handler is None or not self._taking:
+        may_start = self._serving.taking and (self._serving.slots or self._is_ready(message))
+        if message.interrupted or handler is None or not may_start:
             self._decline_run(run, has_handler=handler is not None)
             return
         if self._has_stuck_attempts(message):
@@ -815,10 +516,10 @@ class Worker(Feed):
         run.stopping.spares_effects = True
         run.stopping.wants_hand_over = self._hands_over
         run.stopping.durations = self._effect_durations
-        call = self.handlers.start(handler, view, self._caller)
+        call = self.handlers.start(handler, view, self._serving.caller)
         running = _Running(run, call, Leftovers(run, call))
         self._runs[session, run.run_id] = running
-        running.leftovers.wake(shutting_down=not self._slots)
+        running.leftovers.wake(shutting_down=not self._serving.slots)
         run.stop = lambda: self._stop(running)
         running.task = self._spawn(self._supervise(running))
         self.slot_warning.schedule_check()
@@ -854,7 +555,7 @@ class Worker(Feed):
             # A delayed cancellation is still waiting for the run's begun effects.
             if running.sparing is not None:
                 await running.sparing
-            await run.extensions.after_handler(run)
+            await stop_commands(run)
             running.over.set()
             await self._report(running, leftover_names)
         finally:
@@ -862,9 +563,9 @@ class Worker(Feed):
                 call.cancel()
             run.end()
             del self._runs[run.session, run.run_id]
-            self._adjust_keepalives(self._connection.session)
+            self._serving.adjust_keepalives(self._connection.session)
             # A lost run was deducted from the announced slots while its handler kept running.
-            if running.lost and self._slots:
+            if running.lost and self._serving.slots:
                 self._announce()
 
     async def _report(self, running: _Running, leftover_names: list[str]) -> None:
@@ -919,10 +620,10 @@ class Worker(Feed):
         if not running.lost:
             running.lost = True
             running.run.cancel(cause)
-            if self._slots:
+            if self._serving.slots:
                 self._announce()  # The handler keeps its slot until it has stopped, so offer one slot fewer.
 
-    def _cancel_all(self, cause: str) -> None:
+    def cancel(self, cause: str) -> None:
         for running in list(self._runs.values()):
             running.run.cancel(cause)
             self._cancel_handler(running)  # `cancel` alone would wait for the run's begun effects.
@@ -999,7 +700,7 @@ def _ran_out_of_time(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
     if outcome.cancelled():
         return False
-    error = first_error(outcome.exception(), run.root.rejection)
+    error = first_error(outcome.exception(), run.rejection)
     if error is None or isinstance(error, (Retry, Permanent)):
         return False
     return not run.cancelled and run.remaining() == 0

@@ -25,9 +25,9 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._base.runtime.drivers import IN_LOOP
+from tenure._durable.attachment import find_run
 from tenure._durable.identity.plain_values import plain_values
 from tenure._jobs.call_log import current_entry
-from tenure._jobs.views import find_run
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.prompts import Prompt
 from tenure._models.loops.tools import Kind, Told, find_stop, kind_of, reraise

@@ -19,13 +19,15 @@ from tenure._api.jobs.calls import FINISH_TIMEOUT
 from tenure._api.jobs.options import job_spec, wall_ms
 from tenure._api.run import Run, SyncRun
 from tenure._base import errors
+from tenure._base.amounts import NOTHING, Cost, Dollars
 from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
 from tenure._jobs.handler_specs import specs_of
-from tenure._jobs.handlers import check_handler, is_async, returns_awaitable
-from tenure._models.metering.usage import NOTHING, Cost, Dollars, micros, validate_tokens
+from tenure._jobs.handlers import check_handler
+from tenure._models.metering.usage import micros, validate_tokens
 from tenure._models.providers.outages import forget_models
+from tenure._session.serving.handler_calls import is_async, returns_awaitable
 from tenure.durations import Seconds, seconds
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
 from tenure.testing._fake.history import History, first_run

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import getpass
 import logging
+import sys
 import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message
 
+from tenure._api import wiring
 from tenure._api.client_state import ClientState
 from tenure._api.jobs.checks import reword_rejection
 from tenure._api.jobs.listing import (
@@ -38,16 +40,13 @@ from tenure._api.jobs.options import (
 )
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
+from tenure._base.names import job_name
 from tenure._base.serialization import encode_value
-from tenure._jobs.begun_effects import DefaultTimeout
-from tenure._jobs.handler_specs import remember_spec
-from tenure._jobs.handlers import job_name
-from tenure._jobs.tracing import current_traceparent
-from tenure._jobs.worker import Worker
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
 from tenure._session.older_sidecars import retry_if_supported
+from tenure._session.serving.serving import DefaultTimeout
 from tenure.durations import LONGEST, Seconds, milliseconds, seconds
 from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
 from tenure.v1 import job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
@@ -99,7 +98,6 @@ def handler_spec(name: str, options: JobOptions) -> job_pb2.JobSpec:
 class JobCalls:
     _connection: Connection
     _state: ClientState
-    _worker: Worker
 
     # ---- serving jobs --------------------------------------------------------------------------------------------
 
@@ -117,7 +115,7 @@ class JobCalls:
         """
         own = job_name(name, self._connection.options.tenant)
         if not define:
-            return JobDecorator(lambda function: self._worker.register(own, function, None))
+            return JobDecorator(lambda function: self._state.worker.register(own, function, None))
         with ShortTraceback():
             spec = handler_spec(own, define)
 
@@ -135,8 +133,8 @@ class JobCalls:
             is_defined = True
 
         def register(function: Callable[..., Any]) -> None:
-            self._worker.register(own, function, apply)
-            remember_spec(function, own, spec)
+            self._state.worker.register(own, function, apply)
+            wiring.handler_specs.remember_spec(function, own, spec)
 
         return JobDecorator(register)
 
@@ -173,12 +171,12 @@ class JobCalls:
         """
         self._state.need_session()
         with ShortTraceback(only_rejections=True):
-            await self._worker.serve(slots, stop, finish_timeout)
+            await self._state.serving.serve(slots, stop, finish_timeout)
 
     def stop_work(self) -> None:
         """Shut `work` down gracefully. This does nothing if `work` is not running."""
         with suppress(errors.ClientClosed):  # the process is exiting
-            self._connection.io_thread.post(self._worker.stop)
+            self._connection.io_thread.post(self._state.serving.stop)
 
     # ---- switches ----------------------------------------------------------------------------------------------
 
@@ -209,7 +207,7 @@ class JobCalls:
         """
         self._state.need_session()
         name = None if job is None else job_name(job, self._connection.options.tenant)
-        return Guard(self._connection.io_thread, self._connection.switches, name, self._worker)
+        return Guard(self._connection.io_thread, self._connection.switches, name, self._state.serving)
 
     async def set_switch(
         self,
@@ -356,7 +354,7 @@ class JobCalls:
     def _is_about_own_missing_job(self, warning: str) -> bool:
         """Return whether a warning reads "there is no job NAME yet", for a job that this program defines."""
         missing = MISSING_JOB.search(warning)
-        return missing is not None and self._worker.defines(missing[1])
+        return missing is not None and self._state.worker.defines(missing[1])
 
     async def get_job(self, name: str, *, timeout: Seconds | None = None) -> JobInfo:
         """Return the current state of a job, with a linearizable read. Raises NotFound if there is no such job."""
@@ -590,3 +588,12 @@ def resolve_actor(actor: str | None) -> str:
         return getpass.getuser()
     except (KeyError, OSError):  # in a container, the user ID may have no name
         return "unknown"
+
+
+def current_traceparent() -> str:
+    """Return the W3C ``traceparent`` of the current span, or "" if there is no span."""
+    trace: Any = sys.modules.get("opentelemetry.trace")
+    context = trace.get_current_span().get_span_context() if trace is not None else None
+    if context is None or not context.is_valid:
+        return ""
+    return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"

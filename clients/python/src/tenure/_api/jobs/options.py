@@ -13,10 +13,10 @@ from zoneinfo import ZoneInfo
 from tenure._api.jobs.messages import option_of
 from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
 from tenure._base import errors
+from tenure._base.amounts import NOTHING, Cost
 from tenure._base.forwarding import publish_as
 from tenure._base.serialization import encode_value
 from tenure._base.text import format_value
-from tenure._models.metering.usage import NOTHING, Cost
 from tenure.durations import LONGEST, Seconds, milliseconds
 from tenure.switches import enum_name
 from tenure.v1 import job_pb2

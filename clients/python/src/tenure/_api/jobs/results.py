@@ -13,7 +13,7 @@ import grpc.aio
 
 from tenure._api.jobs.options import OccurrenceInfo, occurrence_info
 from tenure._base import errors
-from tenure._jobs.handlers import job_name
+from tenure._base.names import job_name
 from tenure._session.connection.connection import Connection
 from tenure.v1 import job_pb2, job_pb2_grpc
 

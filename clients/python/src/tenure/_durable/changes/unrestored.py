@@ -21,7 +21,8 @@ from tenure._durable.changes.edits import Edit, compare
 from tenure._durable.changes.objects import OPAQUE, SCALARS, Path, is_client, is_same, is_secret, read_parts
 from tenure._durable.changes.rows import Rows, find_session, list_states
 from tenure._durable.codec.loaded_classes import derives
-from tenure._durable.databases.lazy_values import is_proxy, own_dict, row_state
+from tenure._durable.databases.lazy_values import own_dict, row_state
+from tenure._jobs.proxies import is_proxy
 
 __all__ = ["Unrestored"]
 

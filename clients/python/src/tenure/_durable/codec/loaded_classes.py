@@ -15,7 +15,7 @@ from types import FunctionType, GenericAlias, NoneType, UnionType
 from typing import Any, TypeAlias, TypeGuard, TypeVar, Union, get_args, get_origin
 
 from tenure._base.notices import warn_once
-from tenure._base.stored_modules import CURRENT_MODULES, STORED_MODULES
+from tenure._base.stored_modules import current_module, stored_module
 
 # Identifies a class by its module, its qualified name, and one ClassReference for each of its type arguments.
 ClassReference: TypeAlias = tuple[Any, ...]
@@ -52,7 +52,7 @@ def as_reference(stored: list[Any]) -> ClassReference:
 
 def find_loaded(module: str, name: str) -> Any:
     """Return a module's attribute or None. This reads namespaces directly, since getattr can trigger a lazy import."""
-    found: Any = sys.modules.get(CURRENT_MODULES.get(module, module))
+    found: Any = sys.modules.get(current_module(module))
     for part in name.split("."):
         try:
             namespace = vars(found) if _is_class(found) else object.__getattribute__(found, "__dict__")
@@ -84,7 +84,7 @@ def _name_of(cls: type) -> tuple[str, str]:
         module = str(type.__getattribute__(cls, "__module__"))
     except AttributeError:
         module = ""
-    module = STORED_MODULES.get(module, module)
+    module = stored_module(module)
     # A multiprocessing child calls the main script "__mp_main__". Use "__main__", so that parent and child give a class
     # the same name.
     return ("__main__" if module == "__mp_main__" else module, type.__getattribute__(cls, "__qualname__"))
@@ -126,7 +126,7 @@ def _describe_trait(value: Any) -> object:
 
 
 class ClassFinder:
-    """Finds the classes of one stored result. It never imports a module."""
+    """Finds the classes of one stored result. It imports no module but Tenure's own."""
 
     def __init__(self, hint: Any) -> None:
         self._hint = hint
@@ -178,6 +178,9 @@ class ClassFinder:
         for each in self._hinted_classes:
             if _name_of(each) == (module, name):
                 return each
+        package = sys.modules["tenure"]
+        if module.startswith("tenure.") and name in package.__all__:
+            getattr(package, name)  # This loads a class that only the replayed call itself has named.
         cls = find_loaded(module, name)
         if _is_class(cls):
             return cls

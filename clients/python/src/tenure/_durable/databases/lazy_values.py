@@ -6,13 +6,13 @@ have the class of its target, so even `isinstance` loads that target.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable
 from typing import Any
 
 from tenure._durable.codec.loaded_classes import find_loaded
+from tenure._jobs.proxies import is_proxy
 
-__all__ = ["NotLoadable", "check_loadable", "is_proxy", "may_load", "name_row", "own_dict", "row_state"]
+__all__ = ["NotLoadable", "check_loadable", "may_load", "name_row", "own_dict", "row_state"]
 
 
 class NotLoadable(Exception):
@@ -25,16 +25,6 @@ def own_dict(value: object) -> dict[str, Any]:
     except AttributeError:
         return {}
     return found
-
-
-def is_proxy(value: object) -> bool:
-    cls: type = type(value)
-    return _hides_class(cls)
-
-
-@functools.lru_cache(maxsize=1_024)
-def _hides_class(cls: type) -> bool:
-    return any("__class__" in vars(each) for each in cls.__mro__[:-1])
 
 
 def row_state(value: object) -> Any:

@@ -10,8 +10,9 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, run_blocking
-from tenure._base.serialization import JsonSerializer, ResultSerializer, Serializer
+from tenure._base.serialization import JsonSerializer, Serializer
 from tenure._durable.calls import Call
+from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.error_policy import ProofPolicy
 from tenure._durable.forms.older_error_policy import OlderErrorPolicy
 from tenure._durable.idempotency import EffectOptions, perform, reject_generator

@@ -15,25 +15,28 @@ from typing import Any, cast
 from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
-from tenure._base.serialization import ResultSerializer
+from tenure._durable.attachment import attach
 from tenure._durable.calls import Call
+from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.definitions import Caller
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._durable.forms.older_error_policy import OlderErrorPolicy
-from tenure._durable.idempotency import EffectOptions, InDoubt, owner_loss_of, reject_generator
+from tenure._durable.idempotency import EffectOptions, owner_loss_of, reject_generator
 from tenure._durable.identity.arguments import captured_by, step_identity, summarize
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
-from tenure._session.records.dedup import Classify, ErrorOutcome
+from tenure._jobs.active_run import ActiveRun
+from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
 from tenure.fingerprint import fingerprint
 
-__all__ = ["bind_arguments", "once_effect", "once_policy", "run_step"]
+__all__ = ["bind_arguments", "build_once", "once_effect", "once_policy", "run_step"]
 
 
 async def run_step(
-    run: RunState, driver: Driver, name: str, function: Callable[..., Any], args: Any, kwargs: Any, key: object
+    active: ActiveRun, driver: Driver, name: str, function: Callable[..., Any], args: Any, kwargs: Any, key: object
 ) -> Any:
     """Implement ``run.step``: return the stored result, or call ``function`` and store its result."""
+    run = attach(active)
     require_function(function, "run.step(name, function, *arguments)")
     if not isinstance(name, str) or not name:
         raise errors.InvalidArgument(f"a step's name must be non-empty text, not {name!r}", facts={"field": "name"})
@@ -75,6 +78,23 @@ def _choose_shown(args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
     if kwargs:
         return kwargs
     return args[0] if len(args) == 1 else args
+
+
+def build_once(
+    run: ActiveRun,
+    name: str,
+    arguments: object,
+    function: Callable[..., Any],
+    key: str | None,
+    in_doubt: InDoubt,
+    classify: Classify | None,
+    other_errors: ErrorOutcome,
+) -> Effect:
+    """Build the effect for `Run.once`."""
+    bound = bind_arguments(function, arguments)
+    caller = Caller(function, captured_by(function))
+    policy = once_policy(in_doubt, classify, other_errors)
+    return once_effect(attach(run), name, arguments, bound, caller, key, in_doubt, policy)
 
 
 def once_policy(

@@ -19,12 +19,12 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.text import shorten
 from tenure._durable.codec.credentials import MASK, is_credential, mask_text, name_of_pair
-from tenure._durable.databases.lazy_values import check_loadable, is_proxy, name_row, own_dict
+from tenure._durable.databases.lazy_values import check_loadable, name_row, own_dict
+from tenure._jobs.call_log import DETAIL_BYTES_MAX
+from tenure._jobs.proxies import is_proxy
 from tenure.fingerprint import canonical_data, dump_canonical, fingerprint, hash_text
 
 __all__ = [
-    "DETAIL_BYTES_MAX",
-    "NAME_BYTES_MAX",
     "canonicalize",
     "captured_by",
     "comparable_fields",
@@ -38,8 +38,6 @@ __all__ = [
     "summarize",
 ]
 
-NAME_BYTES_MAX = 128
-DETAIL_BYTES_MAX = 256
 ARGUMENTS_BYTES_MAX = 4_096
 TEXT_SHOWN_MAX = 80
 ITEMS_SHOWN_MAX = 12

@@ -11,8 +11,9 @@ from enum import Enum
 from types import ModuleType
 from uuid import UUID
 
-from tenure._durable.databases.lazy_values import NotLoadable, is_proxy, name_row, row_state
+from tenure._durable.databases.lazy_values import NotLoadable, name_row, row_state
 from tenure._durable.identity.arguments import fields_of, name_mapped_row
+from tenure._jobs.proxies import is_proxy
 
 __all__ = ["COLLECTIONS", "DEPTH_MAX", "plain_values"]
 

@@ -10,24 +10,22 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import islice
 from types import NoneType
 from uuid import UUID
 from weakref import ref
 
-from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.inspection import task_arguments
 from tenure._durable.calls import call_id
-from tenure._durable.databases.lazy_values import is_proxy
 from tenure._durable.identity.arguments import name_mapped_row, stored_fields
+from tenure._jobs.origins import Origin, current_trail
+from tenure._jobs.proxies import is_proxy
 
-__all__ = ["Trail", "current_trail", "find_trail", "start_trail"]
+__all__ = ["Trail", "find_trail"]
 
 # Tasks often share a large argument, so only the start of each one counts.
 ITEMS_MAX = 12
@@ -68,19 +66,36 @@ class Trail:
         lineage = (*self.lineage, object())
         return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, lineage=lineage)
 
+    def for_pool(self, arguments: Sequence[object], submitter: int | None) -> Trail:
+        """Return the trail of a function that is submitted to a thread pool.
 
-current_trail: ContextVar[Trail | None] = ContextVar("tenure_trail", default=None)
+        Threads reach their first calls in any order, so equal submissions are numbered here.
+        """
+        name = _digest(arguments)
+        if self.submitted is None:
+            self.submitted = Counter()
+        self.submitted[name] += 1
+        branch = self.branch(f"{name}-{self.submitted[name]}", owner=None)
+        if submitter is not None:  # order.py has to know which threads wait.
+            branch.submitters = (*self.submitters, submitter)
+        return branch
 
 
-def start_trail() -> None:
-    """Make the calling task or thread the first one of a handler."""
-    task = _current_task()
-    current_trail.set(Trail(place="", task="", owner=None if task is None else ref(task)))
+def _convert(origin: Origin) -> Trail:
+    """Return the one trail that starts at an origin."""
+    with origin.lock:
+        if origin.trail is None and origin.parent is not None:
+            origin.trail = _convert(origin.parent).for_pool(origin.arguments, origin.submitter)
+        trail = origin.trail = origin.trail or Trail(place="", task="", owner=origin.task)
+    return trail
 
 
 def find_trail() -> Trail:
     """Return the trail of the calling task. A new task has inherited that of its parent, and gets its own here."""
-    trail = current_trail.get() or Trail(place="", task="", owner=None)
+    trail: Trail | Origin = current_trail.get() or Trail(place="", task="", owner=None)
+    if isinstance(trail, Origin):
+        trail = _convert(trail)
+        current_trail.set(trail)
     task = _current_task()
     if task is None:
         return trail
@@ -93,22 +108,6 @@ def find_trail() -> Trail:
 
 def _current_task() -> asyncio.Task[object] | None:
     return asyncio.current_task() if asyncio._get_running_loop() is not None else None
-
-
-def _branch_for_pool(trail: Trail, arguments: Sequence[object]) -> Trail:
-    """Return the trail of a function that is submitted to a thread pool.
-
-    Threads reach their first calls in any order, so equal submissions are numbered here.
-    """
-    name = _digest(arguments)
-    if trail.submitted is None:
-        trail.submitted = Counter()
-    trail.submitted[name] += 1
-    branch = trail.branch(f"{name}-{trail.submitted[name]}", owner=None)
-    # A plain thread probably waits for this result, so order.py has to know it. An event loop's thread does not.
-    if asyncio._get_running_loop() is None:
-        branch.submitters = (*trail.submitters, threading.get_ident())
-    return branch
 
 
 def _digest(arguments: Sequence[object]) -> str:
@@ -136,6 +135,3 @@ def _list_items(value: object) -> Iterable[object]:
         return value.values() if value else ()
     # A row may be expired in one attempt and loaded in the next, but it always knows its primary key.
     return (name_mapped_row(value) or stored_fields(value) or {}).values()
-
-
-pass_to_thread_pools(current_trail, _branch_for_pool)

@@ -31,7 +31,6 @@ from tenure._base.marks import Mark
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted
 from tenure._base.runtime.spawned import SpawnTracker
-from tenure._durable.calls import Call, current_call
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.commands.run_deadline import RunDeadline
 
@@ -111,7 +110,7 @@ class Command:
         self._validate()
 
         # The commands of the enclosing step or effect. Outside of one, this is a set that nothing reads.
-        siblings = (current_call.get() or Call("")).commands
+        siblings = self.run.durable.commands_of_call()
         siblings.add(self._gone)
         self._register_as_running()
         try:
@@ -124,7 +123,9 @@ class Command:
             has_run_stopped = isinstance(error, errors.RunEnded) or self.run.cancelled
             if has_run_stopped and not self.run.reporting:
                 # Keep the run from succeeding, even if the handler catches the error.
-                self.run.reject(self._make_stop_error())
+                stop = self._make_stop_error()
+                self.run.rejections.setdefault("", stop)
+                self.run.durable.reject(stop)
             raise
         finally:
             self._abandoned.set()

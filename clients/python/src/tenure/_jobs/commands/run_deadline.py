@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from tenure._session.connection import causes
 
 if TYPE_CHECKING:
-    from tenure._durable.state import RunState
+    from tenure._jobs.active_run import ActiveRun
 
 # Read the grace period this long before the timeout. Most runs have finished by then, and need no read.
 READ_AHEAD_S = 30.0
@@ -29,7 +29,7 @@ OWN_CAUSES = (causes.STOPPED, causes.CLIENT_CLOSED, causes.SESSION_IN_DANGER, ca
 class RunDeadline:
     """The guard's deadline for one run. Use it as an asynchronous context manager around the run."""
 
-    def __init__(self, run: RunState) -> None:
+    def __init__(self, run: ActiveRun) -> None:
         self._run = run
         self._grace_s = 0.0
 

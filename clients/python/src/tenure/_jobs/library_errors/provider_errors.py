@@ -499,3 +499,6 @@ def _frame_modules(error: BaseException) -> list[str]:
     if _ORIGIN in vars(error):
         return list(vars(error)[_ORIGIN])
     return [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)] or [""]
+
+
+Verdict.__module__ = "tenure._providers.errors"  # Every release can load a pickle with this path.

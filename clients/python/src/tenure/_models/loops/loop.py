@@ -31,6 +31,7 @@ from tenure._base.marks import Suspension
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver, bind_work, call_either
 from tenure._base.tracebacks import identify_error
+from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, LoopScope, call_id, current_call
 from tenure._durable.changes.tracker import Root, Watch
 from tenure._durable.effects import FINGERPRINT_DIGITS
@@ -38,7 +39,6 @@ from tenure._durable.identity.arguments import digest
 from tenure._durable.passages import Passage
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
-from tenure._jobs.views import find_run
 from tenure._models.loops.identity import digest_texts
 from tenure._models.loops.numbering import Numbering, Seat
 from tenure._models.loops.prompts import Prompt

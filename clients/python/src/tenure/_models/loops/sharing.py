@@ -32,8 +32,7 @@ def predates(run: RunState, value: object) -> bool:
 def note_older_objects(run: RunState, handler: object) -> None:
     """Before a replay starts, collect the objects that its handler can reach, breadth first, for `predates`."""
     is_replay = run.message.may_have_steps or run.message.has_effects
-    has_adapter = "tenure._models.loops.loop" in sys.modules
-    if not is_replay or not has_adapter:
+    if not is_replay:
         return
     older = run.changes.older
     pending = deque([[handler, *contextvars.copy_context().values()]])

@@ -22,9 +22,9 @@ from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver, bind_work, call_either
-from tenure._base.serialization import ResultSerializer
 from tenure._durable.calls import Call, current_call
 from tenure._durable.changes.tracker import Root
+from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.definitions import Caller
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect
 from tenure._durable.error_policy import ProofPolicy

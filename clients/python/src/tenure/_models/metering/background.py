@@ -13,7 +13,7 @@ from typing import Any
 
 from tenure._base.notices import warn_once
 from tenure._durable.state import RunState
-from tenure._jobs.account import Account, account_of
+from tenure._jobs.account import Account
 from tenure._models.metering.meter import Call, Meter
 
 __all__ = ["Key", "count", "expect"]
@@ -37,7 +37,7 @@ def expect(key: Key, call: Call) -> None:
     """Keep the reservation of ``call`` open for the response that it has started."""
     with _lock:
         _store(key, call)
-    account_of(call.run).before_close(_give_up_all)
+    call.run.account.before_close(_give_up_all)
 
 
 def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, url: str) -> None:
@@ -52,7 +52,7 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
             return
         if known is None and not meter.may_be_background(answer):
             return  # An ordinary response is counted by the request that has created it.
-        if run is None or run.ended:
+        if run is None or run.active.ended:
             warn_once("a background response was fetched outside a run, so its cost counts toward no budget")
             return
 
@@ -69,7 +69,7 @@ def _give_up_all(account: Account) -> None:
     """Stop waiting for the responses of a run that ends. A later run may still count them."""
     with _lock:
         for key, known in list(_responses.items()):
-            if isinstance(known, Call) and account_of(known.run) is account:
+            if isinstance(known, Call) and known.run.account is account:
                 _responses[key] = State.UNCOUNTED
                 _give_up(known)
 

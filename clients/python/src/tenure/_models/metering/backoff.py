@@ -20,11 +20,10 @@ from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.codec.credentials import mask_text
 from tenure._durable.state import RunState
-from tenure._jobs.account import account_of
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
 from tenure._models.metering.limits import limit_of, try_hold
 from tenure._models.providers.body_errors import BodyError
-from tenure._models.providers.outages import model_of
+from tenure._models.providers.outages import RunRequests, model_of
 from tenure._session.connection import causes
 
 __all__ = ["Try"]
@@ -38,7 +37,7 @@ class Try:
 
     def __init__(self, run: RunState, url: str, model: str, content: bytes) -> None:
         self._run = run
-        self._requests = account_of(run).requests
+        self._requests = run.account.notes(RunRequests)
         self._limit = limit_of(run.connection, limit_name(url, model))
         self._model = model_of(run.connection, self._limit.name)
         self._request = hash((run.message.idempotency_key, url, content))
@@ -109,7 +108,7 @@ class Try:
 
     def cancel(self) -> None:
         """End a cancelled try. It counts as a failure if the caller's timeout may have cancelled it."""
-        may_be_timeout = self._run.interrupt_cause in (None, causes.TIMEOUT)
+        may_be_timeout = self._run.active.interrupt_cause in (None, causes.TIMEOUT)
         # A handler that races several requests cancels the others once one has answered.
         has_other_answer = self._requests.answers != self._run_answers_before
         if may_be_timeout and not has_other_answer:

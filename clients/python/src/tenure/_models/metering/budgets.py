@@ -13,12 +13,14 @@ from contextvars import copy_context
 from types import TracebackType
 
 from tenure._base import errors
+from tenure._base.amounts import Dollars
 from tenure._base.forwarding import publish_as
 from tenure._base.runtime.drivers import Driver
-from tenure._durable.state import RunState
-from tenure._jobs.account import Account, account_of
+from tenure._jobs.account import Account
+from tenure._jobs.active_run import ActiveRun
+from tenure._models.metering.fees import warn_if_capped
 from tenure._models.metering.request_log import RequestLog, cause_of
-from tenure._models.metering.usage import Dollars, Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
+from tenure._models.metering.usage import Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 from tenure.durations import Seconds, seconds
 
 __all__ = ["Account", "Reservation"]
@@ -48,7 +50,7 @@ class Reservation:
 
     def __init__(
         self,
-        run: RunState,
+        run: ActiveRun,
         usd: Dollars | None,
         tokens: int | None,
         price: Price | None,
@@ -58,7 +60,7 @@ class Reservation:
         if usd is None and tokens is None:
             raise errors.InvalidArgument("pass the maximum cost of the call: run.reserve(usd=..., tokens=...)")
         self._run = run
-        self._account = account_of(run)
+        self._account = run.account
         self._call_entry = run.calls.current()
         self._price = price
         self._model = model
@@ -203,7 +205,9 @@ def amounts(
     if usage is not None:
         try:
             if usd is None:
-                usd_micros, used_tokens = read_usage(usage, price, model=model, unpriced=account.warn_unpriced)
+                usd_micros, used_tokens = read_usage(
+                    usage, price, model=model, unpriced=functools.partial(warn_if_capped, account)
+                )
             else:
                 used_tokens = read_tokens(usage)
         except Exception as error:  # noqa: BLE001 - the call is paid for, and failing the run would pay for it again

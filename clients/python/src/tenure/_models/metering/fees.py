@@ -11,8 +11,9 @@ from functools import lru_cache
 from typing import Any
 
 from tenure._base.notices import warn_once
+from tenure._jobs.account import Account
 
-__all__ = ["VARIANT", "unpriced_counters", "unpriced_in_request", "unpriced_item", "warn_unpriced"]
+__all__ = ["VARIANT", "unpriced_counters", "unpriced_in_request", "unpriced_item", "warn_if_capped"]
 
 # Tools that the caller runs, and hosted tools that cost only their model tokens.
 FREE_TOOLS = re.compile(
@@ -41,6 +42,13 @@ KNOWN_COUNTERS = re.compile(
 )
 NAME_LENGTH_MAX = 80
 DEPTH_MAX = 3
+
+
+def warn_if_capped(account: Account, names: Iterable[str]) -> None:
+    """Warn about fees that are not counted, if the run has a cap that they escape."""
+    for name in names:
+        if account.caps_dollars:
+            warn_unpriced(name)
 
 
 def warn_unpriced(name: str) -> None:

@@ -6,7 +6,6 @@ they are made during a run.
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
@@ -17,9 +16,10 @@ from tenure._base import errors
 from tenure._base.forwarding import publish_as
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import IOThread
-from tenure._base.text import shorten
 from tenure._jobs.call_log import LogEntry
+from tenure._jobs.deferrals import limit_holds
 from tenure._jobs.deferrals.deferrals import belongs_to_block
+from tenure._jobs.deferrals.limit_holds import TOO_MANY
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.library_errors.provider_errors import mark_left_limit
 from tenure._jobs.views import current_run
@@ -30,15 +30,6 @@ from tenure.durations import Seconds, milliseconds, seconds
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
 __all__ = ["Limit", "SyncLimit"]
-
-log = logging.getLogger("tenure")
-
-HOLD_MAX_MS = 86_400_000
-AGENT_BYTES_MAX = 128
-REASON_BYTES_MAX = 1_024
-TOO_MANY = "too many requests"
-# Seconds to allow for the response, in addition to the wait.
-RESPONSE_TIMEOUT_S = 5.0
 
 
 class Limit(NeedsAsyncWith):
@@ -83,7 +74,7 @@ class Limit(NeedsAsyncWith):
     async def _take(self, requests: int, tokens: int, wait: Seconds, entry: LogEntry | None) -> None:
         """Wait in the limit's queue in the cluster. ``entry`` is the run's call that is shown as waiting, if any."""
         connection = await self._reach()
-        timeout_s = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
+        timeout_s = seconds(wait, "wait") + limit_holds.RESPONSE_TIMEOUT_S
         # Without an explicit priority, name the run, so that the cluster uses the priority of its job.
         run_id = entry.log.run.run_id if entry and self._priority is None else ""
         request = limit_pb2.TakeFromLimitRequest(
@@ -91,7 +82,7 @@ class Limit(NeedsAsyncWith):
             name=self.name,
             requests=requests,
             tokens=tokens,
-            wait_ms=milliseconds(wait, "wait", HOLD_MAX_MS),
+            wait_ms=milliseconds(wait, "wait", limit_holds.HOLD_MAX_MS),
             priority=self._priority or 0,
             run_id=run_id,
             request_id=uuid.uuid4().hex,
@@ -102,16 +93,7 @@ class Limit(NeedsAsyncWith):
 
     async def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         """Block the limit on all replicas for ``after`` seconds, for example because the provider asked for a pause."""
-        connection = await self._reach()
-        request = limit_pb2.HoldLimitRequest(
-            tenant=connection.options.tenant,
-            name=self.name,
-            for_ms=max(1, milliseconds(after, "after", HOLD_MAX_MS)),
-            reason=reason,
-            agent=connection.options.info.agent.encode()[:AGENT_BYTES_MAX].decode(errors="ignore"),
-            request_id=uuid.uuid4().hex,
-        )
-        await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, RESPONSE_TIMEOUT_S, read_only=False)
+        await limit_holds.hold(await self._reach(), self.name, after, reason)
 
     async def __aenter__(self) -> None:
         await self.take(tokens=self._tokens, wait=self._wait)
@@ -186,12 +168,7 @@ async def take_for_run(limit: Limit, entry: LogEntry) -> None:
 
 
 async def try_hold(limit: Limit, after: float, reason: str) -> None:
-    """Hold the limit. Only log a failure, so that it does not replace the error that is being handled."""
-    reason = " ".join(shorten(reason, REASON_BYTES_MAX).split())
-    try:
-        await limit.hold(min(after, HOLD_MAX_MS / 1_000), reason or TOO_MANY)
-    except errors.TenureError as error:
-        log.warning("could not put limit %s on hold: %s", limit.name, error)
+    await limit_holds.try_hold(limit.hold, limit.name, after, reason)
 
 
 publish_as("tenure.limits", __name__)

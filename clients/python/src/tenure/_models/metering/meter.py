@@ -20,13 +20,14 @@ from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
 from tenure._base.runtime.drivers import Driver
 from tenure._base.text import shorten
-from tenure._durable.identity.arguments import NAME_BYTES_MAX
+from tenure._durable.attachment import current_run
 from tenure._durable.state import RunState
-from tenure._jobs.account import Account, account_of
+from tenure._jobs.account import Account
+from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.library_errors.provider_errors import classify_response
-from tenure._jobs.views import current_run
 from tenure._models.metering import prices
 from tenure._models.metering.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
+from tenure._models.metering.fees import warn_if_capped
 from tenure._models.metering.limits import Limit, limit_of, take_for_run, try_hold
 from tenure._models.metering.request_log import cause_of, current_logs
 from tenure._models.metering.requests import Assumptions, ModelRequest, as_object, read_request
@@ -165,7 +166,7 @@ class Meter:
                 self.price,
                 model=model,
                 provider=self.provider_of(url, mapped),
-                unpriced=lambda more: account.warn_unpriced([*unpriced, *more]),
+                unpriced=lambda more: warn_if_capped(account, [*unpriced, *more]),
             )
         except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
             self.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
@@ -186,10 +187,10 @@ class Meter:
 
     def charge(self, run: RunState, answer: dict[str, Any], url: str) -> None:
         """Charge a response that has no reservation."""
-        usd_micros, tokens = self.read(answer, url, account_of(run))
+        usd_micros, tokens = self.read(answer, url, run.account)
         self.remember(answer, tokens)
-        account_of(run).has_metered = True
-        account_of(run).charge(usd_micros, tokens)
+        run.account.has_metered = True
+        run.account.charge(usd_micros, tokens)
         run.calls.current().charge(usd_micros, tokens)
 
     def stop_asking_for_usage(self, url: str) -> None:
@@ -228,9 +229,9 @@ class Call:
 
         with self._entry.entered():
             self._reservation = Reservation(
-                run, _dollars(self._reserved_micros), self._reserved_tokens, price=None, wait=meter.wait
+                run.active, _dollars(self._reserved_micros), self._reserved_tokens, price=None, wait=meter.wait
             )
-        account_of(run).has_metered = True
+        run.account.has_metered = True
         self._ended = threading.Lock()  # acquired by the call that ends the request, and never released
         self.cause = "no_usage"  # why the cost is unconfirmed, if it ends that way
         self._limit = None if meter.limit is None else self._make_limit(meter.limit)
@@ -270,7 +271,7 @@ class Call:
 
         Call this after opening the reservation, because only then does the run know which units are capped.
         """
-        if self._reserved_micros is None and account_of(self.run).caps_dollars:
+        if self._reserved_micros is None and self.run.account.caps_dollars:
             self.free()
             raise errors.InvalidArgument(
                 f"job {self.run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
@@ -317,10 +318,10 @@ class Call:
             return
         self.report()
         if answer is None:
-            account_of(self.run).warn_unpriced(self.request.unpriced)
+            warn_if_capped(self.run.account, self.request.unpriced)
             leave_unconfirmed(self._reservation, self.cause)
             return
-        usd_micros, tokens = self._meter.read(answer, self._url, account_of(self.run), self.request)
+        usd_micros, tokens = self._meter.read(answer, self._url, self.run.account, self.request)
         if usd_micros is not None and self._ceiling_micros is not None:
             self._meter.learn_fee(self._kind, usd_micros - self._ceiling_micros)
 
@@ -338,7 +339,7 @@ class Call:
         excess_micros = None if usd_micros is None else max(usd_micros - reserved_micros, 0)
         excess_tokens = max(tokens - self._reserved_tokens, 0)
         if excess_micros or excess_tokens:
-            account_of(self.run).charge(excess_micros, excess_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
+            self.run.account.charge(excess_micros, excess_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
             self._entry.charge(excess_micros, excess_tokens)
 
     def abandon(self, answer: dict[str, Any] | None, *, complete: bool) -> None:
@@ -357,7 +358,7 @@ def notice_websocket(path: str) -> None:
     if run is None:
         return
     if found := MODEL_SOCKETS.search(path.partition("?")[0]):
-        account_of(run).warn_unpriced([f"the WebSocket to {found[0].rstrip('/')}"])
+        warn_if_capped(run.account, [f"the WebSocket to {found[0].rstrip('/')}"])
 
 
 def _with_hosted_tools(answer: dict[str, Any], request: ModelRequest) -> dict[str, Any]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from tenure._base.marks import Mark
-from tenure._jobs.account import account_of
 from tenure._jobs.handler_errors import NotNow, Permanent, Retry
 from tenure._jobs.library_errors.provider_errors import classify, is_unanswered
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._jobs.views import current_run
 from tenure._models.providers.body_errors import find_temporary_cause
+from tenure._models.providers.outages import RunRequests
 
 __all__ = ["not_now"]
 
@@ -28,7 +28,7 @@ def not_now(error: BaseException) -> NotNow | None:
     cause = None
     is_decided = verdict is not None and (verdict.defer or verdict.permanent)
     if run is not None and not is_decided:
-        cause = find_temporary_cause(error, list(account_of(run).requests.body_errors.values()))
+        cause = find_temporary_cause(error, list(run.account.notes(RunRequests).body_errors.values()))
     if cause is not None:
         error = cause
         verdict = classify(cause)
@@ -43,14 +43,14 @@ def not_now(error: BaseException) -> NotNow | None:
             return deferral
 
     # Rule out what waiting cannot cure. ``failed`` maps each failed metered request to whether it is at fault.
-    failed = {} if run is None else account_of(run).requests.failed.copy()
+    failed = {} if run is None else run.account.notes(RunRequests).failed.copy()
     is_request_at_fault = any(failed.values())
     is_permanent = verdict is not None and verdict.permanent
     if is_request_at_fault or rejection_in(error) or is_permanent:
         return None
     # The run has paid for a failure that no metered client has seen. Without a metered client's backoff, every
     # deferred try could be billed again.
-    if not failed and cause is None and run is not None and account_of(run).has_paid_for_failure:
+    if not failed and cause is None and run is not None and run.account.has_paid_for_failure:
         return None
 
     # What remains is an outage. Only the provider's own error can name a delay.

@@ -16,11 +16,10 @@ from contextlib import AbstractContextManager
 from typing import Any, Self
 
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
+from tenure._durable.attachment import current_run
 from tenure._durable.library_errors.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
-from tenure._jobs.account import account_of
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, is_own_error
 from tenure._jobs.library_errors.rejections import carried
-from tenure._jobs.views import current_run
 from tenure._models.metering import background
 from tenure._models.metering.backoff import Try
 from tenure._models.metering.meter import Call, Meter
@@ -242,7 +241,7 @@ class Exchange:
         is_poll = self._call is None and reader.background
         if is_poll and self._run is not None:
             # A run that reports no cost would be charged an estimate.
-            account_of(self._run).charge(usd=0, tokens=0)
+            self._run.account.charge(usd=0, tokens=0)
         if reader.complete and reader.latest is not None:
             background.count(key, reader.latest, self._meter, self._run, self._url)
 

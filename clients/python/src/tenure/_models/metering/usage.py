@@ -6,10 +6,9 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import NamedTuple
 
 from tenure._base import errors
-from tenure._base.amounts import AMOUNT_MAX
+from tenure._base.amounts import AMOUNT_MAX, NOTHING, Cost, Dollars
 from tenure._base.forwarding import publish_as
 from tenure._base.notices import warn_once
 from tenure._models.metering import prices
@@ -29,22 +28,7 @@ __all__ = [
     "validate_tokens",
 ]
 
-Dollars = float | Decimal
 _PLAIN_FIELDS = frozenset(("prompt_tokens", "completion_tokens", "total_tokens"))
-
-
-class Cost(NamedTuple):
-    """A cost in millionths of a dollar and in model tokens."""
-
-    usd_micros: int = 0
-    tokens: int = 0
-
-    @property
-    def usd(self) -> float:
-        return self.usd_micros / 1e6
-
-
-NOTHING = Cost()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from tenure._base.forwarding import publish_as
 from tenure._base.serialization import JsonSerializer, Serializer
@@ -25,6 +25,7 @@ __all__ = [
     "UnknownOutcome",
 ]
 
+InDoubt = Literal["raise", "repeat"] | Callable[..., Any]
 OwnerLoss = Literal["retry", "unknown"]
 ErrorOutcome = Literal["in_doubt", "not_done"]
 Classify = Callable[[BaseException], ErrorOutcome | None]

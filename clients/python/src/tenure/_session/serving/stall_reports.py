@@ -1,4 +1,4 @@
-"""Checks a worker for stalls, and keeps the cluster's list of them current. Everything runs on the I/O thread."""
+"""Checks a client for stalls, and keeps the cluster's list of them current. Everything runs on the I/O thread."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class StallReports:
         self._reported: set[tuple[int, str, str]] | None = set()  # None if it is unknown what the cluster has
 
     def start(self) -> None:
-        """Check until the worker has no work, and the cluster lists no stall."""
+        """Check until the client has no work, and the cluster lists no stall."""
         if self._watching is None or self._watching.done():
             self._watching = self._connection.spawn(self._watch())
 

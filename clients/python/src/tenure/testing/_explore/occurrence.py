@@ -17,18 +17,19 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
+from tenure._api import wiring
 from tenure._api.run import Run, SyncRun, current, state_of
 from tenure._base import errors
 from tenure._base.marks import HandedOver
 from tenure._base.runtime.django_connections import ConnectionScope, share_transactions
 from tenure._base.runtime.spawned import SpawnTracker
+from tenure._durable.attachment import attach
 from tenure._durable.definitions import Caller
-from tenure._durable.state import RunState
-from tenure._jobs.handlers import is_async
+from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.reports import Reports
 from tenure._jobs.views import enter, make_asynchronous
-from tenure._models.loops.sharing import note_older_objects
 from tenure._session.connection import causes
+from tenure._session.serving.handler_calls import is_async
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
@@ -297,14 +298,14 @@ class Occurrence:
             scenario.notices.setdefault((notice, subject), text)
         return connection.report
 
-    def _connect_to_scenario(self, run: RunState) -> None:
+    def _connect_to_scenario(self, run: ActiveRun) -> None:
         """Let the scenario stop and watch the run, in place of a worker."""
         run.stop = lambda: self._in_loop(self._cancel_handler)
         self._scenario.stop = lambda fault: self._stop(run, fault)
         self._task = None
-        run.callers = _Callers(self._store, self._scenario)
+        attach(run).callers = _Callers(self._store, self._scenario)
         if self.trial is not None and self.trial.is_approved:
-            run.decisions = _Approvals()
+            attach(run).decisions = _Approvals()
 
     def _enter_handler_context(self, view: Run, token: int) -> None:
         """Set the context variables that the handler sees: its wall clock, a tracker for its tasks, and its run."""
@@ -314,7 +315,7 @@ class Occurrence:
         SpawnTracker().enter()
         enter(view if is_async(self._job.handler) else SyncRun.of(view))
 
-    def _run_handler(self, run: RunState) -> Future[Any]:
+    def _run_handler(self, run: ActiveRun) -> Future[Any]:
         """Return the handler's result or error. Raise a failed assertion, which ends the exploration."""
         outcome: Future[Any] = Future()
         try:
@@ -335,18 +336,18 @@ class Occurrence:
                     raise
         return outcome
 
-    def _call_handler(self, run: RunState) -> Any:
+    def _call_handler(self, run: ActiveRun) -> Any:
         """Call the handler with the current run, and drive it on the simulated loop if it is async."""
         view: Any = current.get()
         if len(self._history.attempts) > 1:
-            note_older_objects(run, self._job.handler)
+            wiring.before_handler(run, self._job.handler)
         value = self._job.handler(view)
         if not inspect.isawaitable(value):
             return value
         make_asynchronous(view)
         return self._run_in_loop(run, value)
 
-    def _run_in_loop(self, run: RunState, work: Awaitable[Any]) -> Any:
+    def _run_in_loop(self, run: ActiveRun, work: Awaitable[Any]) -> Any:
         self._task = run.stopping.handler_task = asyncio.ensure_future(work, loop=self._loop)
         deadline = self._loop.call_later(run.remaining(), run.cancel, TIMEOUT)
         try:
@@ -355,7 +356,7 @@ class Occurrence:
             deadline.cancel()
             self._finish_tasks(run)
 
-    def _finish_tasks(self, run: RunState) -> None:
+    def _finish_tasks(self, run: ActiveRun) -> None:
         """Wait for leftover tasks for a grace period, as a worker does, and then cancel them."""
         leftover = asyncio.all_tasks(self._loop)
         if leftover and not run.stopping.is_unwinding:
@@ -368,7 +369,7 @@ class Occurrence:
         with self._scenario.tripwire.watch_thread():
             return work()
 
-    def _stop(self, run: RunState, fault: Fault) -> None:
+    def _stop(self, run: ActiveRun, fault: Fault) -> None:
         """Stop the run as a kill, a shutdown, a deploy or a crash would."""
         if fault == "kill":
             self._history.run.interrupted = True

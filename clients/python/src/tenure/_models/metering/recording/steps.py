@@ -28,7 +28,7 @@ from tenure._durable.journal.entries import Outcome
 from tenure._durable.passages import Passage
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
-from tenure._jobs.account import Account, account_of
+from tenure._jobs.account import Account
 from tenure._models.metering.recording.identity import Identity
 from tenure._models.metering.recording.tape import Stored
 from tenure._models.metering.recording.times import Times, are_equal, may_replay, read_times
@@ -66,8 +66,8 @@ _memories: dict[Account, Memory] = {}
 
 def memory_of(run: RunState) -> Memory:
     with _lock:
-        memory = _memories.setdefault(account_of(run), Memory())
-    account_of(run).before_close(_forget)
+        memory = _memories.setdefault(run.account, Memory())
+    run.account.before_close(_forget)
     return memory
 
 
@@ -79,7 +79,7 @@ class RequestStep:
     def __init__(self, run: RunState, identity: Identity) -> None:
         self.run = run
         self.identity = identity
-        self.times = read_times(identity, run.session.clock() - run.received_at)
+        self.times = read_times(identity, run.session.clock() - run.active.received_at)
         self.memory = memory_of(run)
         self._detail = f"request {next(self.memory.count)}"
         self._tickets = 0  # A ticket is a step with the ID of a background response that this request has started.
@@ -132,7 +132,7 @@ class RequestStep:
             run.replay.journal.amend(entry)
         if stored is not None and not was_sent:
             self.reach(stored)
-            account_of(run).charge(usd=0, tokens=0)  # A run that reports no cost would be charged its allowance.
+            run.account.charge(usd=0, tokens=0)  # A run that reports no cost would be charged its allowance.
         elif not self._is_reached:
             self._notice_changed_request()
         return stored

@@ -6,7 +6,6 @@ from collections import deque
 from typing import Any, Self
 
 from tenure._base.runtime.drivers import IN_THREAD, Driver, await_if_needed, run_blocking
-from tenure._jobs.account import account_of
 from tenure._models.metering.recording.steps import RequestStep
 from tenure._models.metering.recording.tape import Stored, Tape, split_body
 from tenure._session.records.attempts import current_owner
@@ -54,7 +53,7 @@ class LiveStream:
         tape = self._tape
         step = self._step
         passed = b""
-        with account_of(step.run).around_call(step.key):  # The cost arrives with the last chunk.
+        with step.run.account.around_call(step.key):  # The cost arrives with the last chunk.
             while not tape.is_over:
                 if passed:  # More events will follow, so the caller can have these bytes now.
                     return passed

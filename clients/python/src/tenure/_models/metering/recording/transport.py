@@ -11,10 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
+from tenure._durable.attachment import find_run
 from tenure._durable.calls import current_call
 from tenure._durable.state import RunState
-from tenure._jobs.account import account_of
-from tenure._jobs.views import find_run
 from tenure._models.metering.recording.identity import identify
 from tenure._models.metering.recording.steps import RequestStep, memory_of
 from tenure._models.metering.recording.streams import (
@@ -148,7 +147,7 @@ class Recording:
     async def _poll(self, step: RequestStep) -> Any:
         """Fetch a pending background response. If it has ended, store it or fail the step that has started it."""
         try:
-            with account_of(step.run).around_call(step.key):
+            with step.run.account.around_call(step.key):
                 tape = await self._fetch(self._request)
         except RequestFailed as error:
             if self._response.status_code in EXPIRED:

@@ -1,0 +1,100 @@
+"""Attaches steps and effects to a run: before its handler starts, or in any thread at its first call."""
+
+from __future__ import annotations
+
+from weakref import WeakValueDictionary
+
+from tenure._base.marks import HandedOver
+from tenure._base.runtime.drivers import IN_LOOP
+from tenure._durable import endings, rehearsals
+from tenure._durable.calls import Call, current_call
+from tenure._durable.identity.arguments import describe_arguments
+from tenure._durable.journal.trails import find_trail
+from tenure._durable.state import RunState
+from tenure._jobs import views
+from tenure._jobs.active_run import ActiveRun, DurableCalls
+from tenure._session.records.records import Admission
+from tenure.v1 import job_pb2
+
+__all__ = ["admit_key", "attach", "current_run", "enter", "find_run"]
+
+# By the id of their run. An ended run lets go of its state, but a call that outlives it must still find the same one.
+_states: WeakValueDictionary[int, RunState] = WeakValueDictionary()
+
+
+def attach(run: ActiveRun) -> RunState:
+    """Return the one state of a run's steps and effects."""
+    if (state := _states.get(id(run))) is not None:
+        return state
+    with run.attaching:
+        if (state := _states.get(id(run))) is None:
+            state = RunState(run)
+            state.path.handler_thread = run.handler_thread
+            run.calls.describe_arguments = describe_arguments
+            if run.ended:
+                state.end()
+            else:
+                run.durable = _Attached(state)
+            if run.has_loaded_checkpoint:
+                state.facts.note_checkpoint_loaded()
+            _states[id(run)] = state
+    return state
+
+
+def enter(run: ActiveRun) -> None:
+    """Attach in the context in which the handler is about to start."""
+    current_call.set(None)
+    attach(run).path.handler_thread = run.handler_thread
+    find_trail()
+
+
+def current_run() -> RunState | None:
+    """Return the state for `views.current_run`."""
+    return None if (run := views.current_run()) is None else attach(run)
+
+
+def find_run() -> RunState | None:
+    """Return the state for `views.find_run`."""
+    return None if (run := views.find_run()) is None else attach(run)
+
+
+async def admit_key(run: ActiveRun, key: str) -> Admission:
+    return await attach(run).admit(IN_LOOP, Call(key))
+
+
+class _Attached(DurableCalls):
+    def __init__(self, state: RunState) -> None:
+        self._state = state
+
+    @property
+    def has_path(self) -> bool:
+        return self._state.facts.has_path
+
+    def note_checkpoint_loaded(self) -> None:
+        self._state.facts.note_checkpoint_loaded()
+
+    def check_checkpoint(self) -> None:
+        # A handler may have caught the error of a stop, a hand-over or a wait for approval, and continued.
+        self._state.check_not_stopped(Call("", "the checkpoint"))
+        if self._state.stopping.stopped_before:
+            raise HandedOver("the checkpoint was not saved, because another replica continues the run")
+        if self._state.has_raised_wait:
+            self._state.check_not_waiting(Call("", "run.checkpoint"))
+
+    def commands_of_call(self) -> set[object]:
+        return set() if (call := current_call.get()) is None else call.commands
+
+    def reject(self, error: BaseException) -> None:
+        self._state.reject(error)
+
+    async def check_success(self) -> BaseException | None:
+        return await endings.check_success(self._state)
+
+    def choose_requests(self) -> tuple[list[job_pb2.ActionRequest], str]:
+        return rehearsals.choose_requests(self._state), self._state.replay.why_unreplayable
+
+    async def close_journal(self, error: BaseException | None) -> bool:
+        return await endings.close_journal(self._state, error)
+
+    def end(self) -> None:
+        self._state.end()
