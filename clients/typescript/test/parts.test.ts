@@ -160,3 +160,11 @@ test("a shutdown loads nothing to hand a run over", async () => {
   assert.match(log, /is handed over/);
   assert.deepEqual(late, []);
 });
+
+test("runHandler survives a reset of the module cache", async () => {
+  const { result } = await runProgram(`
+    const { runHandler } = require("tenure/testing");
+    for (const file of Object.keys(require.cache)) delete require.cache[file];
+    return (await runHandler(step("fail", () => Promise.reject(new Permanent("no"))))).state;`);
+  assert.equal(result, "failed");
+});

@@ -11,13 +11,13 @@ function digest(...callers: string[]): string {
 }
 
 test("an upgrade of the client changes no site", () => {
-  const before = digest("/app/job.js:5:1", inClient("runs/execution.js:10:1"), "/tracing/context.js:7:1");
-  const after = digest("/app/job.js:5:1", inClient("runs/execution.js:12:1"), inClient("runs/worker.js:3:1"));
+  const before = digest("/app/job.js:5:1", inClient("jobs/execution.js:10:1"), "/tracing/context.js:7:1");
+  const after = digest("/app/job.js:5:1", inClient("jobs/execution.js:12:1"), inClient("jobs/worker.js:3:1"));
   assert.equal(after, before);
 });
 
 test("a site tells the callers of one line apart", () => {
-  const callers = [[], ["/app/job.js:8:1"], ["/app/job.js:9:1"], [inClient("runs/execution.js:10:1")]];
+  const callers = [[], ["/app/job.js:8:1"], ["/app/job.js:9:1"], [inClient("jobs/execution.js:10:1")]];
   const sites = callers.map((each) => digest("/app/job.js:5:1", ...each));
   assert.equal(new Set(sites).size, callers.length);
   assert.equal(new Set(sites.map((each) => each.split(".")[0])).size, 1);

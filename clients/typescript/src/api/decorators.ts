@@ -3,6 +3,7 @@
 import type { EffectOptions, KeyOptions } from "../durable/forms/decorators.js";
 import type { MeteredFetchOptions } from "../models/metering/fetch.js";
 import { durable, metering, providers } from "./wiring.js";
+
 /**
  * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
  *

@@ -9,6 +9,7 @@ import type { RunContext } from "../jobs/context.js";
 import type { Extensions } from "../jobs/execution.js";
 import type { Job } from "../jobs/worker.js";
 import type { Replica } from "../session/replica.js";
+
 export const election = part<typeof import("../election/index.js")>(() => require("../election/index.js"));
 export const jobs = part<typeof import("../jobs/index.js") & typeof import("./run.js")>(() => ({
   ...require("../jobs/index.js"),

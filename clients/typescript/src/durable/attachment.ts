@@ -6,6 +6,7 @@ import type { Durable, Suspension } from "../jobs/extensions.js";
 import { checkSuccess, closeJournal } from "./endings.js";
 import { chooseRequests, explainWithheld } from "./rehearsals.js";
 import { RunState } from "./state.js";
+
 export interface DurableRun extends CurrentRun {
   state: RunState;
 }

@@ -2,6 +2,7 @@
 
 import { Account } from "../jobs/account.js";
 import { type CurrentRun, currentRun } from "../jobs/current.js";
+
 /** An error inside a response with status 200. */
 export interface BodyError {
   readonly error: Record<string, unknown>;

@@ -6,7 +6,7 @@ import { create } from "@bufbuild/protobuf";
 import type { Agent } from "../../api/agent.js";
 import { registered } from "../../api/registry.js";
 import type { Handler } from "../../api/run.js";
-import { serveJobs } from "../../api/wiring.js";
+import { durable, election, jobs, metering, serveJobs } from "../../api/wiring.js";
 import { checkOptions } from "../../base/arguments.js";
 import { readJson } from "../../base/codec/json.js";
 import { decodeResult, decodeValue, encodeValue } from "../../base/codec/values.js";
@@ -26,6 +26,9 @@ import { type Crashes, MemoryCluster } from "./memory.js";
 import { checkCanRun, checkCanTrigger, checkStartingDeadline } from "./options.js";
 import { Store } from "./store.js";
 import { connectTriggers } from "./triggers.js";
+
+// A test runner may reset its cache of modules. A part that was loaded after that would have other error classes.
+for (const load of [election, jobs, durable, metering]) load();
 
 const TIMEOUT_MS = 3_600_000;
 const UNCOUNTED_MAX = 100;
