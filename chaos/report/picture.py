@@ -1,8 +1,7 @@
 """Draws timeline figures: groups of stacked rows that share a horizontal time axis.
 
-A row is either a *strip* (a sequence of intervals) or a *chart* (a value over time). Positions are fractions of the
-total width, so a figure fits a phone or a printed page without JavaScript. ``page.js`` adds zoom, and
-tooltips based on ``Row.says``.
+A row shows either a sequence of intervals or a value over time. Positions are fractions of the total width, so a figure
+fits a phone or a printed page without JavaScript. ``page.js`` adds zoom, and tooltips based on ``Row.says``.
 """
 
 from __future__ import annotations

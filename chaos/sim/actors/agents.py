@@ -4,7 +4,7 @@ An agent opens a session, keeps it alive, works under leases, records idempotenc
 cancels requests, crashes, and retries at another node when a node does not respond. It follows two rules
 of the real client:
 
-* It relies on its leases until ``safe_until`` on its own clock. That deadline counts from when the agent *sent* its
+* It relies on its leases until ``safe_until`` on its own clock. That deadline counts from when the agent sent its
   last confirmed renewal.
 * It retries a request with the same request key until the outcome is certain.
 

@@ -1,7 +1,7 @@
 """The receiver of effects, and the checker that compares what it received with the applied log.
 
 The checker names work by job, due time and function, and never by the product's keys. The receiver's log outlives every
-restore. What the *cluster* must know is stored with a log index, and a restore drops all that came after its backup.
+restore. What the cluster must know is stored with a log index, and a restore drops all that came after its backup.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Rules
   * Failed terms stop counting once a term has lasted twice as long as the last of them, within bounds. A fixed time
     would either miss leaders that take minutes to stall, or be slow to see the end of a crash loop.
   * A switch explains a missing leader, and resets the count of failed terms. It does not hide a stall.
-  * A problem is *alerting* if the election has an owner. "No leader" must also last five minutes, unless it follows
+  * A problem raises an alert if the election has an owner. "No leader" must also last five minutes, unless it follows
     failing terms.
   * An election is forgotten a week after its last candidate has left. Until then an operator can retire it, but not
     while its last leader may only be backing off after a failed term.

@@ -15,9 +15,9 @@ Rules
   * All concurrent users of a lease must state the same capacity.
   * A transfer atomically moves a slot to another session, with a new fencing token. If the target is queued, the
     transfer grants its wait. If the target is not queued, the slot keeps its lock delay and loses its metadata.
-  * An operator's transfer with a stop timeout is *graceful* if the holder steps down on request. The target then gets
-    the slot when the hold ends, or at the timeout. If the target cannot get it then, or a lock delay applies, the lease
-    continues as if there had been no transfer. A later transfer replaces a pending one.
+  * An operator's transfer with a stop timeout lets a holder that steps down on request stop gracefully. The target then
+    gets the slot when the hold ends, or at the timeout. If the target cannot get it then, or a lock delay applies, the
+    lease continues as if there had been no transfer. A later transfer replaces a pending one.
   * While an election (elections.py) is paused or draining, nothing is granted. Its holder stays, and callers can queue.
   * A fencing token is stale if no current holder has it. A token that is larger than any ever granted
     is reported as unknown.

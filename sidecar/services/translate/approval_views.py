@@ -1,6 +1,6 @@
 """Builds the API message for an approval request, with the facts that an approver needs.
 
-The core calls an open approval request a ``question``, and a call that needs approval an *action*.
+The core calls an open approval request a ``question``. ``actions_of`` lists the calls that need approval.
 """
 
 from __future__ import annotations

@@ -8,10 +8,10 @@ Rules
     decides how the occurrence continues when the last such effect is resolved.
   * A run skips any effect that is in doubt. If the effect is resolved before that run ends, another attempt follows, so
     that the effect is not left out.
-  * An occurrence with a decorated effect has a *recorded path*, which later attempts must follow. The client checks
-    that, from the placements that the cluster stores. If an attempt leaves the path, the client puts the new effect in
-    doubt without starting it, and names the earlier effect that it *stands for*. Only workers that follow paths get
-    such an occurrence (starts.py).
+  * An occurrence with a decorated effect has a recorded path (coordination/records.py), which later attempts must
+    follow. The client checks that, from the placements that the cluster stores. If an attempt leaves the path, the
+    client puts the new effect in doubt without starting it, and names the earlier effect that it may repeat. Only
+    workers that follow paths get such an occurrence (starts.py).
   * If an operator adds the missing result of an effect, the effects after it may change, so later attempts must reach
     them. That is rejected during a run, which may have received the old answer.
   * A run reads the completed effects of its recorded path ahead of their calls. They cannot be forgotten until it ends.

@@ -1,6 +1,6 @@
 """Stops a run between two calls, so that neither a shutdown nor a lost session leaves an effect in doubt.
 
-A run is *overdue* once the shutdown's deadline has passed, and only its begun effects delay its cancellation.
+After the shutdown's deadline, only a run's begun effects delay its cancellation.
 ``stopped_before`` names the first call that was handed over, so it is set once the hand-over is final.
 
 Rules

@@ -1,8 +1,8 @@
 /**
  * Finds the changes that a replay never repeats, by one comparison around a call.
  *
- * A change inside a typed array is *lost*. A change to a *hidden* part, which is private, a client or named like a
- * secret, is *omitted*: it may be a cache or an access token, so it never causes a hold.
+ * A change inside a typed array cannot be restored. A change to a *hidden* part, which is private, a client or named
+ * like a secret, is *omitted*: it may be a cache or an access token, so it never causes a hold.
  */
 
 import { createHash } from "node:crypto";

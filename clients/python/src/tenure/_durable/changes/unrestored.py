@@ -1,7 +1,7 @@
 """Finds the changes that a replay never repeats, by one comparison around a call.
 
 Rules
-  * A change to a frame, array or in-memory file, or an uncommitted change to a row, is a *lost change*.
+  * A change to a frame, array or in-memory file, or an uncommitted change to a row, cannot be restored.
   * A change to a *hidden* part, which is private or named like a secret, is *omitted*. It may be a cache or an access
     token, whose loss is harmless, so it never causes a hold.
   * Filling or clearing a library's cache, such as a queryset's rows, is no change. Changing what it has held is one.

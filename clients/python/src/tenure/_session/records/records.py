@@ -1,7 +1,7 @@
 """Begins an attempt at an idempotency key, or learns the outcome that its record already has.
 
-An admission with a *hold* begins the record only to put it in doubt, so that a person reviews it. A *peek* reads the
-outcome without beginning anything.
+An admission with a *hold* begins the record only to put it in doubt, so that a person reviews it. With ``peek``, it
+reads the outcome without beginning anything.
 """
 
 from __future__ import annotations
