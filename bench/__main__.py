@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from bench import fleet, jobs, neighbours, outage, report, resource_usage, runs, spending, workloads
+from bench import fleet, footprint, jobs, neighbours, outage, report, resource_usage, runs, spending, workloads
 from bench.command import (
     EXIT_FAILED,
     EXIT_SIGNALLED,
@@ -39,6 +39,7 @@ STANDALONE = {
     "cost": cost.main,
     "disk": disk_writes.main,
     "fleet": fleet.main,
+    "footprint": footprint.main,
     "jobs": jobs.main,
     "kill": kill.main,
     "neighbours": neighbours.main,
@@ -56,6 +57,7 @@ fleet        thousands of agents behind relays (non-voting sidecars)
 snapshot     how long a large snapshot blocks the event loop of each node
 disk         the bytes that a node writes for each byte of step results
 soak         memory and effects during an hour of agent loops and deploys
+footprint    the code, memory and CPU time of a program with one leader
 spending     the overhead of budgets
 cost         how the cost of each command and read grows with the state
 kill         how long a kill, deletion, pause or resume of many queued occurrences blocks the event loop
