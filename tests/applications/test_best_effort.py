@@ -1,12 +1,10 @@
 """The guide's example of best-effort sending, with receivers that fail."""
 
-import re
-from pathlib import Path
-
 import pytest
 import tenure
 
-GUIDE = Path(__file__).parents[2] / "docs/guide/steps-and-effects.md"
+from tests.docs.page import block
+
 AGENT = """
 agent = tenure.Agent("hooks")
 agent.job({name!r}, owner="a", runbook_url="https://wiki.example/a")(notify_all)
@@ -17,7 +15,7 @@ agent.run()
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_failing_receivers_stop_no_other(replicas, receiver, address, is_killed):
     name = f"notify-{int(is_killed)}"
-    example = re.search("## Best-effort.*?```python(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
+    example = block("guide/steps-and-effects.md", "def notify_all")
     replicas.write("hooks.py", example + AGENT.format(name=name))
     receiver.statuses = {"/gone": 404, "/broken": 500, "/last": 500}
     paths = ["/first", "/gone", "/broken", "/slow", "/last"]

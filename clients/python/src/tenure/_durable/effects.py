@@ -250,10 +250,10 @@ class Effect:
         if self._is_in_transaction():
             stopping = self._state.stopping
             call = self._call
-            is_first = not stopping.has_used_transaction
+            if not stopping.has_used_transaction:  # Later effects may only have run inside the same transaction.
+                notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
+                self._state.calls.show_notice(notice, call.name, call.detail, call.key, is_spared=True)
             stopping.has_used_transaction = True
-            notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
-            self._state.calls.show_notice(notice, call.name, call.detail, call.key, is_spared=is_first)
             warn_once(
                 "the effect %s has ended inside an open database transaction. A deploy, an approval or a crash can "
                 "roll that back, and no replay repeats what the effect has written. Begin and commit the transaction "
