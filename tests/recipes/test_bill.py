@@ -190,7 +190,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> Callable[[], list[str]]:
     """Return the warnings of metering. A slow machine adds others, about a blocked event loop."""
     notices.warn_once.cache_clear()
     caplog.set_level("WARNING", "tenure")  # A Celery worker of another test raises the root logger's level.
-    is_metering = re.compile(r"_models/metering|_base/notices").search
+    is_metering = re.compile(r"_models/metering|_jobs/account|_base/notices").search
     return lambda: [
         each.getMessage() for each in caplog.records if is_metering(each.pathname) and each.levelname == "WARNING"
     ]

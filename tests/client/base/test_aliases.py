@@ -226,6 +226,14 @@ def test_patching_a_re_exporting_module_changes_the_client() -> None:
         tenure.connect(in_flight_max=4)
 
 
+@pytest.mark.process
+def test_patch_of_a_module_does_not_stay_in_the_package() -> None:
+    patch = "with mock.patch('tenure.clock.now'): tenure.now"
+    run_python(
+        f"import tenure\nfrom unittest import mock\ntenure.Agent\n{patch}\nassert tenure.now is tenure.clock.now"
+    )
+
+
 def test_unknown_modules_and_names_still_fail() -> None:
     with pytest.raises(ModuleNotFoundError):
         import_module("tenure.no_such_module")

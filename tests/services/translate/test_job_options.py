@@ -100,7 +100,7 @@ def example(path: str) -> job_pb2.JobSpec:
     if options is None:
         group, _, name = option_of(path).rpartition(".")
         keywords = KEYWORDS.get(group, JobOptions)
-        assert name in keywords.__annotations__, f"add {name} to {keywords.__name__} in tenure/jobs.py"
+        assert name in keywords.__annotations__, f"add {name} to {keywords.__name__} in _api/jobs/options.py"
         options = {name: example_value(path)}
         options = {group: (CANARY if group == "canary" else {}) | options} if group else options
     return job_spec(REQUIRED | options)
@@ -119,7 +119,7 @@ def test_core_job_spec_has_every_api_field(path: str) -> None:
 def test_field_survives_round_trip(path: str) -> None:
     sent = example(path)
     value = value_at(sent, path)
-    assert value is not None, f"job_spec in tenure/jobs.py does not set {path}"
+    assert value is not None, f"job_spec in _api/jobs/options.py does not set {path}"
     assert value != value_at(defaults(), path), f"{path} needs an entry in EXAMPLES that differs from its default"
     stored = spec_of(sent, "spec")
     assert specification_problem(stored) is None

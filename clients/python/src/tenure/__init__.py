@@ -76,7 +76,12 @@ else:
     def __getattr__(name: str) -> object:
         """Load a public name or a submodule at first use, because imports dominate the run time of short commands."""
         if name in _HOMES:
-            return globals().setdefault(name, getattr(import_module(f"tenure.{_HOMES[name]}"), name))
+            value = getattr(import_module(f"tenure.{_HOMES[name]}"), name)
+            # Bind all loaded names now. A test may patch their modules later, and that value must not stay here.
+            for each, home in _HOMES.items():
+                if each in (loaded := getattr(sys.modules.get(f"tenure.{home}"), "__dict__", {})):
+                    globals().setdefault(each, loaded[each])
+            return value
         if name.startswith("__"):
             raise AttributeError(f"module 'tenure' has no attribute {name!r}")
         try:

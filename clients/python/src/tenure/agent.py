@@ -9,4 +9,4 @@ if TYPE_CHECKING:
     from tenure._api.agent import AgentGuard as AgentGuard
     from tenure._api.agent import AgentLease as AgentLease
 
-re_export("tenure._api.agent", __name__)
+re_export("tenure._api.agent", globals())

@@ -8,4 +8,4 @@ if TYPE_CHECKING:
     from tenure._api.client import *  # noqa: F403
     from tenure._api.client import state_of as state_of
 
-re_export("tenure._api.client", __name__)
+re_export("tenure._api.client", globals())

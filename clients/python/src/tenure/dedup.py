@@ -11,4 +11,4 @@ if TYPE_CHECKING:
     from tenure._session.records.dedup import Known as Known
     from tenure._session.records.dedup import SyncBeginResult as SyncBeginResult
 
-re_export("tenure._session.records.dedup", __name__)
+re_export("tenure._session.records.dedup", globals())

@@ -8,4 +8,4 @@ if TYPE_CHECKING:
     from tenure._base.errors import *  # noqa: F403
     from tenure._base.errors import AwaitingApproval as AwaitingApproval
 
-re_export("tenure._base.errors", __name__)
+re_export("tenure._base.errors", globals())

@@ -8,4 +8,4 @@ if TYPE_CHECKING:
     from tenure._api.jobs.options import *  # noqa: F403
     from tenure._api.jobs.options import Schedule as Schedule
 
-re_export("tenure._api.jobs.options", __name__)
+re_export("tenure._api.jobs.options", globals())

@@ -9,4 +9,4 @@ if TYPE_CHECKING:
     from tenure._session.leases.lease import Callback as Callback
     from tenure._session.leases.lease import state_of as state_of
 
-re_export("tenure._session.leases.lease", __name__)
+re_export("tenure._session.leases.lease", globals())

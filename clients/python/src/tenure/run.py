@@ -9,4 +9,4 @@ if TYPE_CHECKING:
     from tenure._api.run import current as current
     from tenure._api.run import state_of as state_of
 
-re_export("tenure._api.run", __name__)
+re_export("tenure._api.run", globals())

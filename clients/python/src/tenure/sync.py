@@ -7,4 +7,4 @@ from tenure._base.forwarding import re_export
 if TYPE_CHECKING:
     from tenure._api.sync import *  # noqa: F403
 
-re_export("tenure._api.sync", __name__)
+re_export("tenure._api.sync", globals())

@@ -7,4 +7,4 @@ from tenure._base.forwarding import re_export
 if TYPE_CHECKING:
     from tenure._models.metering.usage import *  # noqa: F403
 
-re_export("tenure._models.metering.usage", __name__)
+re_export("tenure._models.metering.usage", globals())

@@ -18,7 +18,7 @@ import pytest
 import tenure
 from tenure import testing
 from tenure._base.runtime.drivers import IN_LOOP
-from tenure._durable.state import RunState
+from tenure._jobs.active_run import ActiveRun
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.tools import Kind
 
@@ -32,7 +32,7 @@ async def list_keys(work):
     async def handler(run):
         await work()
 
-    with mock.patch.object(RunState, "key", autospec=True, side_effect=RunState.key) as key:
+    with mock.patch.object(ActiveRun, "key", autospec=True, side_effect=ActiveRun.key) as key:
         ended = await testing.run(handler, due=DUE)
     assert ended.state == "succeeded", ended
     return list(dict.fromkeys(call.args[1] for call in key.call_args_list))

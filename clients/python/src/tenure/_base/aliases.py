@@ -2,7 +2,7 @@
 
 * ``"old_module": "new_module"`` is a module that moved.
 * ``"old_module:old_name": "new_module:new_name"`` is a name that was renamed or moved. If ``old_module`` is still a
-  file, that file must end with ``forward_old_names(__name__)``.
+  file, that file must end with ``forward_old_names(__name__)``, or only re-export.
 
 The left side is the path in a release. The right side is the current path, never another alias. Keep the rows sorted.
 """

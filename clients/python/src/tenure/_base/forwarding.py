@@ -117,12 +117,10 @@ def publish_as(public_name: str, module_name: str) -> None:
     module.__name__ = public_name
     sys.modules[public_name] = module
     setattr(sys.modules["tenure"], public_name.removeprefix(_PREFIX), module)
-    forward_old_names(public_name)
+    module.__class__ = _ForwardingModule
 
 
-def re_export(private_name: str, module_name: str) -> None:
+def re_export(private_name: str, namespace: dict[str, object]) -> None:
     """Replace a public module, which is being imported, by the module that has its code."""
-    public = sys.modules[module_name]
-    sys.modules[module_name] = private = import_module(private_name)
-    if public is not private:  # A thread that has waited for this import still gets the replaced module.
-        vars(public)["__getattr__"] = partial(getattr, private)
+    sys.modules[str(namespace["__name__"])] = private = import_module(private_name)
+    namespace["__getattr__"] = partial(getattr, private)  # A thread that has waited for this import gets the old one.

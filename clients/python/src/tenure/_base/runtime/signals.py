@@ -8,7 +8,7 @@ Rules:
   handlers, which receive any further signal.
 * If `work` runs in the main task or main thread, it returns and the application continues. If it runs in another task,
   other tasks could keep the process alive, so the client calls ``sys.exit`` after `work` has finished.
-* If the shutdown runs out of time, for example because the event loop is blocked, the worker terminates the process
+* If the shutdown runs out of time, for example because the event loop is blocked, the client terminates the process
   (_session/serving). Without the client's handler, the signal would have terminated it too.
 * After Ctrl-C, the synchronous `work` raises `Interrupted` when it has finished.
 """
