@@ -2,6 +2,8 @@
 
 /// <reference lib="esnext.disposable" preserve="true" />
 
+import { rememberModules } from "./base/own-modules.js";
+
 export { Agent, type AgentOptions, type HandlerOptions, type ServeOptions } from "./api/agent.js";
 export { effect, meteredFetch, patient, step } from "./api/decorators.js";
 export type { IdempotentOptions } from "./api/idempotent.js";
@@ -35,3 +37,5 @@ export type { TlsOptions } from "./session/connection/options.js";
 export type { Lease, LeaseOptions } from "./session/leases/leases.js";
 export type { LeaseInfo } from "./session/leases/observers.js";
 export type { Guard, GuardOptions } from "./session/switches.js";
+
+rememberModules();

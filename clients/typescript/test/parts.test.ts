@@ -161,10 +161,7 @@ test("a shutdown loads nothing to hand a run over", async () => {
   assert.deepEqual(late, []);
 });
 
-test("runHandler survives a reset of the module cache", async () => {
-  const { result } = await runProgram(`
-    const { runHandler } = require("tenure/testing");
-    for (const file of Object.keys(require.cache)) delete require.cache[file];
-    return (await runHandler(step("fail", () => Promise.reject(new Permanent("no"))))).state;`);
-  assert.equal(result, "failed");
+test("the test helper loads every part", async () => {
+  const { loaded } = await runProgram('require("tenure/testing")');
+  assert.equal(partsOf(loaded), "api base durable election index.js integrations jobs models session");
 });

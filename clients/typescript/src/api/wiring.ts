@@ -5,6 +5,7 @@
  * that bundlers and file tracers find them.
  */
 
+import { withOwnModules } from "../base/own-modules.js";
 import type { RunContext } from "../jobs/context.js";
 import type { Extensions } from "../jobs/execution.js";
 import type { Job } from "../jobs/worker.js";
@@ -46,7 +47,7 @@ export const currentContext = (): RunContext | undefined => jobs.loaded?.current
 
 function part<T>(load: () => T): { (): T; readonly loaded: T | undefined } {
   function get(): T {
-    get.loaded ??= load();
+    get.loaded ??= withOwnModules(load);
     return get.loaded;
   }
   get.loaded = undefined as T | undefined;

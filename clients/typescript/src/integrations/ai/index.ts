@@ -10,6 +10,7 @@ import type { ModelMessage, ToolSet } from "ai";
 import { checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { digest } from "../../base/codec/keys.js";
 import { quoted } from "../../base/descriptions.js";
+import { rememberModules } from "../../base/own-modules.js";
 import { get } from "../../base/properties.js";
 import { currentDurableRun, type DurableRun } from "../../durable/attachment.js";
 import { share } from "../../durable/changes/sharing.js";
@@ -223,3 +224,5 @@ function recordCalls(loop: Loop, settings: Settings, constant: unknown): Setting
   if (stopWhen) recording.stopWhen = [stopWhen].flat().map((each) => recordStop(loop, each));
   return recording;
 }
+
+rememberModules();

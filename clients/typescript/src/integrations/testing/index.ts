@@ -27,7 +27,7 @@ import { checkCanRun, checkCanTrigger, checkStartingDeadline } from "./options.j
 import { Store } from "./store.js";
 import { connectTriggers } from "./triggers.js";
 
-// A test runner may reset its cache of modules. A part that was loaded after that would have other error classes.
+// A test runner may reset its own registry of modules. A part loaded after that would have other error classes.
 for (const load of [election, jobs, durable, metering]) load();
 
 const TIMEOUT_MS = 3_600_000;
