@@ -436,7 +436,9 @@ def test_architecture_doc_names_every_directory() -> None:
     assert {name for name in named if "/" in name and not (ROOT / name).exists()} == set()
 
 
-@pytest.mark.parametrize(("heading", "files_max"), [("## Reading order", 12), ("## The clients", 6)])
+@pytest.mark.parametrize(
+    ("heading", "files_max"), [("## Election alone", 12), ("## Reading order", 8), ("## The clients", 6)]
+)
 def test_reading_order_has_few_existing_files(heading: str, files_max: int) -> None:
     page = ROOT / "docs/design/architecture.md"
     section = page.read_text().partition(heading)[2].partition("\n## ")[0]

@@ -29,9 +29,11 @@ def lead() -> None:
         lease.wait_cancelled(None)
 
     agent.run()
-    own = {name: each for name, each in sys.modules.items() if name.partition(".")[0] == "tenure"}
-    lines = {name: Path(file).read_bytes().count(b"\n") for name, each in own.items() if (file := each.__file__)}
-    written = [count for name, count in lines.items() if not name.startswith("tenure.v1")]
+    # A public module that only re-exports is listed as the module with its code, so find the files by name.
+    paths = [Path(tenure.__file__).parents[1] / name.replace(".", "/") for name in sys.modules if name[:6] == "tenure"]
+    files = [path / "__init__.py" if path.is_dir() else path.with_suffix(".py") for path in paths]
+    lines = {file: file.read_bytes().count(b"\n") for file in files}
+    written = [count for file, count in lines.items() if file.parent.name != "v1"]
     figures.update({"modules": len(written), "lines": sum(written), "lines with the stubs": sum(lines.values())})
 
 
