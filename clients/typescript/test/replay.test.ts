@@ -246,16 +246,25 @@ describe("order and identical steps", { concurrency: 4 }, () => {
     assert.deepEqual([state, Object.keys(mailed)], ["held", ["ann"]]);
   });
 
-  test("a concurrent shrinking list needs no quiet period", async (t) => {
-    const { accepted, email } = await mailer(t, { bob: [429] });
-    const draft = step("draft", (to: string) => to);
-    const handler: Handler = async () => {
-      Object.assign(currentRun.getStore()?.context.connection ?? {}, { quietMs: 3_600_000 });
-      await Promise.all(USERS.filter((to) => !accepted.includes(to)).map(async (to) => email(await draft(to))));
-    };
-    const { state } = await (await start(t, sidecar, handler, { runTimeout: "1h" })).ended();
-    assert.deepEqual([state, accepted.sort()], ["succeeded", USERS]);
-  });
+  // A handler's first call counts as one after a plain `await`, so a replay waits for it.
+  for (const [what, followsStep, quietMs] of [
+    ["after a step needs no quiet period", true, 3_600_000],
+    ["gives up the handler's first call", false, 500],
+  ] as const) {
+    test(`a concurrent shrinking list ${what}`, async (t) => {
+      const { accepted, email } = await mailer(t, { bob: [429] });
+      const draft = step("draft", (to: string) => to);
+      const handler: Handler = async () => {
+        const { context } = currentRun.getStore() ?? assert.fail();
+        Object.assign(context.connection, { quietMs });
+        context.remainingMs = () => 3_600_000; // Otherwise, a third of the session's TTL ends any wait.
+        if (followsStep) await draft("subject");
+        await Promise.all(USERS.filter((to) => !accepted.includes(to)).map(async (to) => email(await draft(to))));
+      };
+      const { state } = await (await start(t, sidecar, handler, { runTimeout: "1h" })).ended();
+      assert.deepEqual([state, accepted.sort()], ["succeeded", USERS]);
+    });
+  }
 
   test("a retried step takes no other task's result", async (t) => {
     let calls = 0;
