@@ -3,12 +3,18 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type TestContext, test } from "node:test";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
 import { serveJobs } from "../src/api/wiring.js";
 import { now } from "../src/base/clock.js";
 import { DelaySource, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
-import { AttachedSchema, SwitchesChangedSchema } from "../src/base/generated/tenure/v1/session_pb.js";
+import {
+  AttachedSchema,
+  NodeDrainingSchema,
+  SwitchesChangedSchema,
+} from "../src/base/generated/tenure/v1/session_pb.js";
 import { type Handler, Indefinite, InvalidArgument, NotNow, patient, RunEnded, Unavailable } from "../src/index.js";
+import { currentRun } from "../src/jobs/current.js";
 import type { Connection, Session, SessionEvent } from "../src/session/connection/types.js";
 import { Replica } from "../src/session/replica.js";
 import { eventually } from "./support/sidecar.js";
@@ -16,8 +22,8 @@ import { eventually } from "./support/sidecar.js";
 const HOUR_MS = 3_600_000n;
 type Fields = Record<string, unknown>;
 
-/** Each report or unary call throws the next of `errors`, while there is one. */
-async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
+/** Each report or unary call throws the next of `errors`, while there is one. `early` precedes the first job. */
+async function serve(t: TestContext, handler: Handler, errors: Error[] = [], early?: SessionEvent) {
   const listeners = new Set<(event: SessionEvent) => void>();
   const calls: [string, Fields][] = [];
   const announced: Fields[] = [];
@@ -48,8 +54,12 @@ async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
     close: async () => {},
   };
   const replica = new Replica(connection, { info() {}, warn() {}, error() {} });
+  const served = replica.serve(early ? Number(HOUR_MS) : 0);
+  if (early) {
+    await nextIteration();
+    for (const listener of listeners) listener(early);
+  }
   serveJobs(replica, new Map([["*", { handler }]]), 4);
-  const served = replica.serve(0);
   t.after(() => {
     replica.stop();
     return served;
@@ -61,7 +71,23 @@ async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
     for (const listener of [...listeners]) listener({ case: "attached", value });
   };
   const sent = (name: string) => eventually(() => calls.find((each) => each[0] === name)?.[1]);
-  return { announced, attach, calls, listeners, sent };
+  return { announced, attach, calls, listeners, replica, sent };
+}
+
+for (const stopsInMs of [15_000n, 0n]) {
+  test(`a drain of ${stopsInMs} ms from before the first job counts until its end`, async (t) => {
+    let handsOver: boolean | undefined;
+    const handler = (): void => {
+      replica.handOver();
+      handsOver = currentRun.getStore()?.context.shouldHandOver;
+    };
+    const value = create(NodeDrainingSchema, { stopsInMs });
+    const { announced, attach, replica, sent } = await serve(t, handler, [], { case: "draining", value });
+    await eventually(() => announced.length);
+    attach({ runId: "r1", featureLevel: 5 });
+    await sent("completeRun");
+    assert.equal(handsOver, stopsInMs > 0n);
+  });
 }
 
 test("a worker announces paths once the level has risen", async (t) => {

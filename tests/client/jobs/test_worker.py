@@ -61,6 +61,18 @@ async def test_served_jobs_are_reannounced_on_change_and_new_session(server: Dou
         assert [slots for _, _, slots in server.served] == [3, 3, 3, 0]
 
 
+@pytest.mark.parametrize("stops_in_ms", [15_000, 0])
+async def test_drain_before_the_first_job_counts_until_its_end(server: Double, stops_in_ms: int) -> None:
+    async with connected(server) as client:
+        server.push(session_pb2.Push(draining=session_pb2.NodeDraining(stops_in_ms=stops_in_ms)))
+        await settle(client)
+        Handler(client)
+        async with working(client, server, finish_timeout=3_600):
+            client._state.serving.hand_over()
+            await settle(client)
+            assert client._state.worker._hands_over == (stops_in_ms > 0)
+
+
 async def test_permanent_rejection_ends_work_at_any_time(server: Double) -> None:
     def refuse(operation: session_pb2.Operation) -> Any:
         wrong = operation.HasField("serve_jobs") and "bad" in operation.serve_jobs.jobs

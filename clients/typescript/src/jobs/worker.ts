@@ -144,6 +144,9 @@ export class Worker implements RunTaker {
     this.#session = session;
     this.#byId.clear();
     this.#startedIds.clear();
+    for (const endsAt of this.replica.missedDrains.splice(0)) {
+      if (endsAt > performance.now()) this.#handOverTimer.noteDrain(endsAt - performance.now());
+    }
     const unsubscribe = session.subscribe((event) =>
       this.replica.inCallersContext(() => this.#onEvent(session, event)),
     );

@@ -45,6 +45,8 @@ export class Replica {
   replaced = false;
   /** Unset until the agent has a job. Call `wake` after setting it. */
   worker: RunTaker | undefined;
+  /** The ends of the drains that sidecars have announced before there was a worker, by `performance.now`. */
+  readonly missedDrains: number[] = [];
   readonly #leaders = new Set<Candidate>();
   readonly #stopping = new AbortController();
   /** Aborts when the shutdown starts. */
@@ -129,7 +131,11 @@ export class Replica {
         const session = await this.connection.session({ signal });
         if (!this.worker) {
           session.signal.addEventListener("abort", this.wake);
+          const unsubscribe = session.subscribe((event) => {
+            if (event.case === "draining") this.missedDrains.push(performance.now() + Number(event.value.stopsInMs));
+          });
           await this.until(() => signal.aborted || session.signal.aborted || this.worker !== undefined);
+          unsubscribe();
         }
         await this.worker?.announce(session);
       } catch (error) {

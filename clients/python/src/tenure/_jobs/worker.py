@@ -185,6 +185,9 @@ class Worker(Part):
     def _on_register(self, name: str, define: Define | None) -> None:
         """Keep a job's definition. If the worker is already serving, define and announce the job now."""
         self._follows_paths = self._switches.has(Feature.PATHS)  # The session may be older than this worker.
+        for ends_at in self._serving.drain_ends:
+            if (stops_in_s := ends_at - asyncio.get_running_loop().time()) > 0:
+                self._hand_over_timer.note_drain(stops_in_s)
         if define is not None:
             self._definitions[name] = define
         if self._serving.slots:

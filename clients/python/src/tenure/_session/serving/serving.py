@@ -67,6 +67,7 @@ class Serving(Feed):
         self._leases = leases
         # A shutdown waits for the last part first. Any thread may replace this with a longer tuple.
         self.parts: tuple[Part, ...] = ()
+        self.drain_ends: list[float] = []  # when draining sidecars stop, for a part that attaches after their pushes
         self.guards: set[Guard] = set()
         self._serving = False
         self.caller = CallerContext(None)
@@ -377,6 +378,8 @@ class Serving(Feed):
             self._leases.declare_candidacies()
         elif push.HasField("step_down"):
             self._leases.step_down(session, push.step_down.name, push.step_down.token)
+        elif push.HasField("draining"):
+            self.drain_ends.append(asyncio.get_running_loop().time() + push.draining.stops_in_ms / 1000)
         for part in self.parts:
             part.on_push(session, push)
 
