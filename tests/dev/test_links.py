@@ -72,9 +72,10 @@ class Town:
 
     async def pair(self, source: str, target: str) -> tuple[Talk, Talk]:
         """A connection that is known to work."""
-        talk = await self.dial(source, target)
         before = len(self.accepted[target])
-        await eventually(lambda: len(self.accepted[target]) > before)
+        talk = await self.dial(source, target)
+        # The target can accept before the proxy has joined its two sockets.
+        await eventually(lambda: len(self.accepted[target]) > before and not self.mesh.links[source, target]._dials)
         return talk, self.accepted[target][-1]
 
     async def stop(self) -> None:
