@@ -165,3 +165,18 @@ test("the test helper loads every part", async () => {
   const { loaded } = await runProgram('require("tenure/testing")');
   assert.equal(partsOf(loaded), "api base durable election index.js integrations jobs models session");
 });
+
+test("a first step during a shutdown loads nothing", async () => {
+  const body = `
+    let sum;
+    await agent.applyJob("first-step", JOB);
+    agent.job("first-step", async (run) => {
+      terminate();
+      sum = await run.step("sum", 2, (n) => n + 1);
+    });
+    await agent.triggerJob("first-step");
+    await agent.run();
+    return sum;`;
+  const { result, late, log } = await runProgram(body);
+  assert.deepEqual([result, late], [3, []], log);
+});

@@ -132,6 +132,20 @@ async def first_use_in_threads():
     await run_once(handler)
 
 
+async def first_step_in_shutdown():
+    async def handler(run):
+        started.release()
+        await stopping.wait()
+        result.append(await run.step("sum", sum, [1, 2]))
+        run.spend(usd=0)
+
+    stopping = asyncio.Event()
+    await trigger(handler)
+    async with agent.lifespan():
+        await asyncio.to_thread(wait_for_starts, 1)
+        stopping.set()
+
+
 async def no_effect():
     agent.job(NAME)(lambda run: started.release())
     async with agent.lifespan():

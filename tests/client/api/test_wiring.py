@@ -9,6 +9,7 @@ import subprocess
 import sys
 import typing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import tenure
@@ -123,6 +124,20 @@ async def test_shutdown_hands_back_run_that_needs_loading(address, monkeypatch):
         client.stop_work()
         await working
     assert attempts == [2]
+
+
+@pytest.mark.process
+def test_first_step_in_a_shutdown_imports_nothing(address):
+    found = run_program("first_step_in_shutdown", address, "first-step")
+    assert (found["result"], found["late"]) == ([3], [])
+
+
+def test_name_first_read_under_a_patch_keeps_no_mock(monkeypatch):
+    original = tenure.Agent
+    monkeypatch.delitem(vars(tenure), "Agent")
+    with mock.patch("tenure.agent.Agent") as patched:
+        assert tenure.Agent is patched
+    assert tenure.Agent is original
 
 
 def test_lazy_names_equal_the_typed_exports():

@@ -77,10 +77,11 @@ else:
         """Load a public name or a submodule at first use, because imports dominate the run time of short commands."""
         if name in _HOMES:
             value = getattr(import_module(f"tenure.{_HOMES[name]}"), name)
-            # Bind all loaded names now. A test may patch their modules later, and that value must not stay here.
+            # Bind all loaded names now. A test may patch their modules, and that value must not stay here.
             for each, home in _HOMES.items():
-                if each in (loaded := getattr(sys.modules.get(f"tenure.{home}"), "__dict__", {})):
-                    globals().setdefault(each, loaded[each])
+                loaded = getattr(sys.modules.get(f"tenure.{home}"), "__dict__", {}).get(each)
+                if str(getattr(loaded, "__module__", "")).startswith("tenure."):
+                    globals().setdefault(each, loaded)
             return value
         if name.startswith("__"):
             raise AttributeError(f"module 'tenure' has no attribute {name!r}")

@@ -25,7 +25,7 @@ import { type Guard, type GuardOptions, openGuard } from "../session/switches.js
 import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
 import { registered } from "./registry.js";
 import type { Handler } from "./run.js";
-import { currentContext, election, jobs, serveJobs } from "./wiring.js";
+import { currentContext, durable, election, jobs, serveJobs } from "./wiring.js";
 
 const SLOTS_MAX = 1_000;
 /** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
@@ -116,6 +116,9 @@ export class Agent implements AsyncDisposable {
     const definition = Object.keys(rest).length ? (rest as JobOptions) : undefined;
     jobs().checkSchema(schema);
     if (definition) jobs().toJobSpec(name, definition); // Only validates. The worker deploys the definition.
+
+    // Otherwise the handler's call could be the first use, in the middle of a shutdown.
+    if (/\brun\.(step|once)\(/.test(String(handler))) durable();
 
     const isReload = this.#jobs.has(name);
     if (isReload) noteReload();

@@ -4,17 +4,21 @@ Rules
   * A part is loaded when the program first uses it, and never on the I/O thread.
   * An occurrence with a recorded path needs durable calls even if its handler makes none, to find what it has skipped.
   * A shutdown loads nothing. It hands back a run that would need that.
+  * The methods of `Run` that a handler names are loaded when it is registered, or its call might be the first use.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from tenure._base.runtime.host_process.inspection import list_names
 from tenure._session.connection.connection import Connection
 from tenure._session.records.records import Admission
 from tenure.v1 import job_pb2
@@ -35,6 +39,7 @@ _MODULES = {
     "limits": "tenure._models.metering.limits",
     "usage": "tenure._models.metering.usage",
 }
+_RUN_METHODS = {"step": "older_forms", "once": "older_forms", "reserve": "budgets", "spend": "budgets"}
 
 
 def _load(name: str) -> ModuleType:
@@ -74,6 +79,13 @@ async def load_in_thread(name: str) -> None:
         with suppress(RuntimeError):  # No thread starts while the process exits.
             await asyncio.to_thread(_load, name)
         _load(name)
+
+
+def load_for(handler: Callable[..., object]) -> None:
+    # A handler may have no code of its own, and a name may be another object's.
+    with suppress(AttributeError, ImportError, ValueError):
+        for method in _RUN_METHODS.keys() & set(list_names(inspect.unwrap(handler).__code__)):
+            _load(_RUN_METHODS[method])
 
 
 def is_ready(message: job_pb2.Run) -> bool:

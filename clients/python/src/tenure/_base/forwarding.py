@@ -81,6 +81,8 @@ class AliasFinder:
     """Imports old modules. It comes last in ``sys.meta_path``, so Python asks it only when no file was found."""
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if fullname == "tenure._base.aliases":
+            return None  # The package's files are gone, and looking in the table would recurse.
         if fullname.startswith(_PREFIX) and fullname.removeprefix(_PREFIX) in _load_aliases():
             return ModuleSpec(fullname, self)  # type: ignore[arg-type]  # importlib.abc.Loader is slow to import
         if fullname in _OLD_PACKAGES:

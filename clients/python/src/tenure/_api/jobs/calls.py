@@ -114,8 +114,13 @@ class JobCalls:
         the job outside the code, those changes are kept and logged. Pass ``replace=True`` to overwrite them.
         """
         own = job_name(name, self._connection.options.tenant)
+
+        def serve(function: Callable[..., Any], apply: Callable[[], Any] | None = None) -> None:
+            wiring.load_for(function)
+            self._state.worker.register(own, function, apply)
+
         if not define:
-            return JobDecorator(lambda function: self._state.worker.register(own, function, None))
+            return JobDecorator(serve)
         with ShortTraceback():
             spec = handler_spec(own, define)
 
@@ -133,7 +138,7 @@ class JobCalls:
             is_defined = True
 
         def register(function: Callable[..., Any]) -> None:
-            self._state.worker.register(own, function, apply)
+            serve(function, apply)
             wiring.handler_specs.remember_spec(function, own, spec)
 
         return JobDecorator(register)
