@@ -179,7 +179,7 @@ class ClassFinder:
             if _name_of(each) == (module, name):
                 return each
         package = sys.modules["tenure"]
-        if module.startswith("tenure.") and name in package.__all__:
+        if module.startswith("tenure.") and name in package.__all__ and find_loaded(module, name) is None:
             getattr(package, name)  # This loads a class that only the replayed call itself has named.
         cls = find_loaded(module, name)
         if _is_class(cls):
