@@ -4,6 +4,7 @@ import { on } from "node:events";
 import { connect } from "node:net";
 import { createInterface } from "node:readline";
 import { parseArgs } from "node:util";
+import { NotDone } from "../../src/index.js";
 
 /** Customers in this domain get their email by SMTP. All others get it through the mail server's HTTP API. */
 const SMTP_DOMAIN = "example.org";
@@ -47,6 +48,8 @@ export class Mailer {
     try {
       for (const command of [...envelope, "DATA", `Subject: News\r\n\r\n${text}\r\n.`, "QUIT"]) {
         const [reply] = (await replies.next()).value as [string];
+        // Unlike smtplib's errors, a plain one would not prove the rejection.
+        if (reply.startsWith("4")) throw new NotDone(`the mail server answered ${reply}`);
         if (!/^[23]/.test(reply)) throw new Error(`the mail server answered ${reply}`);
         socket.write(`${command}\r\n`);
       }
