@@ -2,9 +2,7 @@
 # The target `chaos` is the same with the chaos suite; chaos/compose.yaml runs it.
 #
 #   docker build -t tenure .
-#   docker run --rm --stop-timeout 30 -v tenure-data:/var/lib/tenure -v tenure-socket:/run/tenure \
-#     -e TENURE_NODE_ID=n1 -e TENURE_CLUSTER_ID=demo -e TENURE_PEERS=n1=127.0.0.1:7070 \
-#     -e TENURE_INSECURE=true -e TENURE_BOOTSTRAP=true tenure
+#   docker run --rm --stop-timeout 30 -v tenure-data:/var/lib/tenure -v tenure-socket:/run/tenure tenure serve --single
 #
 # All stages must come from images with the same Python at the same path.
 # Any Debian-like base with Python 3.11+ and libstdc++6 does.

@@ -27,7 +27,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def serve(flags: Sequence[str]) -> int:
-    """Run a sidecar until SIGTERM. It is a voter, or with --join a relay (a non-voting sidecar)."""
+    """Run a sidecar until SIGTERM. It is a voter, with --single the only one, or with --join a non-voting relay."""
     loaded = load_settings(build_parser("serve", serve.__doc__ or ""), flags)
     # Load prometheus_client with placeholders for its unused HTTP modules. This saves 2 MB of resident memory in a
     # voter and 2.5 MB in a relay (measured on Linux, Python 3.11). If a future prometheus_client fails to load this

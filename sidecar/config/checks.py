@@ -13,7 +13,9 @@ from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
 
+from sidecar.config.directories import SYSTEM_DATA_DIR, find_owner
 from sidecar.config.settings import (
+    LOG_FILE,
     SOCKETS,
     Settings,
     format_setting,
@@ -33,7 +35,7 @@ CLUSTER_SIZES = (1, 3, 5, 7)
 # The kernel allows 108 bytes, including the final NUL. The socket is first created under a slightly longer name.
 SOCKET_PATH_BYTES_MAX = 100
 # The systemd unit and the Compose file create these for the sidecar's user when they start it.
-SUPERVISED_DIRECTORIES = (Path("/var/lib/tenure"), Path("/var/lib/tenure-backups"), Path("/run/tenure"))
+SUPERVISED_DIRECTORIES = (SYSTEM_DATA_DIR, Path("/var/lib/tenure-backups"), Path("/run/tenure"))
 
 Violation = tuple[str, str, str]  # The setting's name, its value, and the requirement that it violates.
 
@@ -63,9 +65,13 @@ class _Checks:
 def cross_check(settings: Settings, invalid: set[str], *, check_only: bool) -> tuple[list[Violation], set[Path]]:
     """Return the violations, and with ``check_only`` the directories that systemd or Compose must still prepare."""
     checks = _Checks(settings, invalid, check_only)
+    if settings.single:
+        _check_single(settings, checks)
+        if checks.violations:  # The other checks would ask for more of the settings that were just rejected.
+            return checks.violations, checks.unprepared
     # An invalid ``join`` was replaced by its empty default, but it still shows that a relay was meant.
     is_relay = settings.join or "join" in invalid
-    if is_relay:
+    if is_relay and not settings.single:
         _check_relay(settings, checks)
         return checks.violations, checks.unprepared
     for check in (
@@ -78,6 +84,27 @@ def cross_check(settings: Settings, invalid: set[str], *, check_only: bool) -> t
     ):
         check(settings, checks)
     return checks.violations, checks.unprepared
+
+
+def _check_single(s: Settings, checks: _Checks) -> None:
+    """Reject settings that would give a single node peers, merge its two roles, or make its directory vary."""
+    remedy = "remove either this setting or --single"
+    has_no_peers = f"a single node has no peers, and beside other nodes it would elect a second leader; {remedy}"
+    checks.require(not s.is_given("peers"), "peers", has_no_peers)
+    for name in ("join", "peer_listen", "peer_tls_cert", "peer_tls_key", "peer_tls_ca"):
+        checks.require(not getattr(s, name), name, has_no_peers)
+    checks.require(s.bootstrap, "bootstrap", f"a single node has no cluster to join; {remedy}")
+    checks.require(not s.insecure, "insecure", f"every user of this machine could use a plaintext port; {remedy}")
+    checks.require(not s.socket, "socket", "--single keeps agents and operators apart; set agent_socket instead")
+    checks.require(
+        s.data_dir.is_absolute(),
+        "data_dir",
+        "must be an absolute path with --single, or each working directory would get a cluster of its own",
+    )
+    if os.geteuid() == 0 and not checks.check_only:
+        owner = find_owner(s.data_dir / LOG_FILE)
+        allowed = f"holds the data of user {owner}, who could not read files that root adds; run this as that user"
+        checks.require(not owner, "data_dir", allowed)
 
 
 def _check_identity(s: Settings, checks: _Checks) -> None:

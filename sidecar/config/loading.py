@@ -26,6 +26,7 @@ from sidecar.config.settings import (
 from sidecar.config.values import (
     format_value,
     is_loopback,
+    is_true,
     split_address,
 )
 from sidecar.text import decoding
@@ -68,6 +69,10 @@ ENVIRONMENT = "environment"
 FILE = "file"
 DEFAULT = "default"
 ANY_FREE_PORT = "127.0.0.1:0"
+FIRST_STEPS = (
+    "on one machine, run 'tenure serve --single'. That is never the default, because two such nodes elect two "
+    "leaders.\nFor several machines, 'tenure config init' writes the settings"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,6 +98,8 @@ class ConfigError(Exception):
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = tuple(problems)
+        missing = {problem.setting for problem in problems if problem.source == DEFAULT}
+        self.todo = FIRST_STEPS if "peers" in missing else "'tenure config check' shows the effective settings"
         count = "1 setting is" if len(problems) == 1 else f"{len(problems)} settings are"
         super().__init__(f"{count} wrong:\n" + "\n".join(f"  * {problem}" for problem in problems))
 
@@ -148,7 +155,8 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
     problems: list[Problem] = []
     values, sources = _merge_sources(flags, file, problems)
     names_a_socket = any(name in values for name in SOCKETS)
-    if not names_a_socket and not values.get("join") and _is_from_first_release(values.get("data_dir")):
+    has_own_layout = names_a_socket or values.get("join") or is_true(values.get("single"))
+    if not has_own_layout and _is_from_first_release(values.get("data_dir")):
         # Release 0.1.0 had one socket for agents and operators, and its clients still expect that one.
         values["socket"] = DEFAULT_SOCKET
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from sidecar.config.directories import SYSTEM_DATA_DIR, default_data_dirs
 from sidecar.config.values import (
     format_value,
     one_of,
@@ -77,6 +78,11 @@ class Settings:
     """
 
     # Identity.
+    single: bool = _setting(
+        parse_bool,
+        False,
+        "run a cluster of one node, which needs no other setting; two such nodes elect two leaders",
+    )
     node_id: str = _setting(parse_id, "", "permanent id of this node; must be listed in peers")
     cluster_id: str = _setting(
         parse_id, "", "id of the cluster, the same on all nodes; data and peers from another cluster are rejected"
@@ -88,7 +94,7 @@ class Settings:
     bootstrap_listen_ms: int = _number(
         6_000, 0, 3_600_000, "with peer certificates: how long to listen for an existing cluster before creating one"
     )
-    data_dir: Path = _setting(parse_path, Path("/var/lib/tenure"), "directory for the log and snapshots")
+    data_dir: Path = _setting(parse_path, SYSTEM_DATA_DIR, "directory for the log and snapshots")
     # Peers.
     peer_listen: str = _setting(
         parse_address, "", "address to listen on for peers; default: this node's entry in peers"
@@ -268,10 +274,26 @@ class Settings:
     def __init__(self, **given: object) -> None:
         if unknown := given.keys() - SETTINGS.keys():
             raise TypeError(f"there is no setting {', '.join(sorted(unknown))}")
+        vars(self)["_given"] = frozenset(given)
+        if parse_bool(given.get("single", False)):
+            given = self._add_single_defaults(given)
         given = self._add_listener_defaults(given)
         # The class is frozen, so its attributes cannot be assigned.
         vars(self).update({name: info.read(given.get(name, info.default)) for name, info in SETTINGS.items()})
-        vars(self)["_given"] = frozenset(given)
+
+    def is_given(self, name: str) -> bool:
+        return name in vars(self)["_given"]
+
+    @staticmethod
+    def _add_single_defaults(given: dict[str, object]) -> dict[str, object]:
+        """Add the defaults of ``single``. Its data stores the two ids, so they can never change."""
+        directory = parse_path(given.get("data_dir", default_data_dirs()[0]))
+        # The machine's default socket belongs with the machine's data. Other users could not create it.
+        socket = DEFAULT_SOCKET if directory == SYSTEM_DATA_DIR else str(directory.absolute() / "tenure.sock")
+        defaults = {"node_id": "n1", "cluster_id": "main", "data_dir": directory, "agent_socket": socket}
+        settings = {"bootstrap": True, **defaults, **given}
+        # Every member has a peer address, but this one is never opened.
+        return {"peers": {settings["node_id"]: "127.0.0.1:7070"}, **settings}
 
     @staticmethod
     def _add_listener_defaults(given: dict[str, object]) -> dict[str, object]:
@@ -294,7 +316,7 @@ class Settings:
     @property
     def explicit_limits(self) -> tuple[str, ...]:
         """The fields of ``limits`` that were set. The others have the defaults of the cluster's feature level."""
-        return tuple(name for name in Limits.__struct_fields__ if f"limits_{name}" in vars(self)["_given"])
+        return tuple(name for name in Limits.__struct_fields__ if self.is_given(f"limits_{name}"))
 
     @property
     def peer_ids(self) -> tuple[str, ...]:

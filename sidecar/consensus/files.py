@@ -69,9 +69,10 @@ def lock_folder(folder: Path) -> int:
     except BlockingIOError:
         owner = os.pread(descriptor, 20, 0).decode("ascii", "replace").strip() or "unknown"
         os.close(descriptor)
-        raise StoreError(
+        raise LockedStore(
             f"{folder}: in use by another process (process id {owner}). What to do: stop that process, or give this "
-            "node its own data directory"
+            "node its own data directory",
+            owner,
         ) from None
     except OSError:
         os.close(descriptor)
@@ -133,6 +134,21 @@ class CorruptStore(StoreError):
         self.reason = reason
 
 
+class LockedStore(StoreError):
+    def __init__(self, message: str, process_id: str) -> None:
+        super().__init__(message)
+        self.process_id = process_id
+
+
+class ForeignStore(StoreError):
+    """An intact store that does not fit the settings. ``identity`` is set if it has other ids."""
+
+    def __init__(self, message: str, owner: str, identity: StoreIdentity | None = None) -> None:
+        super().__init__(message)
+        self.owner = owner
+        self.identity = identity
+
+
 def corruption_error(path: Path, reason: str) -> CorruptStore:
     """Return the error for a damaged file. All such errors give the same recovery instructions."""
     message = (
@@ -145,11 +161,12 @@ def corruption_error(path: Path, reason: str) -> CorruptStore:
 
 def wrong_owner_error(path: Path, found: StoreIdentity, expected: StoreIdentity) -> StoreError:
     """Return the error for an intact file that belongs to another node or cluster."""
-    return StoreError(
-        f"{path}: the store belongs to node {found.node_id!r} of cluster {found.cluster_id!r}, but this is node "
-        f"{expected.node_id!r} of cluster {expected.cluster_id!r}. What to do: correct data_dir, node_id or "
-        "cluster_id. The store was not changed"
+    owner = f"node {found.node_id!r} of cluster {found.cluster_id!r}"
+    message = (
+        f"{path}: the store belongs to {owner}, but this is node {expected.node_id!r} of cluster "
+        f"{expected.cluster_id!r}. What to do: correct data_dir, node_id or cluster_id. The store was not changed"
     )
+    return ForeignStore(message, owner, found)
 
 
 def disk_full_error(path: Path) -> StoreError:

@@ -43,6 +43,7 @@ from urllib.parse import quote
 import msgspec
 
 from sidecar.consensus.files import (
+    ForeignStore,
     access_error,
     corruption_error,
     disk_full_error,
@@ -846,11 +847,13 @@ def _voters_mismatch_error(path: Path, found: tuple[str, ...], wanted: tuple[str
 
     Such a change is unsafe, because a majority of the old voters may not overlap a majority of the new voters.
     """
-    return StoreError(
-        f"{path}: the store belongs to a cluster with the voters {', '.join(found)}, but peers names "
+    owner = f"a cluster with the voters {', '.join(found)}"
+    message = (
+        f"{path}: the store belongs to {owner}, but peers names "
         f"{', '.join(wanted)}. What to do: correct peers (addresses may change, ids may not). To change the voters, "
         "use 'tenure cluster add' and 'remove'; see docs/operate/scale.md. The store was not changed"
     )
+    return ForeignStore(message, owner)
 
 
 def _rows(entries: Iterable[Entry]) -> Iterable[tuple[int, int, int, bytes]]:

@@ -36,6 +36,7 @@ from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
 from sidecar.proposer import AsyncProposer, ProposerSettings
 from sidecar.runtime import Runtime
+from sidecar.server import single
 from sidecar.server.garbage import collect_gradually
 from sidecar.server.log_replay import check_replay
 from sidecar.server.restoring import mark_older_restore
@@ -108,6 +109,8 @@ class Assembly:
 
         # The log may list members that the settings lack, so check again whether the peer port is needed.
         contacts = self.node.contacts()
+        if settings.single:
+            single.require_alone(settings, self.store, contacts)
         if contacts.addresses:
             self._listen()
         else:
@@ -165,6 +168,8 @@ class Assembly:
 
     def _prepare_for_peer(self, address: str) -> str:
         """Open the peer port for a new member at ``address``. Return why that is impossible, or ""."""
+        if self.settings.single:
+            return single.NO_PEERS
         if self.settings.peers_plaintext and not is_loopback(split_address(address)[0]):
             return f"the nodes use plaintext, and {address} is not a loopback address. Enable TLS first"
         try:

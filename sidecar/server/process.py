@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import gc
 import os
 import signal
@@ -28,14 +29,16 @@ from typing import Any
 
 import uvloop
 
+from sidecar.config.addresses import describe_stale_listeners
 from sidecar.config.loading import Loaded
 from sidecar.config.settings import LOG_FILE, TWO_SOCKETS, Settings
 from sidecar.config.values import split_address
-from sidecar.consensus.files import disk_space
+from sidecar.consensus.files import ForeignStore, LockedStore, disk_space
 from sidecar.consensus.ports import StoreError
 from sidecar.consensus.transport import TransportError
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
+from sidecar.server import single
 from sidecar.server.assembly import Assembly
 from sidecar.server.cert_reload import CertReload
 from sidecar.server.exit_when_idle import ExitWhenIdle
@@ -114,12 +117,20 @@ class Sidecar:
     async def start(self) -> None:
         """Start all components, so that agents can connect. Raise StartError on failure."""
         try:
+            for mismatch in describe_stale_listeners(self.settings):
+                log.warning("a listener differs from this node's address", why=mismatch)
             self._build()
+            # Announce this at once. If a later step fails, the next start may already find data.
+            if self.settings.single and self._node.began_empty:
+                single.announce_new_cluster(self.settings)
             self._start_spans()
             await self._start_http()
             self._start_node()
             await self._start_grpc()
             await self._start_dashboard()
+        except (ForeignStore, LockedStore) as error:
+            explained = single.explain(self.settings, error) if self.settings.single else error
+            raise StartError(Status.STORE, str(explained)) from error
         except StoreError as error:
             raise StartError(Status.STORE, str(error)) from error
         except (TransportError, ListenError, CertificateError) as error:
@@ -138,6 +149,9 @@ class Sidecar:
         if self.settings.exit_after_clients_ms:
             self._run_in_background(self._exit_when_idle())
         self._log_serving()
+        if self.settings.single:
+            dashboard = self.runtime.dashboard_url or f"none: {self.runtime.dashboard_problem}"
+            single.print_connections(self.settings, dashboard, self._http.port)
 
     def _log_serving(self) -> None:
         log.info(
@@ -211,11 +225,22 @@ class Sidecar:
         if not self.settings.http_listen:
             return
         try:
-            await self._http.start(*split_address(self.settings.http_listen))
+            await self._listen(self._http, "http_listen")
         except OSError as error:
             message = f"cannot listen on http_listen {self.settings.http_listen}: {error.strerror or error}"
             raise ListenError(message) from error
         self._cleanup.push_async_callback(self._http.stop)
+
+    async def _listen(self, server: HealthServer | DashboardServer, setting: str) -> None:
+        """Start an HTTP server. With ``single``, another user's node may have the default port, so any port will do."""
+        host, port = split_address(getattr(self.settings, setting))
+        try:
+            await server.start(host, port)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or not self.settings.single or self.settings.is_given(setting):
+                raise
+            await server.start(host, 0)
+            log.warning("the default port is in use; is another sidecar running?", setting=setting, port=server.port)
 
     def _start_node(self) -> None:
         asyncio.get_running_loop().set_exception_handler(self._on_unhandled_exception)
@@ -237,7 +262,7 @@ class Sidecar:
             self._grpc_servers.api, settings.agent_tenant or settings.tenants[0], settings.page_hosts
         )
         try:
-            await page.start(*split_address(settings.page_listen))
+            await self._listen(page, "page_listen")
         except OSError as error:
             why = error.strerror or str(error)
             log.warning("cannot start the dashboard", page_listen=settings.page_listen, error=why)

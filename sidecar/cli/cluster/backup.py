@@ -185,7 +185,8 @@ def restore(context: click.Context) -> None:
 
     # Without a file, the new cluster starts empty.
     header, machine = read_backup(given.file) if given.file else (restoring.NOTHING, Machine())
-    if header.cluster_id == settings.cluster_id:
+    # A single node accepts no peer, so it can keep its id.
+    if header.cluster_id == settings.cluster_id and not settings.single:
         message = f"the backup is of cluster {header.cluster_id} itself: old and new nodes could join each other"
         raise CliError(message, reason="CLUSTER_ID", status=USAGE, todo="give the new cluster another cluster_id")
     # Fencing tokens must keep growing across the restore.

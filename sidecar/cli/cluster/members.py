@@ -127,6 +127,9 @@ async def remove(target: Target, node: Node, reason: Reason, actor: Actor, wait:
 async def move(target: Target, node: Node, at: PeerAddress, reason: Reason, actor: Actor, wait: Wait = WAIT_S) -> None:
     """Change the address of a member on all nodes."""
     _print_change(target, await _Changer(target, actor, reason, wait).change("MOVE", node, at), f"{node} is at {at}")
+    if not target.json:
+        print(f"next      on {node}, update peers, grpc_listen and any peer_listen, check them, and restart it:")
+        print("          docs/operate/scale.md#change-an-address")
 
 
 @calling

@@ -46,6 +46,7 @@ def init(
         raise UsageError(f"the id {wrong[0]!r} must be {ID_ALLOWED}")
     # An existing CA means that its cluster may be running. New nodes must join that cluster, not bootstrap a second.
     joins = os.path.lexists(out / "ca.pem")
+    _reject_moves(addresses, out)
     new = _select_new(list(addresses), out, joins=joins)
     hosts = {node: host for node, (host, _) in addresses.items() if node in new}
     # An existing cluster grows one node at a time, and has one node too many during a replacement.
@@ -68,6 +69,7 @@ def init(
         return
     _print_install_steps(out, hosts)
     if joins:
+        print(f"The settings and addresses of {', '.join(sorted(addresses.keys() - new))} were not changed.")
         print("The CA already existed, so bootstrap is off. To add a voter, see docs/operate/scale.md#add-a-voter")
 
 
@@ -90,6 +92,27 @@ def _print_install_steps(out: Path, hosts: Mapping[str, str]) -> None:
     print("Then run one of these commands on each host:")
     print("  systemctl enable --now /etc/tenure/tenure.service")
     print("  docker compose -f /etc/tenure/compose.yaml up --detach")
+
+
+def _reject_moves(addresses: Mapping[str, tuple[str, int]], out: Path) -> None:
+    """Raise CliError if the settings of an existing node give it another address."""
+    import tomllib
+
+    from sidecar.config.values import parse_peers
+
+    for node, (host, port) in addresses.items():
+        file = out / node / "tenure.toml"
+        try:
+            written = parse_peers(tomllib.loads(file.read_text())["peers"])[node]
+        except (OSError, ValueError, KeyError):
+            continue  # The node is new, or its settings are kept elsewhere.
+        if written.lower() != f"{host}:{port}":
+            message = f"{file} gives {node} the address {written}, not {host}:{port}. Nothing was changed"
+            todo = (
+                "this command moves no node; see docs/operate/scale.md#change-an-address. "
+                f"If {node} has already moved, correct peers in that file"
+            )
+            raise CliError(message, reason="FILE_EXISTS", todo=todo)
 
 
 def _select_new(nodes: list[str], out: Path, *, joins: bool) -> list[str]:
@@ -147,7 +170,9 @@ def _is_ip_address(host: str) -> bool:
 
 def _listeners(host: str, port: int) -> dict[str, str]:
     """Return the settings for the addresses on which a node listens. A host name becomes all interfaces."""
+    peer_line = "# The node listens for peers at its own address in peers."
     # Many hosts resolve their own name to a loopback address, which no peer can reach.
     if host != "localhost" and not _is_ip_address(host):
         host = "0.0.0.0"
-    return {"peer_listen": f"{host}:{port}", "grpc_listen": f"{host}:{port + 1}"}
+        peer_line = f'peer_listen = "{host}:{port}"'
+    return {"peer_listen": peer_line, "grpc_listen": f"{host}:{port + 1}"}

@@ -131,7 +131,7 @@ def _parse_hosts(words: list[str]) -> dict[str, tuple[str, ...]]:
 
 @takes_settings
 def serve(context: click.Context) -> None:
-    """Run a sidecar until SIGTERM. It is a voter, or with --join a relay (a non-voting sidecar)."""
+    """Run a sidecar until SIGTERM. It is a voter, with --single the only one, or with --join a non-voting relay."""
     from sidecar.cli.serve import serve
 
     raise SystemExit(serve(context.args))
@@ -152,9 +152,12 @@ def check(context: click.Context) -> None:
 
     check_certificates(loaded.settings)
     _check_webhook_keys(loaded.settings)
+    warnings = _check_address(loaded.settings)
     settings = effective(loaded)
     if "--json" in arguments:
         output.print_json({s.setting: {"value": s.value, "source": s.source} for s in settings})
+        for warning in warnings:
+            output.line(f"WARNING: {warning}", sys.stderr)
         _note_unprepared(loaded.unprepared)
         return
     output.print_table(("setting", "value", "from"), ((s.setting, s.value, s.source) for s in settings))
@@ -165,7 +168,33 @@ def check(context: click.Context) -> None:
         for shortage in shortages_here(loaded.settings.limits, loaded.settings.data_dir):
             output.line(f"\nWARNING: {shortage}")
     _note_unprepared(loaded.unprepared)
-    print("\nno errors found")
+    for warning in warnings:
+        output.line(f"\nWARNING: {warning}")
+    print("\nno errors found" + (", but check the addresses above" if warnings else ""))
+
+
+def _check_address(settings: Settings) -> list[str]:
+    """Return warnings about what does not fit this node's address in ``peers``. Raise CliError if peers are cut off."""
+    from fnmatch import fnmatch
+
+    from sidecar.config import addresses
+    from sidecar.config.values import split_address
+    from sidecar.tls.ownership import hosts_in
+
+    found = addresses.describe_stale_listeners(settings)
+    if settings.grpc_tls_cert and addresses.serves_clients_as_node(settings):
+        host, _ = split_address(settings.peers[settings.node_id])
+        names = map(addresses.normalize_host, hosts_in(settings.grpc_tls_cert))
+        if not any(fnmatch(addresses.normalize_host(host), name) for name in names):
+            found.append(
+                f"{settings.grpc_tls_cert} does not name {host}, so relays and clients reject it at that address. In "
+                f"the CA's directory, run 'tenure certs {settings.node_id}={host} --cluster {settings.cluster_id} "
+                "--out .', and copy the node's new certificate and key here"
+            )
+    if addresses.is_left_on_loopback(settings):
+        todo = "see docs/operate/scale.md#change-an-address"
+        raise CliError("\n".join(found), reason="CONFIG", status=USAGE, todo=todo)
+    return found
 
 
 def _note_unprepared(directories: Sequence[Path]) -> None:

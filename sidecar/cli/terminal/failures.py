@@ -189,9 +189,7 @@ def explain(error: Exception) -> CliError | None:
         message = error.format_message().rstrip(".")
         return UsageError(message[:1].lower() + message[1:], todo=f"see '{path} --help'")
     if type(error).__module__ == "sidecar.config.loading":  # detect ConfigError without a slow import
-        return CliError(
-            str(error), status=USAGE, reason="CONFIG", todo="'tenure config check' shows the effective settings"
-        )
+        return CliError(str(error), status=USAGE, reason="CONFIG", todo=vars(error)["todo"])
     # Call explain_call only for errors of the client or gRPC. It imports gRPC, which is slow to load.
     if any(base.__module__.split(".")[0] in ("tenure", "grpc") for base in type(error).__mro__):
         return explain_call(error)
