@@ -167,6 +167,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.relay",
             "sidecar.server.cert_reload",
             "sidecar.server.listeners",
+            "sidecar.server.systemd",
             "sidecar.services.calls.disconnects",
             "sidecar.services.calls.rejection",
             "sidecar.services.calls.wire",

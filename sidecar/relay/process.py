@@ -26,6 +26,7 @@ from sidecar.relay.identity import Identity
 from sidecar.relay.metrics import RelayMetrics
 from sidecar.relay.voters import Voters
 from sidecar.server.listeners import ListenError, UnixSocket
+from sidecar.server.systemd import notify_started
 from sidecar.services.calls.wire import SERVER_OPTIONS
 from sidecar.tls.contexts import CertificateError
 from sidecar.version import VERSION
@@ -73,7 +74,7 @@ class Relay:
                 agent_socket=settings.agent_socket,
                 pid=os.getpid(),
             )
-
+            notify_started()
             await self._wait_until_drained(monitor)
 
     async def _wait_until_drained(self, monitor: asyncio.Task[None]) -> None:

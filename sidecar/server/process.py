@@ -48,6 +48,7 @@ from sidecar.server.occurrence_spans import OccurrenceSpans, start_export
 from sidecar.server.sampler import Sampler
 from sidecar.server.scheduled_backups import ScheduledBackups
 from sidecar.server.sizing import shortages_here
+from sidecar.server.systemd import notify_started
 from sidecar.services.calls.access.roles import ROUTES
 from sidecar.tls.contexts import CertificateError, PeerContexts, peer_contexts
 from sidecar.version import VERSION
@@ -542,6 +543,7 @@ async def serve(settings: Settings) -> Status:
         for number in (signal.SIGTERM, signal.SIGINT, *hangup):
             running_loop.add_signal_handler(number, sidecar.signal, number.name)
         await sidecar.start()
+        notify_started()
         return await sidecar.run()
     except StartError as error:
         log.critical("cannot start", status=error.status.name.lower(), error=str(error))

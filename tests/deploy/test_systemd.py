@@ -13,6 +13,7 @@ import pytest
 from sidecar.cli.cluster.node_files import TEMPLATES
 from sidecar.config.checks import SUPERVISED_DIRECTORIES
 from sidecar.config.settings import SETTINGS
+from sidecar.core.kernel.commands import Limits
 from sidecar.server.process import Status
 
 UNITS = [Path(__file__).resolve().parents[2] / "deploy/systemd/tenure.service", TEMPLATES / "tenure.service"]
@@ -33,6 +34,19 @@ def test_unit_file_matches_sidecar_settings(path: Path) -> None:
     assert service["RuntimeDirectoryPreserve"] == "yes"
     assert (data, backups, Path("/run", service["RuntimeDirectory"])) == SUPERVISED_DIRECTORIES
     assert int(service["TimeoutStopSec"]) * 1_000 > SETTINGS["drain_timeout_ms"].default
+
+
+def test_unit_awaits_the_start_and_never_gives_up(path: Path) -> None:
+    unit = configparser.ConfigParser()
+    unit.read(path)
+    assert (unit["Service"]["Type"], unit["Service"]["TimeoutStartSec"]) == ("notify", "infinity")
+    assert unit["Unit"]["StartLimitIntervalSec"] == "0"
+
+
+def test_unit_has_descriptors_for_all_sessions(path: Path) -> None:
+    unit = configparser.ConfigParser()
+    unit.read(path)
+    assert int(unit["Service"]["LimitNOFILE"]) > 2 * Limits().sessions_max
 
 
 @pytest.mark.process
