@@ -1,6 +1,6 @@
 # The load of the chaos suite against three sidecars in containers, which you break by hand:
 #
-#   docker compose -f chaos/compose.yaml up --build --detach      # the sidecars
+#   docker compose -f chaos/compose.yaml up --build --detach n1 n2 n3      # the sidecars, without the example agents
 #   mkdir -p chaos-report
 #   docker compose -f chaos/compose.yaml run --build --rm --user "$(id -u):10001" chaos      # a minute of load
 #

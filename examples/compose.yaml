@@ -1,15 +1,17 @@
-# A cluster of three sidecars to try an agent against:
+# Three agents that elect a leader, each beside its own sidecar. In this directory:
 #
-#   docker compose -f examples/compose.yaml up --build
-#   docker compose -f examples/compose.yaml exec n1 tenure status
+#   docker compose up                          # after a change to the source, add --build
+#   docker compose exec n1 tenure dashboard    # print a link to the dashboard
+#   docker compose kill agent1                 # if it leads, a standby takes over
+#   docker compose down --volumes              # remove the containers and their data
 #
-# To connect an agent, mount the volume n1-socket, n2-socket or n3-socket at /run/tenure. That socket grants the agent
-# role only. The operator socket stays inside the sidecar's container. Give the agent `stop_grace_period: 30s`,
-# because it lets its runs finish, and Docker would kill it after 10 s.
+# To run your own agent, change `build` under agent1. If port 8322 is taken, set DASHBOARD_PORT.
 name: tenure
 
 x-sidecar: &sidecar
   image: tenure:0.6.0
+  # Both images are built here. A registry's image of the same name would be somebody else's.
+  pull_policy: never
   depends_on:
     certificates: {condition: service_completed_successfully}
   # Slightly longer than drain_timeout_ms.
@@ -26,8 +28,19 @@ x-environment: &environment
   TENURE_PEER_TLS_CA: /certificates/ca.pem
   # Creates the cluster when all nodes in TENURE_PEERS are empty. Remove it if you add voters that are not listed there.
   TENURE_BOOTSTRAP: "true"
-  # /metrics needs no credentials and covers all tenants, so agents on this network must not reach it.
+  # /metrics needs no credentials and covers all tenants, so agents must not reach it.
   TENURE_HTTP_LISTEN: 127.0.0.1:8321
+
+x-agent: &agent
+  image: tenure-example-agent
+  pull_policy: never
+  # The group of the sidecar's socket, which grants only the agent role. The operator socket stays with the sidecar.
+  group_add: ["10001"]
+  # An agent needs only that socket. On the sidecars' network, it could read the dashboard.
+  networks: [agents]
+  # An agent lets its runs finish, and Docker would kill it after 10 s.
+  stop_grace_period: 30s
+  restart: unless-stopped
 
 services:
   # Issues the certificates, and renews them if they expire soon. This service also builds the image, and the others
@@ -35,6 +48,7 @@ services:
   certificates:
     build: ..
     image: tenure:0.6.0
+    pull_policy: never
     command: [certs, n1, n2, n3, --cluster, demo, --out, /var/lib/tenure]
     healthcheck: {disable: true}
     volumes:
@@ -47,6 +61,9 @@ services:
       TENURE_NODE_ID: n1
       TENURE_PEER_TLS_CERT: /certificates/n1.pem
       TENURE_PEER_TLS_KEY: /certificates/n1.key
+      TENURE_PAGE_LISTEN: 0.0.0.0:${DASHBOARD_PORT:-8322}
+    # Reading the dashboard needs no credentials, so publish it only on loopback. Its link needs equal port numbers.
+    ports: ["127.0.0.1:${DASHBOARD_PORT:-8322}:${DASHBOARD_PORT:-8322}"]
     volumes:
       - n1-data:/var/lib/tenure
       - n1-socket:/run/tenure
@@ -75,6 +92,31 @@ services:
       - n3-data:/var/lib/tenure
       - n3-socket:/run/tenure
       - certificates:/certificates:ro
+
+  agent1:
+    <<: *agent
+    build: {context: .., dockerfile: examples/agent/Dockerfile}
+    hostname: agent1
+    depends_on: [n1]
+    volumes:
+      - n1-socket:/run/tenure
+
+  agent2:
+    <<: *agent
+    hostname: agent2
+    depends_on: [n2]
+    volumes:
+      - n2-socket:/run/tenure
+
+  agent3:
+    <<: *agent
+    hostname: agent3
+    depends_on: [n3]
+    volumes:
+      - n3-socket:/run/tenure
+
+networks:
+  agents:
 
 volumes:
   certificates:

@@ -24,6 +24,7 @@ from sidecar.tls.issue import write_certificates
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
+AGENTS = {"agent1": "n1", "agent2": "n2", "agent3": "n3"}
 
 
 @pytest.fixture
@@ -56,17 +57,37 @@ def all_agree(found: Mapping[str, Settings]) -> None:
         assert ports == {split_address(each.peer_bind)[1]}
 
 
-def test_readmes_agent_container_mounts_a_sidecars_socket() -> None:
-    compose = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())
-    directory = Path(DEFAULT_SOCKET).parent
-    (mount,) = (each for each in compose["services"]["n1"]["volumes"] if each.endswith(f":{directory}"))
-    group = (ROOT / "Dockerfile").read_text().partition("ARG GID=")[2].split()[0]
-    assert f"--volume {compose['name']}_{mount} --group-add {group} " in (ROOT / "README.md").read_text()
+def load_example() -> Any:
+    """Return the Compose example, with the defaults of its variables."""
+    return yaml.safe_load(re.sub(r"\$\{\w+:-(.*?)\}", r"\1", (EXAMPLES / "compose.yaml").read_text()))
+
+
+@pytest.mark.parametrize(("name", "node"), AGENTS.items())
+def test_example_agent_shares_only_its_sidecars_socket(name: str, node: str) -> None:
+    services = load_example()["services"]
+    agent = services[name]
+    assert agent["volumes"] == [f"{node}-socket:{Path(DEFAULT_SOCKET).parent}"]
+    assert agent["depends_on"] == [node]
+    assert agent["group_add"] == re.findall(r"^ARG GID=(\d+)$", dockerfile(), re.MULTILINE)
+    assert not set(agent["networks"]) & set(services[node].get("networks", ["default"]))
+
+
+def test_example_builds_each_image_once_and_pulls_none() -> None:
+    services = load_example()["services"].values()
+    assert sorted(each["image"] for each in services if "build" in each) == sorted({each["image"] for each in services})
+    assert {each["pull_policy"] for each in services} == {"never"}
+
+
+def test_example_publishes_only_the_dashboard_on_loopback() -> None:
+    services = load_example()["services"]
+    _, port = split_address(services["n1"]["environment"]["TENURE_PAGE_LISTEN"])
+    published = {name: each["ports"] for name, each in services.items() if "ports" in each}
+    assert published == {"n1": [f"127.0.0.1:{port}:{port}"]}
 
 
 def test_example_compose_file_matches_sidecar_settings(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    compose = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())
-    services: dict[str, Any] = compose["services"]
+    compose = load_example()
+    services = {name: each for name, each in compose["services"].items() if name not in AGENTS}
     command = services.pop("certificates")["command"]
     nodes = command[1:4]
     cluster = command[command.index("--cluster") + 1]
@@ -82,7 +103,7 @@ def test_example_compose_file_matches_sidecar_settings(folder: Path, monkeypatch
         assert found[node].data_dir == folder / f"{node}-data"
         assert Path(found[node].agent_socket).parent == folder / f"{node}-socket"
         assert Path(found[node].operator_socket).parent == found[node].data_dir
-        assert "ports" not in service and split_address(found[node].http_listen)[0] == "127.0.0.1"
+        assert split_address(found[node].http_listen)[0] == "127.0.0.1"
         assert found[node].drain_timeout_ms < 1_000 * int(service["stop_grace_period"].removesuffix("s"))
     all_agree(found)
 
@@ -95,7 +116,7 @@ def test_chaos_compose_file_matches_cluster_services() -> None:
     ((name, service),) = compose["services"].items()
     stages = re.findall(r"^FROM .*?(?: AS (\w+))?$", dockerfile(), re.MULTILINE)
     assert service["build"]["target"] in stages and stages[-1] == ""
-    assert set(service["depends_on"]) == set(cluster["services"]) - {"certificates"}
+    assert set(service["depends_on"]) == set(cluster["services"]) - {"certificates", *AGENTS}
 
     *sockets, report = service["volumes"]
     mounts = dict(volume.split(":") for volume in sockets)

@@ -65,9 +65,10 @@ def start(tmp_path):
 
 
 @pytest.mark.parametrize("file", [TEMPLATES / "compose.yaml", EXAMPLES / "compose.yaml"], ids=["generated", "example"])
-def test_each_restarting_service_uses_it(file):
+def test_each_restarting_sidecar_uses_it(file):
     services = yaml.safe_load(file.read_text())["services"].values()
-    found = {(each["restart"], *each["entrypoint"], *each["command"]) for each in services if "restart" in each}
+    sidecars = [each for each in services if "restart" in each and each["image"].startswith("tenure:")]
+    found = {(each["restart"], *each["entrypoint"], *each["command"]) for each in sidecars}
     assert found == {("unless-stopped", "serve-or-wait", "serve")}
 
 
