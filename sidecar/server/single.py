@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
+import sys
 
 from sidecar.config.settings import DEFAULT_SOCKET, Settings
-from sidecar.consensus.files import ForeignStore, LockedStore
+from sidecar.consensus.files import ForeignStore, LockedStore, write_all
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.members import Contacts
 from sidecar.consensus.ports import StoreError
@@ -74,4 +76,6 @@ def print_connections(settings: Settings, dashboard: str, http_port: int) -> Non
 def _print(*lines: str) -> None:
     """Print to standard output, which no log level hides. The sidecar keeps running if nobody reads it."""
     with contextlib.suppress(OSError):
-        print(*lines, sep="\n", flush=True)
+        # A buffer would keep what it could not write, and fail again at exit.
+        if sys.stdout is not None:
+            write_all(sys.stdout.fileno(), os.fsencode("\n".join(lines) + "\n"))

@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import Annotated, Any, Generic, TypeVar
 
 from sidecar.cli.terminal.commands import Option
+from sidecar.config.directories import default_data_dirs
 from sidecar.files import times
 
 E = TypeVar("E", bound=StrEnum)
@@ -68,9 +69,12 @@ def duration(
 
 def local_sidecar() -> str:
     """Return the address of the local operator socket if this user may open it, and otherwise of the agent socket."""
-    data_dir = os.environ.get("TENURE_DATA_DIR") or "/var/lib/tenure"
-    path = os.environ.get("TENURE_OPERATOR_SOCKET") or f"{data_dir}/operator.sock"
-    return f"unix:{path}" if os.access(path, os.R_OK | os.W_OK) else DEFAULT_ADDRESS
+    for default in default_data_dirs():
+        data_dir = os.environ.get("TENURE_DATA_DIR") or default
+        path = os.environ.get("TENURE_OPERATOR_SOCKET") or f"{data_dir}/operator.sock"
+        if os.access(path, os.R_OK | os.W_OK):
+            return f"unix:{path}"
+    return DEFAULT_ADDRESS
 
 
 Json = Annotated[bool, Option("--json", help="Print JSON, also for errors.")]
