@@ -6,7 +6,7 @@
 #
 # All stages must come from images with the same Python at the same path.
 # Any Debian-like base with Python 3.11+ and libstdc++6 does.
-ARG BASE=python:3.11-slim
+ARG BASE=python:3.13-slim
 ARG BUILD_BASE=${BASE}
 
 FROM ${BUILD_BASE} AS build

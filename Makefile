@@ -176,9 +176,11 @@ image-lock:  ## lock the image's dependencies in deploy/image; needs uv (LOCK=--
 	@$(call lock,pyproject.toml --extra otel,deploy/image/requirements.txt)
 	@$(call lock,deploy/image/build.in,deploy/image/build.txt)
 # $(call lock,SOURCE,FILE). The image has no compiler, so the loop checks that both architectures have wheels.
-resolve = $(UV) pip compile --quiet --python-version 3.11 --only-binary :all: --no-binary pysyncobj
-lock = $(resolve) $(1) --universal --generate-hashes --custom-compile-command 'make image-lock' $(LOCK) -o $(2) \
-  && for cpu in x86_64 aarch64; do $(resolve) $(2) --python-platform $$cpu-manylinux_2_36 >/dev/null || exit; done
+resolve = $(UV) pip compile --quiet --only-binary :all: --no-binary pysyncobj
+image_python = $(shell sed -n 's/^ARG BASE=python:\(.*\)-slim/\1/p' Dockerfile)
+lock = $(resolve) $(1) --python-version 3.11 --universal --generate-hashes --custom-compile-command 'make image-lock' $(LOCK) -o $(2) \
+  && for cpu in x86_64 aarch64; do for python in 3.11 $(image_python); do \
+    $(resolve) $(2) --python-version $$python --python-platform $$cpu-manylinux_2_36 >/dev/null || exit; done; done
 
 docs: $(VENV)/docs/.installed  ## build the manual into a searchable site in build/docs/site; a broken link fails it
 	@$(VENV)/docs/bin/python -m scripts.docs.site
