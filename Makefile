@@ -115,7 +115,7 @@ endif
 
 ##@ Everyday
 
-run: $(VENV)/.run  ## three sidecars, three agents and their jobs on this machine, with a live view
+run: $(VENV)/.run  ## three sidecars, three agents, their election and their jobs, with a live view
 	@$(BIN)/tenure dev
 
 # CONTRIBUTING.md describes the tiers and their markers.

@@ -100,6 +100,13 @@ class DigestAgent:
         self.history.write(json.dumps({**line, "token": run.token, "attempt": run.attempt, **facts}) + "\n")
 
 
+async def lead(lease: tenure.Lease) -> None:
+    """Lead until cancelled. This is a minimal leader function, which runs on one replica at a time."""
+    while True:
+        lease.heartbeat()
+        await asyncio.sleep(1)
+
+
 def digest_of(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
@@ -130,6 +137,8 @@ def main() -> None:
         handlers = DigestAgent(options, history)
         agent.job("digest")(handlers.digest)
         agent.job("heartbeat")(handlers.beat)
+        if election := os.environ.get("DIGEST_ELECTION"):  # `make run` sets it
+            agent.leader(election, heartbeat_timeout=30)(lead)
         agent.run()  # until SIGTERM or Ctrl-C
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from sidecar.cli.terminal import completion_scripts
-from sidecar.cli.terminal.commands import WIDTH_MAX, Group
+from sidecar.cli.terminal.commands import WIDTH_MAX, Group, ProgramGroup
 
 JOB = Group(
     "Define, inspect, trigger, retry and roll back scheduled jobs.",
@@ -142,7 +142,7 @@ AUTH = Group(
         }
     },
 )
-DEV = Group(
+DEV = ProgramGroup(
     "Run a local cluster, and inject faults into it.",
     {
         "": {

@@ -19,15 +19,19 @@ from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.options import Json
 
-HELP = """Run three sidecars and three example agents on this machine, with a live view.
+HELP = """Run three sidecars on this machine, with three replicas of your command or three example agents.
 
-With --no-agents only the sidecars start, so that you can run your own agent. In a second terminal, run
-eval "$(tenure dev env)" to point commands at the cluster. In the terminal of your agent, run
-eval "$(tenure dev env --agent)", which gives it the agent role, as in production.
+tenure dev -- python poller.py
 
-Inject faults while agents work, with the view's keyboard shortcuts or from the second terminal:
+The replicas run in this directory and environment, each connected to its own sidecar. Their output is labelled agent-1
+to agent-3. With --no-agents only the sidecars start. Run eval "$(tenure dev env --agent)" in the terminal of an agent
+that you start yourself. Other 'tenure' commands find the cluster from this directory, or after
+eval "$(tenure dev env)".
 
-tenure dev kill leader (or holder, node 2, agent 2); partition 2; heal; restart (or restart node 2); status
+Inject faults with the keys on the screen, or from a second terminal. 'elected' is the agent that leads an election,
+'holder' the agent that runs a job, and 'leader' the sidecar that leads Raft:
+
+tenure dev kill elected (or holder, leader, node 2, agent 2); partition 2; heal; restart (or restart node 2); status
 
 A killed agent restarts after 2 seconds, as under an orchestrator. A killed node stays down until 'restart'.
 Ctrl-C stops everything and removes the state directory, unless --keep is given.
@@ -37,15 +41,15 @@ StateDirOption = Annotated[
     Path,
     Option("--state-dir", help="The cluster's state directory. Only one cluster can use it at a time."),
 ]
-Words = Annotated[list[str], Argument("leader | holder | node N | agent N", help="The process to kill.")]
+Words = Annotated[list[str], Argument("elected | holder | leader | node N | agent N", help="The process to kill.")]
 DEFAULT_STATE_DIR = Path(".tenure/dev")
 # The examples are inside the package in an installation, and at the repository root in a checkout.
 PACKAGED, CHECKOUT = (Path(__file__).resolve().parents[number] for number in (1, 2))
 EXAMPLES = max((PACKAGED / "packaged" / "examples", CHECKOUT / "examples"), key=Path.exists)
-# Prefixes of the settings that differ between nodes. All other settings, such as TENURE_TENANTS, are inherited.
+# Prefixes of the settings that place a node in a cluster. All others, such as TENURE_TENANTS, are inherited.
 PER_NODE_SETTINGS = (
     "node_id", "cluster_id", "peer", "bootstrap", "data_dir", "insecure", "socket", "agent_socket", "operator_socket",
-    "grpc_", "http_", "page_",
+    "grpc_", "http_", "page_", "join", "single",
 )  # fmt: skip
 
 
@@ -66,6 +70,15 @@ def dev(
     context.obj = state_dir
     if context.invoked_subcommand is not None:
         return
+    command = context.meta.get("program")
+    settings = inherited_settings()
+    if command is not None:
+        if not agents or examples != EXAMPLES:
+            flag = "--examples" if agents else "--no-agents"
+            raise UsageError(f"{flag} cannot be combined with a command", todo=f"leave out {flag}")
+        check_command(command)
+        if tenant := os.environ.get("TENURE_TENANT"):
+            settings = {"TENURE_TENANTS": tenant, "TENURE_AGENT_TENANT": tenant} | settings
     from sidecar.cli.terminal.outlet import replace_standard_output
     from sidecar.dev.run import Options, run
 
@@ -74,13 +87,30 @@ def dev(
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shut down gracefully on Ctrl-C, even during startup
     options = Options(
         state=state_dir,
-        examples=examples if agents else None,
+        examples=examples if agents and not command else None,
         keep=keep,
         plain=plain,
-        settings=inherited_settings(),
+        settings=settings,
+        command=command or (),
         hint=f'eval "$({shlex.join(this_command(state_dir))} env)"',
     )
     raise SystemExit(asyncio.run(run(options)))
+
+
+def check_command(command: list[str]) -> None:
+    """Raise UsageError unless the command's program exists and is executable."""
+    if not command:
+        raise UsageError("no command follows '--'", todo="name one, as in 'tenure dev -- python poller.py'")
+    program = command[0]
+    if shutil.which(program):
+        return
+    if os.path.isfile(program):
+        todo = "put its interpreter before it, such as python or node, or make it executable and write its path"
+    elif " " in program or "=" in program:
+        todo = "no shell reads the command, so write: tenure dev -- sh -c 'COMMAND'"
+    else:
+        todo = "check its spelling and PATH, and activate your virtual environment"
+    raise UsageError(f"cannot start {program!r}: no such executable", todo=todo)
 
 
 def inherited_settings() -> dict[str, str]:
@@ -121,19 +151,19 @@ def env(
 
 
 def kill(context: click.Context, target: Words, json: Json = False) -> None:
-    """Send SIGKILL to the Raft leader, the agent that holds the work, or a given node or agent."""
+    """Send SIGKILL to the elected agent, the agent that runs a job, the Raft leader, or a given node or agent."""
     report(send_order(context, {"order": "kill", "target": parse_target(target)}), json)
 
 
 def partition(
     context: click.Context,
-    target: Annotated[list[str], Argument("N | leader | holder", help="The node.")],
+    target: Annotated[list[str], Argument("N | elected | holder | leader", help="The node.")],
     one_way: Annotated[bool, Option("--one-way", help="Drop only the packets that the node sends.")] = False,
     json: Json = False,
 ) -> None:
     """Partition a node from the others. Packets are dropped, and connections stay open.
 
-    'holder' means the node of the agent that holds the work.
+    'elected' and 'holder' mean the node of that agent.
     """
     report(send_order(context, {"order": "partition", "target": parse_target(target), "one_way": one_way}), json)
 
@@ -164,12 +194,16 @@ def status(context: click.Context, json: Json = False) -> None:
 
 
 def print_status(facts: dict[str, Any]) -> None:
+    from sidecar.dev.view import election_line
+
     holder = "nobody"
     work = facts["work"]
     if facts["holder"]:
         holder = f"{facts['holder']}, token {facts['token']}"
     print(f"leader   {facts['leader'] or 'none'}, term {facts['term']}")
     print(f"holder   {holder}")
+    for election in facts.get("elections", ()):  # A cluster of an older release reports none.
+        print(f"elected  {election_line(election)}")
     counts = {name: "-" if count is None else count for name, count in work.items()}
     print(f"work     {counts['posted']} posted in all")
     print(f"counts   twice {counts['twice']}, never {counts['never']}, partial {counts['partial']}\n")

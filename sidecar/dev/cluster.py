@@ -1,23 +1,32 @@
-"""Starts and stops three sidecars, their example agents and the links between the sidecars, and injects faults.
+"""Starts and stops three sidecars, their agents and the links between the sidecars, and injects faults.
 
 Rules:
 1. A killed node stays down until ``restart``, so that the user can watch the cluster run without it.
 2. An agent that exits is restarted after ``AGENT_RESTART_S``, with exponential backoff if it keeps failing.
 3. Nodes reach each other only through the TCP proxies in links.py. An agent connects only to its own node.
 4. ``stop`` stops the agents before the nodes, so that the agents can release their leases.
+5. The user's own command starts once the nodes are ready, because it may not retry.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import signal
+import socket
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 
+from tenure.v1.session_pb2 import Session
+
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.errors import DevError
+from sidecar.dev.keeper import parent_of
 from sidecar.dev.links import Mesh
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import Process, last_error
+from sidecar.dev.replicas import Replica
 from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
 
@@ -32,7 +41,10 @@ AGENT_RESTART_MAX_S = 15.0
 # An agent that exits within this time of starting counts as failing, which doubles the delay before its restart.
 HEALTHY_S = 10.0
 AGENT_STOP_S = 3.0
+REPLICA_STOP_S = 10.0
 NODE_STOP_S = 5.0
+# Replicas wait at most this long for the nodes, which a fault or a setting can keep from the newest feature level.
+NODES_READY_S = 20.0
 
 
 class DevCluster:
@@ -44,11 +56,12 @@ class DevCluster:
         examples: Path | None,
         note: Callable[[str], None],
         settings: Mapping[str, str] | None = None,
+        command: Sequence[str] = (),
     ) -> None:
         """Prepare the cluster without starting it.
 
         ``examples`` is the examples directory, or None for a cluster without agents and jobs. ``settings`` holds
-        environment variables for all nodes.
+        environment variables for all nodes. ``command`` is the user's own agent, for a cluster without examples.
         """
         if examples and not (examples / f"{AGENT}.py").is_file():
             raise DevError(f"no {AGENT}.py in {examples}: set the examples directory with --examples")
@@ -59,9 +72,13 @@ class DevCluster:
         self.page_ports = dict(zip(NODES, free_ports(len(NODES)), strict=True))
         self.nodes = {name: self._node(name) for name in NODES}
         self.agents = {agent_of(name): self._agent(name, self.examples) for name in NODES} if self.examples else {}
+        self.tenant = "default" if examples else agent_tenant(settings or {})
+        self.replicas = [self._replica(name, command) for name in NODES] if command else []
+        self.agents.update({replica.name: replica for replica in self.replicas})
         self._note = note
+        self._starting = asyncio.Lock()
         self._pauses_s = dict.fromkeys(self.agents, AGENT_RESTART_S)
-        self._restarts: set[asyncio.Task[None]] = set()
+        self._starts: set[asyncio.Task[None]] = set()
         self._stopping = False
 
     async def start(self) -> None:
@@ -70,16 +87,57 @@ class DevCluster:
 
         write_development_certificates(self.folder.certificates, NODES, CLUSTER_ID)
         await self.mesh.start()
-        for process in (*self.nodes.values(), *self.agents.values()):
-            await process.start()
+        for node in self.nodes.values():
+            await node.start()
+        if self.replicas:
+            self._start_later(self._start_replicas())
+        else:
+            for agent in self.agents.values():
+                await agent.start()
+
+    async def _start_replicas(self) -> None:
+        with contextlib.suppress(TimeoutError, DevError):  # ``_on_exit`` reports a node that has failed.
+            async with asyncio.timeout(NODES_READY_S):
+                for node in self.nodes.values():
+                    await node.until_ready(LEVEL)
+        async with self._starting:
+            for replica in self.replicas:
+                await replica.start()
+
+    def _start_later(self, start: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(start)
+        self._starts.add(task)
+        task.add_done_callback(self._starts.discard)
 
     async def stop_agents(self) -> None:
         """Stop the agents gracefully, and do not restart them."""
         self._stopping = True
-        for restart in self._restarts:
-            restart.cancel()
-        await asyncio.gather(*self._restarts, return_exceptions=True)
-        await asyncio.gather(*(agent.stop(AGENT_STOP_S) for agent in self.agents.values()))
+        async with self._starting:  # A start that is cancelled halfway would lose track of its process.
+            for start in self._starts:
+                start.cancel()
+        await asyncio.gather(*self._starts, return_exceptions=True)
+        grace_s = REPLICA_STOP_S if self.replicas else AGENT_STOP_S
+        await asyncio.gather(*(agent.stop(grace_s) for agent in self.agents.values()))
+        for replica in self.replicas:
+            replica.output.drain()
+
+    def abort(self) -> None:
+        """Kill all processes, so that ``stop`` has nothing to wait for."""
+        for process in (*self.agents.values(), *self.nodes.values()):
+            process.killed = True
+            process.signal(signal.SIGKILL)
+
+    def identify(self, session: Session) -> str:
+        """Return the name of the agent that opened a session, or "" if it is unknown.
+
+        All replicas report the same name, so the process decides. If that is not visible, the session's node does.
+        """
+        label = session.info.labels.get("pid", "")
+        pid = int(label) if label.isdecimal() and session.info.host in ("", socket.gethostname()) else 0
+        if not parent_of(pid):
+            return agent_of(session.node_id) if session.node_id and self.agents else ""
+        own = (name for name, agent in self.agents.items() if agent.includes(pid))
+        return next(own, f"{session.info.agent} (pid {pid})")
 
     async def stop(self) -> None:
         self.mesh.heal()  # A partition would make the nodes wait for each other during shutdown.
@@ -164,20 +222,25 @@ class DevCluster:
             # --step-ms makes each run last longer than the job's interval, so the user always has a run to kill.
             "--ttl-ms", "5000", "--step-ms", "800",
         ]  # fmt: skip
-        environment = {"TENURE_ADDRESS": self.agent_address(node)}
+        environment = {"TENURE_ADDRESS": self.agent_address(node), "DIGEST_ELECTION": "editor"}
         return Process(name, command, environment, self.folder.log(name), self._on_exit, folder=examples.parent)
+
+    def _replica(self, node: str, command: Sequence[str]) -> Replica:
+        name = agent_of(node)
+        return Replica(name, command, self.agent_address(node), self.tenant, self.folder.log(name), self._on_exit)
 
     def _on_exit(self, process: Process) -> None:
         """Report an unexpected exit, and restart the process if it is an agent (rules 1 and 2)."""
         if self._stopping:
             return
-        if not process.killed:
+        if isinstance(process, Replica) and not process.killed:
+            process.output.drain()  # The view then shows its error above this note.
+            self._note(f"{process.name} exited with status {process.exit_status}, and will start again")
+        elif not process.killed:
             why = last_error(process.log_tail(100))
             self._note(f"{process.name} exited unexpectedly, status {process.exit_status}: {why}")
         if process.name in self.agents:
-            task = asyncio.get_running_loop().create_task(self._restart_agent(process))
-            self._restarts.add(task)
-            task.add_done_callback(self._restarts.discard)
+            self._start_later(self._restart_agent(process))
 
     async def _restart_agent(self, agent: Process) -> None:
         """Restart an agent after a delay, which doubles each time the agent fails at startup."""
@@ -186,8 +249,14 @@ class DevCluster:
         pause_s = min(2 * self._pauses_s[agent.name], AGENT_RESTART_MAX_S) if failing else AGENT_RESTART_S
         self._pauses_s[agent.name] = pause_s
         await asyncio.sleep(pause_s)
-        await agent.start()
+        async with self._starting:
+            await agent.start()
         self._note(f"started {agent.name} again")
+
+
+def agent_tenant(settings: Mapping[str, str]) -> str:
+    """Return the tenant of the agent sockets of nodes with these settings."""
+    return settings.get("TENURE_AGENT_TENANT") or settings.get("TENURE_TENANTS", "").split(",")[0].strip() or "default"
 
 
 def agent_of(node: str) -> str:

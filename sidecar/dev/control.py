@@ -3,7 +3,8 @@
 Requests and responses are JSON objects, one per line. The response to ``{"order": "kill", "target": "leader"}`` is
 ``{"said": "..."}``, ``{"status": {...}}`` or ``{"error": "..."}``.
 
-The *holder* is the agent that is running the selected job. ``seen`` is the cluster's last observed state.
+The *leader* is Raft's. The *elected* agent leads an election. The *holder* is the agent that is running the selected
+job, or the elected one if there are no jobs. ``seen`` is the cluster's last observed state.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import contextlib
 import json
 from typing import Any
 
-from tenure.v1 import job_pb2, switch_pb2
+from tenure.v1 import job_pb2, lease_pb2, switch_pb2
 from tenure.v1.switch_pb2 import SwitchMode
 
 from sidecar.dev.cluster import AGENT, DevCluster, node_of
@@ -23,14 +24,15 @@ from sidecar.dev.observer import LEADER, Observed, Observer
 from sidecar.files import times
 
 REPLY_TIMEOUT_S = 15.0
-# The targets "leader" and "holder" (the agent that is running the selected job) do not exist at every moment. A command
-# waits this long for such a target. That is long enough for an election, or for the next run of a job that is due every
-# few seconds.
+ROLES = {"leader": "Raft leader", "holder": "holder", "elected": "elected agent"}
+# These targets do not exist at every moment. A command waits this long for one. That is long enough for an election, or
+# for the next run of a job that is due every few seconds.
 RESOLVE_TIMEOUT_S = 8.0
 # How long to wait for a restarted node to be ready. A node needs longer only if it is partitioned, or if a majority of
 # the nodes is down.
 READY_S = 10.0
 LINE_BYTES_MAX = 65_536
+ELECTIONS_MAX = 20
 
 
 class Controller:
@@ -41,16 +43,19 @@ class Controller:
         self._observer = observer
 
     async def kill(self, target: str) -> str:
-        """Kill the target: ``leader``, ``holder``, a node (``n2`` or ``2``) or an agent (``agent-2``)."""
+        """Kill the target: ``leader``, ``elected``, ``holder``, a node (``n2`` or ``2``) or an agent (``agent-2``)."""
         name = await self._resolve(target)
-        if target == "holder" and name not in self._cluster.agents:
-            raise DevError("the holder is your own agent: stop it where you started it")
+        if target in ("holder", "elected") and name not in self._cluster.agents:
+            raise DevError(
+                f"the {ROLES[target]} is your own agent, or does not report its process: "
+                "stop it where you started it, or name it, as in 'tenure dev kill agent 2'"
+            )
         # Look up the run before the kill ends it.
         run = self._observer.seen.work.run(self._observer.seen.chosen)
         await self._cluster.kill(name)
         message = f"killed {name}"
-        if target != name:
-            message += f", the {target}"
+        if target in ROLES:
+            message += f", the {ROLES[target]}"
         if target == "holder" and run is not None:
             message += f". To follow its work: tenure explain {run.job} {times.rfc3339(run.due_wall_ms)}"
         return message
@@ -58,6 +63,10 @@ class Controller:
     async def partition(self, target: str, one_way: bool) -> str:
         name = await self._resolve(target)
         node = node_of(name) if name in self._cluster.agents else name
+        if target in ROLES and node not in self._cluster.nodes:  # The agent was started in another terminal.
+            seen = self._observer.seen
+            owner = self._find_owner(target)
+            node = next((each.node_id for each in seen.sessions if owner and each.session_id == owner.session_id), node)
         self._cluster.partition(node, one_way=one_way)
         return f"{node} is partitioned" + (" one way: it can receive but not send" if one_way else "")
 
@@ -137,22 +146,34 @@ class Controller:
 
     async def _resolve(self, target: str) -> str:
         """Return the name of the node or agent that ``target`` means. Wait briefly for a leader or a holder."""
-        if target not in ("leader", "holder"):
+        if target not in ROLES:
             return f"n{target}" if target.isdigit() else target
         deadline = asyncio.get_running_loop().time() + RESOLVE_TIMEOUT_S
         while True:
             seen = await self._observer.refresh()
+            can_still_appear = any(node.running for node in self._cluster.nodes.values())
             if target == "leader":
                 found = seen.leader
-                can_still_appear = any(node.running for node in self._cluster.nodes.values())
             else:
-                found = seen.holder_agent
-                can_still_appear = bool(seen.chosen)  # A holder needs a selected job.
+                owner = self._find_owner(target)
+                found = seen.label(owner) if owner else ""
+                if found in self._cluster.agents and not self._cluster.agents[found].running:
+                    found = ""  # Wait for its successor.
             if found:
                 return found
             if not can_still_appear or asyncio.get_running_loop().time() > deadline:
-                raise DevError(f"there is no {target} now")
+                raise DevError(f"there is no {ROLES[target]} now")
             await asyncio.sleep(0.02)
+
+    def _find_owner(self, target: str) -> job_pb2.Run | lease_pb2.LeaseHolder | None:
+        """Return the run or the grant of the ``holder`` or the ``elected`` agent."""
+        seen = self._observer.seen
+        if target == "elected" or not seen.work.jobs:
+            return seen.elected
+        # The user's jobs are mostly idle, so select one that is running.
+        if self._cluster.replicas and (run := seen.work.run(seen.chosen) or seen.work.run()):
+            seen.chosen = run.job
+        return seen.work.run(seen.chosen)
 
 
 def describe(cluster: DevCluster, seen: Observed) -> dict[str, Any]:
@@ -164,6 +185,7 @@ def describe(cluster: DevCluster, seen: Observed) -> dict[str, Any]:
         "term": seen.term,
         "holder": seen.holder_agent,
         "token": seen.token,
+        "elections": [describe_election(lease, seen) for lease in seen.elections[:ELECTIONS_MAX]],
         "sessions": len(seen.sessions),
         "nodes": [describe_node(cluster, seen, name) for name in cluster.nodes],
         "agents": [
@@ -203,6 +225,11 @@ def describe_node(cluster: DevCluster, seen: Observed, name: str) -> dict[str, A
     return node | {"role": role, "term": status.term, "applied": status.applied_index, "health": health}
 
 
+def describe_election(lease: lease_pb2.Lease, seen: Observed) -> dict[str, Any]:
+    holder = lease.holders[0] if lease.holders else lease_pb2.LeaseHolder()
+    return {"name": lease.name, "leader": seen.label(holder), "token": holder.token, "waiting": lease.waiter_count}
+
+
 def describe_job(job: job_pb2.Job, seen: Observed) -> dict[str, Any]:
     return {
         "name": job.name,
@@ -210,7 +237,8 @@ def describe_job(job: job_pb2.Job, seen: Observed) -> dict[str, Any]:
         "schedule": job.schedule_text,
         "next_due_ms": job.next_due_wall_ms,
         "runs": [
-            {"run": run.run_id, "agent": run.agent, "attempt": run.attempt, "token": run.token} for run in job.runs
+            {"run": run.run_id, "agent": seen.label(run), "attempt": run.attempt, "token": run.token}
+            for run in job.runs
         ],
         "pending": job.pending,
         "switch": job.switch_id,

@@ -80,18 +80,19 @@ async def list_all(call: Any, request: Any, items: str, timeout: float = POLL_TI
 class Jobs:
     """A job API client on one channel. A rejected command raises DevError with the sidecar's message."""
 
-    def __init__(self, channel: grpc.aio.Channel) -> None:
+    def __init__(self, channel: grpc.aio.Channel, tenant: str = TENANT) -> None:
+        self._tenant = tenant
         self._jobs: job_pb2_grpc.JobServiceAsyncStub = job_pb2_grpc.JobServiceStub(channel)
         self._switches: switch_pb2_grpc.SwitchServiceAsyncStub = switch_pb2_grpc.SwitchServiceStub(channel)
 
     async def poll(self) -> JobsSnapshot:
         """Fetch all jobs and switches from this node's local state. Raise AioRpcError on failure."""
         seen = JobsSnapshot()
-        listing = job_pb2.ListJobsRequest(tenant=TENANT, consistency=LOCAL)
+        listing = job_pb2.ListJobsRequest(tenant=self._tenant, consistency=LOCAL)
         for job in await list_all(self._jobs.ListJobs, listing, "jobs"):
-            request = job_pb2.GetJobRequest(tenant=TENANT, name=job.name, consistency=LOCAL)
+            request = job_pb2.GetJobRequest(tenant=self._tenant, name=job.name, consistency=LOCAL)
             seen.jobs[job.name] = (await self._jobs.GetJob(request, timeout=POLL_TIMEOUT_S)).job
-        wanted = switch_pb2.ListSwitchesRequest(tenant=TENANT, consistency=LOCAL)
+        wanted = switch_pb2.ListSwitchesRequest(tenant=self._tenant, consistency=LOCAL)
         seen.switches = await list_all(self._switches.ListSwitches, wanted, "switches")
         return seen
 
@@ -105,14 +106,14 @@ class Jobs:
 
     async def trigger(self, job: str) -> job_pb2.Occurrence:
         request = job_pb2.TriggerJobRequest(
-            tenant=TENANT, name=job, actor=ACTOR, reason=REASON, request_id=request_id()
+            tenant=self._tenant, name=job, actor=ACTOR, reason=REASON, request_id=request_id()
         )
         return (await _command(self._jobs.TriggerJob(request, timeout=CALL_TIMEOUT_S))).occurrence
 
     async def set_switch(self, job: str, mode: str) -> switch_pb2.Switch:
         """Set a switch on a job. ``mode`` is "pause", "drain" or "kill"."""
         request = switch_pb2.SetSwitchRequest(
-            scope=switch_pb2.SWITCH_SCOPE_JOB, tenant=TENANT, job=job, mode=MODES[mode],
+            scope=switch_pb2.SWITCH_SCOPE_JOB, tenant=self._tenant, job=job, mode=MODES[mode],
             actor=ACTOR, reason=REASON, request_id=request_id(),
         )  # fmt: skip
         return (await _command(self._switches.SetSwitch(request, timeout=CALL_TIMEOUT_S))).switch
@@ -126,7 +127,7 @@ class Jobs:
 
     async def explain(self, job: str, due_ms: int) -> job_pb2.ExplainOccurrenceResponse:
         """Fetch the history of an occurrence from the leader. Raise AioRpcError on failure."""
-        request = job_pb2.ExplainOccurrenceRequest(tenant=TENANT, job=job, due_wall_ms=due_ms)
+        request = job_pb2.ExplainOccurrenceRequest(tenant=self._tenant, job=job, due_wall_ms=due_ms)
         answer: job_pb2.ExplainOccurrenceResponse = await self._jobs.ExplainOccurrence(request, timeout=CALL_TIMEOUT_S)
         return answer
 

@@ -14,16 +14,19 @@ from tenure.errors import from_rpc_error
 from tenure.v1 import (
     cluster_pb2,
     cluster_pb2_grpc,
+    job_pb2,
+    lease_pb2,
+    lease_pb2_grpc,
     session_pb2,
     session_pb2_grpc,
     watch_pb2,
     watch_pb2_grpc,
 )
 
-from sidecar.dev.cluster import JOBS, NODES, DevCluster, agent_of
+from sidecar.dev.cluster import JOBS, NODES, DevCluster
 from sidecar.dev.effects import EffectChecker, Effects, Tally
 from sidecar.dev.errors import DevError
-from sidecar.dev.jobs import TENANT, Jobs, JobsSnapshot, definitions_of, list_all
+from sidecar.dev.jobs import LOCAL, Jobs, JobsSnapshot, definitions_of, list_all
 from sidecar.dev.sidecars import CHANNEL_OPTIONS
 from sidecar.text import display
 
@@ -45,6 +48,8 @@ class Observed:
 
     statuses: dict[str, Status] = field(default_factory=dict)
     sessions: list[session_pb2.Session] = field(default_factory=list)
+    agents: dict[str, str] = field(default_factory=dict)  # The result of ``DevCluster.identify``, by session id.
+    leases: list[lease_pb2.Lease] = field(default_factory=list)
     work: JobsSnapshot = field(default_factory=JobsSnapshot)
     # The selected job. Keyboard shortcuts, and commands that name no job, act on it. Empty until a job is known.
     chosen: str = ""
@@ -74,13 +79,25 @@ class Observed:
     def holder_agent(self) -> str:
         """The name of the agent that is running the selected job, or "" if the job is not running.
 
-        The name is derived from the node that the agent is connected to, because an agent can report any name.
+        The name is the cluster's own label, because an agent can report any name.
         """
         run = self.work.run(self.chosen)
-        if run is None:
-            return ""
-        node = next((each.node_id for each in self.sessions if each.session_id == run.session_id), "")
-        return agent_of(node) if node else run.agent
+        return self.label(run) if run else ""
+
+    def label(self, owner: job_pb2.Run | lease_pb2.LeaseHolder) -> str:
+        """Return the label of the agent that has a run or a lease, or else the name that it reports."""
+        return self.agents.get(owner.session_id) or owner.agent or owner.session_id
+
+    @property
+    def elections(self) -> list[lease_pb2.Lease]:
+        """The declared elections. Without any, plain exclusive leases count, since a program can elect with those."""
+        declared = [lease for lease in self.leases if lease.HasField("election")]
+        return declared or [lease for lease in self.leases if lease.capacity == 1]
+
+    @property
+    def elected(self) -> lease_pb2.LeaseHolder | None:
+        """The leader of the first election that has one."""
+        return next((lease.holders[0] for lease in self.elections if lease.holders), None)
 
     @property
     def token(self) -> int:
@@ -134,7 +151,7 @@ class Observer:
         statuses = await asyncio.gather(*(self._status(name) for name in NODES))
         self.seen.statuses = {name: status for name, status in zip(NODES, statuses, strict=True) if status}
         if node := self._most_current_node():
-            await asyncio.gather(self._poll_jobs(node), self._poll_sessions(node))
+            await self._poll_work(node)
         # Read effects after polling the cluster. EffectChecker.tally explains why.
         self._checker.take(self._effects.read_new())
         self.seen.tally = self._checker.tally(self.seen.work.over())
@@ -145,7 +162,7 @@ class Observer:
         node = self.seen.leader or self._most_current_node()
         if not node:
             raise DevError("no node answers")
-        return Jobs(self._channels[node])
+        return Jobs(self._channels[node], self._cluster.tenant)
 
     async def _apply_jobs(self) -> None:
         """Apply the example job file as soon as the cluster can take it. Raise DevError if the jobs are rejected."""
@@ -194,17 +211,30 @@ class Observer:
         _, node = max(candidates, default=(0, ""))
         return node
 
-    async def _poll_jobs(self, node: str) -> None:
+    async def _poll_work(self, node: str) -> None:
+        """Read the jobs and the leases, and then the sessions, so that each holder is shown with its label."""
+        seen = self.seen
+        channel = self._channels[node]
+        tenant = self._cluster.tenant
+        list_leases = lease_pb2_grpc.LeaseServiceStub(channel).ListLeases
+        list_sessions = session_pb2_grpc.SessionServiceStub(channel).ListSessions
         with contextlib.suppress(grpc.aio.AioRpcError):
-            self.seen.work = await Jobs(self._channels[node]).poll()
-            if self.seen.chosen not in self.seen.work.jobs:
-                self.seen.choose_next()
-
-    async def _poll_sessions(self, node: str) -> None:
-        request = session_pb2.ListSessionsRequest(tenant=TENANT)
-        with contextlib.suppress(grpc.aio.AioRpcError):
-            stub = session_pb2_grpc.SessionServiceStub(self._channels[node])
-            self.seen.sessions = await list_all(stub.ListSessions, request, "sessions", CALL_TIMEOUT_S)
+            work = await Jobs(channel, tenant).poll()
+            leases = await list_all(
+                list_leases, lease_pb2.ListLeasesRequest(tenant=tenant, consistency=LOCAL), "leases"
+            )
+            request = session_pb2.ListSessionsRequest(tenant=tenant, consistency=LOCAL)
+            seen.sessions = await list_all(list_sessions, request, "sessions")
+            seen.work = work
+            seen.leases = leases
+            # A session keeps its label after its process has died, and a holder's session may have just ended.
+            holders = {holder.session_id for lease in leases for holder in lease.holders}
+            seen.agents = {each: seen.agents.get(each, "") for each in holders} | {
+                each.session_id: seen.agents.get(each.session_id) or self._cluster.identify(each)
+                for each in seen.sessions
+            }
+            if seen.chosen not in work.jobs:
+                seen.choose_next()
 
     async def _watch(self) -> None:
         """Follow the change stream. When a watch ends, continue from the same revision on the next node."""
@@ -225,7 +255,7 @@ class Observer:
 
     async def _watch_on(self, name: str, revision: int) -> int:
         """Watch on one node. Return the revision to continue from, or 0 if it is no longer retained."""
-        request = watch_pb2.WatchRequest(tenant=TENANT, from_revision=revision)
+        request = watch_pb2.WatchRequest(tenant=self._cluster.tenant, from_revision=revision)
         try:
             async for answer in watch_pb2_grpc.WatchServiceStub(self._channels[name]).Watch(request, timeout=WATCH_S):
                 self.seen.events.extend(answer.events)

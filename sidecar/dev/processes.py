@@ -12,6 +12,8 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from sidecar.dev.keeper import parent_of
+
 CHILD = str(Path(__file__).with_name("child.py"))
 # An environment variable that marks a child and all its descendants, so that they can be found and killed.
 MARK = "STARTED_BY"
@@ -58,22 +60,33 @@ class Process:
 
     async def start(self) -> None:
         assert not self.running, f"{self.name} is running"
-        command = tie_to_parent(self._command)
         mark = uuid.uuid4().hex
-        with self._log.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                *command,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env={**base_environment(), **self._environment, MARK: mark},
-                cwd=self._folder,
-                start_new_session=True,  # Ctrl-C in the terminal must reach only the supervisor.
-            )
+        self._process = await self.spawn(self._command, {**base_environment(), **self._environment, MARK: mark})
         loop = asyncio.get_running_loop()
         self.started_at = loop.time()
         self.killed = False
         self._reaper = loop.create_task(self._reap(self._process, mark))
+
+    async def spawn(self, command: Sequence[str], environment: Mapping[str, str]) -> asyncio.subprocess.Process:
+        """Create the process for ``start``."""
+        with self._log.open("ab") as log:
+            return await asyncio.create_subprocess_exec(
+                *tie_to_parent(command),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environment,
+                cwd=self._folder,
+                start_new_session=True,  # Ctrl-C in the terminal must reach only the supervisor.
+            )
+
+    def includes(self, pid: int) -> bool:
+        """Return whether ``pid`` is this process or, on Linux, one of its descendants."""
+        while pid and self._process:
+            if pid == self._process.pid:
+                return True
+            pid = parent_of(pid)
+        return False
 
     async def _reap(self, process: asyncio.subprocess.Process, mark: str) -> None:
         """Wait for the process to exit, kill its descendants, and call ``on_end``."""

@@ -10,15 +10,16 @@ import signal
 import sys
 import termios
 import tty
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from rich.console import Console
 from rich.live import Live
+from rich.segment import Segments
 
 from sidecar.dev import view
-from sidecar.dev.cluster import NODES, DevCluster
+from sidecar.dev.cluster import NODES, REPLICA_STOP_S, DevCluster
 from sidecar.dev.control import Controller, ControlServer
 from sidecar.dev.dashboard import announce_dashboard
 from sidecar.dev.errors import DevError
@@ -27,7 +28,6 @@ from sidecar.dev.state_dir import StateDir
 from sidecar.text import display
 
 FRAME_S = 0.25
-LINES_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -38,6 +38,7 @@ class Options:
     plain: bool = False
     settings: Mapping[str, str] = field(default_factory=dict)  # Environment variables for all sidecars.
     hint: str = ""  # How to connect to the cluster. Shown in the title of the live view.
+    command: Sequence[str] = ()  # The user's own agent, which runs beside each sidecar.
 
 
 @dataclass
@@ -61,7 +62,7 @@ async def running(options: Options) -> AsyncIterator[RunningCluster]:
     keep = options.keep
     seen = Observed()
     try:
-        cluster = DevCluster(folder, options.examples, seen.note, options.settings)
+        cluster = DevCluster(folder, options.examples, seen.note, options.settings, options.command)
         observer = Observer(cluster, seen)
         controller = Controller(cluster, observer)
         control = ControlServer(controller, str(folder.control_socket))
@@ -87,17 +88,21 @@ async def run(options: Options) -> int:
     """Run the cluster until Ctrl-C, SIGTERM, SIGHUP or the key q. Return the exit status."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         loop.add_signal_handler(number, stop.set)
     console = Console()
     is_interactive = console.is_terminal and sys.stdin.isatty() and not options.plain
     async with running(options) as dev:
-        if is_interactive:
-            await show_screen(dev, console, stop, options.hint)
-        else:
-            await show_lines(dev, console, stop)
+        loop.add_signal_handler(signal.SIGINT, lambda: dev.cluster.abort() if stop.is_set() else stop.set())
+        async with handling_keys(dev, stop) if is_interactive else contextlib.nullcontext():
+            if is_interactive and not options.command:
+                await show_screen(dev, console, stop, options.hint)
+            else:
+                await show_lines(dev, console, stop, with_footer=is_interactive)
         failure = dev.cluster.failure()
         print_line(console, "stopping: agents release their leases, then the nodes shut down")
+        if options.command:
+            await stop_replicas(dev.cluster, console)
     if failure:
         raise DevError(f"{failure}\nThe logs are in {dev.folder.root / 'logs'}.")
     left = f"the data is kept in {dev.folder.root}" if options.keep else "all data was removed"
@@ -105,17 +110,41 @@ async def run(options: Options) -> int:
     return 0
 
 
-async def show_lines(dev: RunningCluster, console: Console, stop: asyncio.Event) -> None:
-    """Print changes as plain lines, for logs and pipes."""
+async def show_lines(dev: RunningCluster, console: Console, stop: asyncio.Event, *, with_footer: bool) -> None:
+    """Print the replicas' output and the cluster's changes as lines."""
     lines = view.PlainView()
     agents = " and three agents" if dev.cluster.agents else ""
     print_line(console, f"three sidecars{agents}, state in {dev.folder.root}; Ctrl-C stops them all")
-    print_line(console, f"in another terminal: {export('TENURE_ADDRESS', dev.cluster.addresses)}")
-    while not stop.is_set() and not dev.cluster.failure():
-        dev.observer.raise_if_failed()
-        for line in lines.updates(dev.cluster, dev.observer.seen):
-            print_line(console, line)
-        await wait_for(stop, LINES_S)
+    if not dev.cluster.replicas:
+        print_line(console, f"in another terminal: {export('TENURE_ADDRESS', dev.cluster.addresses)}")
+    elif not with_footer:
+        print_line(console, "to kill the agent that leads, run 'tenure dev kill elected' in another terminal")
+    footer = Live(console=console, auto_refresh=False, transient=True, redirect_stderr=False)
+    with footer if with_footer else contextlib.nullcontext():
+        while not stop.is_set() and not dev.cluster.failure():
+            dev.observer.raise_if_failed()
+            print_output(dev.cluster, console)
+            for line in lines.updates(dev.cluster, dev.observer.seen):
+                print_line(console, line)
+            if with_footer:
+                footer.update(view.status_footer(dev.cluster, dev.observer.seen, console.width), refresh=True)
+            await wait_for(stop, FRAME_S)
+
+
+async def stop_replicas(cluster: DevCluster, console: Console) -> None:
+    """Stop the replicas, and show their last output."""
+    print_line(console, f"agents that still run after {REPLICA_STOP_S:g} s are killed; Ctrl-C kills them now")
+    cluster.mesh.heal()
+    stopping = asyncio.create_task(cluster.stop_agents())
+    while not stopping.done():
+        await asyncio.wait([stopping], timeout=FRAME_S)
+        print_output(cluster, console)
+    await stopping
+
+
+def print_output(cluster: DevCluster, console: Console) -> None:
+    if segments := list(view.take_output(cluster)):
+        console.print(Segments(segments), crop=False)
 
 
 def export(name: str, value: str) -> str:
@@ -130,7 +159,17 @@ def print_line(console: Console, line: str) -> None:
 
 
 async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event, hint: str) -> None:
-    """Show the live view and handle key presses."""
+    """Show the live view."""
+    with Live(console=console, screen=True, auto_refresh=False, redirect_stderr=False) as live:
+        while not stop.is_set() and not dev.cluster.failure():
+            dev.observer.raise_if_failed()
+            live.update(view.screen(dev.cluster, dev.observer.seen, console.size, hint), refresh=True)
+            await wait_for(stop, FRAME_S)
+
+
+@contextlib.asynccontextmanager
+async def handling_keys(dev: RunningCluster, stop: asyncio.Event) -> AsyncIterator[None]:
+    """Execute the command of each key that is pressed during the ``async with`` block."""
     actions = _actions_by_key(dev)
     tasks: set[asyncio.Task[None]] = set()
 
@@ -151,17 +190,17 @@ async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event
             tasks.add(task)
             task.add_done_callback(tasks.discard)
 
-    with keyboard(on_key), Live(console=console, screen=True, auto_refresh=False, redirect_stderr=False) as live:
-        while not stop.is_set() and not dev.cluster.failure():
-            dev.observer.raise_if_failed()
-            live.update(view.screen(dev.cluster, dev.observer.seen, console.size, hint), refresh=True)
-            await wait_for(stop, FRAME_S)
-    await asyncio.gather(*tasks)
+    with keyboard(on_key):
+        yield
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _actions_by_key(dev: RunningCluster) -> dict[str, Callable[[], Awaitable[str]]]:
     return {
         "k": lambda: dev.controller.kill("leader"),
+        "l": lambda: dev.controller.kill("elected"),
         "h": lambda: dev.controller.kill("holder"),
         "p": lambda: dev.controller.partition("leader", one_way=False),
         "e": dev.controller.heal,
@@ -182,7 +221,9 @@ def keyboard(on_key: Callable[[str], None]) -> Iterator[None]:
     tty.setcbreak(descriptor)
 
     def readable() -> None:
-        keys = os.read(descriptor, 64).decode(errors="replace")
+        keys = ""
+        with contextlib.suppress(OSError):
+            keys = os.read(descriptor, 64).decode(errors="replace")
         if not keys:  # End of input means that the terminal has closed, so quit.
             keys = "q"
         for key in keys:
@@ -193,7 +234,8 @@ def keyboard(on_key: Callable[[str], None]) -> Iterator[None]:
         yield
     finally:
         loop.remove_reader(descriptor)
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+        with contextlib.suppress(termios.error):  # The terminal has closed.
+            termios.tcsetattr(descriptor, termios.TCSANOW, before)
 
 
 async def wait_for(stop: asyncio.Event, timeout_s: float) -> None:

@@ -1,5 +1,7 @@
 """Displays the cluster as a full-screen live view, or as plain lines if there is no terminal.
 
+The user's own command always gets lines, so that its output can be scrolled. A terminal keeps a footer below them.
+
 ``facts`` is the status that ``control.describe`` returns.
 """
 
@@ -12,6 +14,9 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.layout import Layout
 from rich.panel import Panel
+from rich.rule import Rule
+from rich.segment import Segment
+from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 from tenure.v1 import session_pb2, watch_pb2
@@ -25,12 +30,14 @@ from sidecar.text.reasons import describe_event, in_words
 from sidecar.text.wrapping import shorten, width
 
 KEYS = (
-    "[b]k[/] kill leader  [b]h[/] kill holder  [b]p[/] partition leader  [b]e[/] heal  [b]r[/] restart nodes",
-    "[b]j[/] next job  [b]t[/] trigger it  [b]u[/] pause it  [b]x[/] kill switch  [b]c[/] clear switch  [b]q[/] quit",
+    "agents: [b]l[/] kill the elected leader  [b]h[/] kill the job's holder",
+    "sidecars: [b]k[/] kill Raft's leader  [b]p[/] partition it  [b]e[/] heal  [b]r[/] restart  [b]q[/] quit",
+    "jobs: [b]j[/] next  [b]t[/] trigger  [b]u[/] pause  [b]x[/] kill switch  [b]c[/] clear switch",
 )
+LABEL_COLOURS = ("cyan", "magenta", "yellow")
 # Heights of panels, including title and border.
-NODES_LINES = 6
-FOOTER_LINES = 3
+NODES_LINES = 7
+FOOTER_LINES = 4
 PANEL_LINES_MIN = 3
 NOTES_LINES_MAX = 7
 BORDER_LINES = 2
@@ -61,7 +68,7 @@ def screen(cluster: DevCluster, seen: Observed, size: tuple[int, int], hint: str
     notes_lines = _notes_lines(free_lines)
     events_lines = free_lines - notes_lines
     panels = [
-        box(nodes_title(hint, columns), nodes_table(facts, seen), NODES_LINES),
+        box(nodes_title(hint, columns), Group(nodes_table(facts, seen), elections(facts, columns)), NODES_LINES),
         box(jobs_title(facts), jobs(facts, columns), jobs_height),
     ]
     if events_lines > 0:
@@ -73,6 +80,43 @@ def screen(cluster: DevCluster, seen: Observed, size: tuple[int, int], hint: str
     layout = Layout()
     layout.split_column(*panels, footer)
     return layout
+
+
+def status_footer(cluster: DevCluster, seen: Observed, columns: int) -> RenderableType:
+    """Render the lines that stay below the replicas' output: who leads, the selected job, the keys and the link."""
+    facts = describe(cluster, seen)
+    rows: list[RenderableType] = [Rule(style="dim")]
+    if facts["elections"] or not facts["jobs"]:
+        rows.append(elections(facts, columns))
+    rows += [
+        Text(f"job {job['name']}, running on: ") + now_cell(job, columns) for job in facts["jobs"] if job["chosen"]
+    ]
+    rows += map(Text.from_markup, KEYS if facts["jobs"] else KEYS[:-1])
+    if seen.dashboard:
+        rows.append(Text(f"dashboard: {seen.dashboard}"))
+    return Group(*rows)
+
+
+def take_output(cluster: DevCluster) -> Iterator[Segment]:
+    """Yield the replicas' new lines with their labels, starting with the replica that wrote first."""
+    for replica in sorted(cluster.replicas, key=lambda each: each.output.since):
+        label = Segment(f"{replica.name} | ", Style(color=LABEL_COLOURS[cluster.replicas.index(replica)]))
+        for line in replica.output.take():
+            yield from (label, Segment(f"{line}\n"))
+
+
+def elections(facts: dict[str, Any], columns: int) -> Text:
+    if not facts["elections"]:
+        return Text("no election among the agents yet", style="dim")
+    if not facts["leader"]:  # The nodes still list the last holder, whose lease may have expired.
+        return Text("the sidecars have no Raft leader, so they renew no agent's lease", style="red")
+    text = "; ".join(f"{election_line(each)}, {each['waiting']} waiting" for each in facts["elections"])
+    return good_or_bad(shorten(text, columns), all(each["leader"] for each in facts["elections"]))
+
+
+def election_line(election: dict[str, Any]) -> str:
+    token = f" with fencing token {election['token']}" if election["leader"] else ""
+    return display.one_line(f"{election['leader'] or 'no agent'} leads {election['name']}{token}")
 
 
 def _notes_lines(free_lines: int) -> int:
@@ -99,7 +143,7 @@ def nodes_title(hint: str, columns: int) -> str:
 
 def nodes_table(facts: dict[str, Any], seen: Observed) -> Table:
     table = Table(box=None, expand=True, pad_edge=False, header_style="dim")
-    for heading in ("node", "role", "term", "applied", "health", "links", "agent", "ttl left"):
+    for heading in ("node", "Raft", "term", "applied", "health", "links", "agent", "ttl left"):
         table.add_column(heading, no_wrap=True)
     running = {agent["name"]: agent["running"] for agent in facts["agents"]}
     for node in facts["nodes"]:
@@ -151,9 +195,9 @@ def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
     table = _jobs_table(facts["jobs"][:JOBS_MAX], columns)
 
     counts = "  ".join(count(name, facts["work"][name]) for name in COUNTS)
-    leader = f"leader [b green]{facts['leader']}[/]" if facts["leader"] else "[red]no leader[/]"
-    work = f"   {progress(facts)}   {counts}" if facts["agents"] else ""  # only the example agents report their work
-    line = Text.from_markup(f"{leader}   {display.pluralize(facts['sessions'], 'session')}{work}")
+    leader = f"Raft leader [b green]{facts['leader']}[/]" if facts["leader"] else "[red]no Raft leader[/]"
+    work = f"  {progress(facts)}  {counts}" if facts["agents"] else ""  # only the example agents report their work
+    line = Text.from_markup(f"{leader}  {display.pluralize(facts['sessions'], 'session')}{work}")
     switches = Text(shorten(switch_line(facts["switches"]), columns), style="bold red")
     return Group(table, line, switches) if facts["switches"] else Group(table, line)
 
@@ -307,16 +351,25 @@ class PlainView:
         if seen.dashboard and self._changed("dashboard", seen.dashboard):
             yield f"dashboard: {seen.dashboard}"
         now = time.strftime("%H:%M:%S")
-        yield from (f"{now} {line}" for line in self._changes(describe(cluster, seen)))
+        facts = describe(cluster, seen)
+        yield from (f"{now} {line}" for line in self._changes(facts))
+        if not cluster.replicas:
+            yield from (f"{now} {line}" for line in self._summary(facts))
 
     def _changes(self, facts: dict[str, Any]) -> Iterator[str]:
-        """Yield a line for each fact that has changed, and a summary once per ``SUMMARY_S``."""
+        """Yield a line for each fact that has changed."""
         if self._changed("leader", (facts["leader"], facts["term"])):
-            yield f"leader {facts['leader']}, term {facts['term']}" if facts["leader"] else "no leader"
+            yield f"Raft leader {facts['leader']}, term {facts['term']}" if facts["leader"] else "no Raft leader"
         yield from self._job_changes(facts)
         for node in facts["nodes"]:
             if self._changed(node["name"], node["health"]):
                 yield f"{node['name']}: {node['health']}"
+        previous = self._printed.get("elections", [])
+        self._printed["elections"] = [election_line(each) for each in facts["elections"]]
+        yield from (line for line in self._printed["elections"] if line not in previous)
+
+    def _summary(self, facts: dict[str, Any]) -> Iterator[str]:
+        """Yield a summary once per ``SUMMARY_S``."""
         if facts["jobs"] and time.monotonic() - self._summary_at >= self.SUMMARY_S:
             self._summary_at = time.monotonic()
             counts = ", ".join(f"{name} {format_count(facts['work'][name])}" for name in COUNTS)

@@ -28,7 +28,8 @@ async def given(cluster: DevCluster) -> AsyncIterator[Controller]:
     [
         ({"order": "kill", "target": "n9"}, "no node or agent is called n9: there are n1, n2, n3, agent-1"),
         ({"order": "kill", "target": "2"}, "n2 is not running"),
-        ({"order": "kill", "target": "leader"}, "there is no leader now"),
+        ({"order": "kill", "target": "leader"}, "there is no Raft leader now"),
+        ({"order": "kill", "target": "elected"}, "there is no elected agent now"),
         ({"order": "kill", "target": "holder"}, "there is no holder now"),
         ({"order": "partition", "target": "agent-9", "one_way": False}, "no node is called agent-9"),
         ({"order": "restart", "target": "agent-1"}, "no node is called agent-1"),

@@ -82,7 +82,7 @@ def shows(text: str, *parts: str) -> None:
 def test_screen_shows_nodes_jobs_and_holders(cluster: DevCluster, seen: Observed) -> None:
     text = drawn(cluster, seen)
     shows(
-        text, "leader n2", "1 session", "4.2 s", "> digest", "agent-3, attempt 2; 4 waiting", "failed ok",
+        text, "Raft leader n2", "1 session", "4.2 s", "> digest", "agent-3, attempt 2; 4 waiting", "failed ok",
         "kill (k7)", 'kill of heartbeat (k7, by "ana": too dear), 8 suppressed, 1 runs left',
         "31 posted in all", "twice 0  never 0  partial 1", "run assigned", "token 44", "killed agent-1 (kill -9)",
         "quit",
@@ -115,7 +115,7 @@ def test_small_terminal_truncates_only_whole_words(cluster, seen):
 
 
 def test_empty_state_is_described_in_words(cluster: DevCluster) -> None:
-    shows(drawn(cluster, Observed()), "none yet", "no leader", "- posted in all", "twice -  never -  partial -")
+    shows(drawn(cluster, Observed()), "none yet", "no Raft leader", "- posted in all", "twice -  never -  partial -")
 
 
 class News:
@@ -132,7 +132,7 @@ def test_plain_output_lists_only_changes(cluster: DevCluster, seen: Observed) ->
     news = News(cluster, seen)
     first = news()
     assert first[0] == "killed agent-1 (kill -9)"
-    assert "leader n2, term 5" in first
+    assert "Raft leader n2, term 5" in first
     earlier, later = (view.clock(DUE_MS + 3_000 * number) for number in range(2))
     assert f"digest due {earlier}: succeeded" in first
     assert f"digest due {later}: failed (no paper), attempt 3" in first
@@ -149,7 +149,7 @@ def test_selection_cycles_through_jobs(seen: Observed) -> None:
     assert (seen.holder_agent, seen.token) == ("", 0)
     seen.choose_next()
     assert (seen.holder_agent, seen.token) == ("agent-3", 44)
-    seen.sessions[0].node_id = "n1"
+    seen.agents["s1"] = "agent-1"
     seen.work.jobs["digest"].runs[0].session_id = "s1"
     assert seen.holder_agent == "agent-1", "whatever it calls itself"
     assert Observed().choose_next() == ""

@@ -8,7 +8,7 @@ which nobody sees on the page, say what else happens:
                     means that Tenure is installed, and nothing runs
 ``terminal: NAME``  the reader goes on in this terminal, a new one at its first mention
 ``do: COMMAND``     something that the page supposes, or tells the reader in words. ``start``: it does not end by itself
-``key: ^C``         the reader presses it. This ends what is at work in this terminal
+``key: ^C``         the reader presses it. Unless it is a plain letter, this ends what is at work in this terminal
 ``says: TEXT``      the last command there says so, at once or after a while (a regular expression)
 ``paste: TEXT``     the reader pastes this part of what it has said
 =================== ====================================================================================================

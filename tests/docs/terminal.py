@@ -90,7 +90,10 @@ class Terminal:
         return found[0]
 
     async def press(self, key: str) -> None:
-        """``^C`` or another one that ends what is at work."""
+        """``^C`` or another one that ends what is at work, or a letter for the running program."""
+        if len(key) == 1:
+            os.write(self._master, key.encode())
+            return
         os.write(self._master, bytes([ord(key[-1]) - 64]))
         # What is typed before that would be read by the program.
         await eventually(lambda: os.tcgetpgrp(self._master) == self._shell.pid, BLOCK_S, f"{key} ends it")

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import re
+import signal
 import subprocess
 import sys
 import urllib.request
@@ -72,6 +73,13 @@ class Dev:
         jobs: list[dict[str, Any]] = (await self.status())["jobs"]
         return next(job for job in jobs if job["name"] == name)
 
+    async def says(self, pattern: str) -> re.Match[str]:
+        with contextlib.suppress(AssertionError):
+            await eventually(lambda: re.search(pattern, self.output.read_text()), READY_S)
+        found = re.search(pattern, self.output.read_text())
+        assert found, self.output.read_text()
+        return found
+
     def started(self) -> bool:
         return self.state.exists()
 
@@ -83,13 +91,21 @@ class Dev:
         await eventually(lambda: not any(map(alive, self.children)))
 
 
+@contextlib.asynccontextmanager
+async def running(folder: Path, *options: str) -> AsyncIterator[Dev]:
+    dev = Dev(folder / "dev", options=options)
+    try:
+        yield dev
+    finally:
+        if dev.process.poll() is None:
+            dev.process.terminate()
+            await dev.ended()
+
+
 @pytest.fixture
 async def dev(tmp_path: Path) -> AsyncIterator[Dev]:
-    dev = Dev(tmp_path / "dev")
-    yield dev
-    if dev.process.poll() is None:
-        dev.process.terminate()
-        await dev.ended()
+    async with running(tmp_path) as dev:
+        yield dev
 
 
 @pytest.mark.quick
@@ -97,6 +113,7 @@ async def test_dev_cluster_takes_commands_and_cleans_up(dev: Dev, tmp_path: Path
     await eventually(dev.working, READY_S)
     said = (await dev.order(order="kill", target="holder"))["said"]
     assert re.match(r"killed agent-\d, the holder. To follow its work: tenure explain digest \S+Z$", said), said
+    await dev.says(r"agent-\d leads editor")
     await dev.goes_on()
     # Who leads now, which need not be who led before.
     killed = (await dev.order(order="kill", target="leader"))["said"].split()[1].rstrip(",")
@@ -208,3 +225,85 @@ async def test_nothing_survives_a_supervisor_that_is_killed(dev: Dev) -> None:
     await eventually(dev.working, READY_S)
     dev.process.kill()
     await dev.ended()
+
+
+POLLER = """
+import asyncio, tenure
+agent = tenure.Agent("shop")
+
+@agent.leader("poller")
+async def poll(lease):
+    print("token", lease.token)
+    await asyncio.Event().wait()
+
+agent.run()
+print("stopped gracefully")
+"""
+LEADERS = {
+    "wrapper": ("sh", "-c", '"$@"; true', "sh", sys.executable, "-c", POLLER),
+    "lock": (
+        *(sys.executable, "-m", "sidecar", "lock", "poller", "--", "sh", "-c"),
+        "echo token $TENURE_FENCING_TOKEN; sleep 600",
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", LEADERS)
+async def test_faults_replace_the_elected_replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    monkeypatch.setenv("TENURE_SINGLE", "true")
+    monkeypatch.setenv("TENURE_JOIN", "127.0.0.1:21499")
+    for name, value in {"ADDRESS": f"unix:{tmp_path}/other", "TOKEN": "x", "TLS_CA": "x", "TENANT": "acme"}.items():
+        monkeypatch.setenv(f"TENURE_{name}", value)
+    async with running(tmp_path, "--", *LEADERS[kind]) as dev:
+        first, token = (await dev.says(r"(agent-\d) \| token (\d+)")).groups()
+        await dev.says(f"{first} leads poller with fencing token {token}\n")
+        assert (await dev.order(order="kill", target="elected"))["said"] == f"killed {first}, the elected agent"
+        second, later = (await dev.says(rf"(agent-\d) \| token (?!{token}\n)(\d+)")).groups()
+        assert int(later) > int(token)
+        await dev.says(f"{second} leads poller with fencing token {later}\n")
+        said = (await dev.order(order="partition", target="holder", one_way=False))["said"]
+        assert said == f"n{second[-1]} is partitioned"
+        await dev.says(rf"(?s)is partitioned.*(?!{second})agent-\d leads poller")
+        await dev.says(f"started {first} again")
+    assert dev.process.returncode == 0
+    assert kind == "lock" or "| stopped gracefully" in dev.output.read_text()
+
+
+@pytest.mark.parametrize("name", ["SIGINT", "SIGHUP", "SIGKILL"])
+async def test_no_frozen_or_detached_descendant_survives(tmp_path: Path, name: str) -> None:
+    script = "trap '' TERM HUP; (env -i setsid sleep 600 & echo pid $! $$ $PPID); sleep 600"
+    async with running(tmp_path, "--", "sh", "-c", script) as dev:
+        await dev.says(r"(?s)(\| pid.*){3}")
+        for pid in map(int, " ".join(re.findall(r"\| pid (.*)", dev.output.read_text())).split()):
+            dev.children.add(pid)
+            os.kill(pid, signal.SIGSTOP)
+        await dev.status()
+        dev.process.send_signal(signal.Signals[name])
+        if name == "SIGINT":
+            await dev.says("Ctrl-C kills them now")
+            dev.process.send_signal(signal.SIGINT)
+        await dev.ended()
+    assert name == "SIGKILL" or (dev.process.returncode, dev.state.exists()) == (0, False)
+
+
+async def test_failing_replica_shows_error_and_restarts(tmp_path: Path) -> None:
+    async with running(tmp_path, "--", sys.executable, "-c", "import no_such_module") as dev:
+        await dev.says(r"(?s)agent-2 \| ModuleNotFoundError.*agent-2 exited with status 1.*started agent-2 again")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--"], "no command follows"),
+        (["--", "no-such-program", "--help"], "check its spelling and PATH"),
+        (["--", __file__], "put its interpreter before it"),
+        (["--", "A=1", "true"], "no shell reads the command"),
+        (["--no-agents", "--", "true"], "leave out --no-agents"),
+        (["python", "poller.py"], "put '--' before it"),
+    ],
+)
+async def test_bad_command_starts_nothing(tmp_path: Path, options: list[str], message: str) -> None:
+    async with running(tmp_path, *options) as dev:
+        await dev.ended()
+    assert message in dev.output.read_text()
+    assert (dev.process.returncode, dev.state.exists()) == (2, False)

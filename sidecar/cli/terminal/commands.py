@@ -342,6 +342,30 @@ class Group(click.Group):
         return command.get_short_help_str(SUMMARY_MAX) if command is not None else ""
 
 
+class ProgramGroup(Group):
+    """A group that takes ``-- PROGRAM ARGUMENTS`` in place of a subcommand, and stores them in ``meta["program"]``."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if "--" in args:
+            at = args.index("--")
+            _, subcommand, _ = self.make_parser(ctx).parse_args(args[:at])
+            if not subcommand:
+                ctx.meta["program"] = args[at + 1 :]
+                args = args[:at]
+        return super().parse_args(ctx, args)
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return ["[OPTIONS]", "[-- PROGRAM | COMMAND]", "[ARGS]..."]
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        try:
+            return super().resolve_command(ctx, args)
+        except click.UsageError as error:
+            raise click.UsageError(f"{error.message} (to run a program, put '--' before it)", ctx) from None
+
+
 def import_function(source: str) -> Callable[..., Any]:
     module, _, name = source.partition(":")
     function: Callable[..., Any] = getattr(importlib.import_module(module), name)

@@ -1,0 +1,71 @@
+"""Replicas of arbitrary commands, and their output."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from tenure.v1.session_pb2 import AgentInfo, Session
+
+from sidecar.dev import output
+from sidecar.dev.cluster import DevCluster
+from sidecar.dev.replicas import Replica
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.process
+
+
+async def run(folder: Path, *command: str) -> list[str]:
+    ended: list[object] = []
+    replica = Replica("agent-1", command, "unix:own", "default", folder / "log", ended.append)
+    await replica.start()
+    await eventually(lambda: bool(ended), 30)
+    replica.output.drain()
+    return replica.output.take()
+
+
+async def test_replica_inherits_all_but_connection_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("MINE", "TENURE_DISABLE_PATCHES", "TENURE_ADDRESS", "TENURE_TOKEN"):
+        monkeypatch.setenv(name, "all")
+    script = "pwd; echo $MINE $TENURE_DISABLE_PATCHES $TENURE_ADDRESS $TENURE_TOKEN"
+    assert await run(tmp_path, "sh", "-c", script) == [str(tmp_path), "all all unix:own"]
+
+
+async def test_control_characters_never_reach_the_terminal(tmp_path: Path) -> None:
+    lines = await run(tmp_path, "printf", r"\033[2J\033]0;title\007\033[31m  red\r\n\377\000\033c\nunfinished")
+    assert lines[::2] == ["  red", "unfinished"]
+    assert lines[1].isprintable()
+
+
+async def test_flood_keeps_its_end_and_bounded_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(output, "LOG_BYTES_MAX", 100_000)
+    notice, *lines = await run(tmp_path, "sh", "-c", "seq 200000 | cat")
+    assert "too much output" in notice
+    assert (len(lines), lines[-1]) == (output.LINES_MAX, "200000")
+    assert (tmp_path / "log").stat().st_size <= 100_000 + output.BYTES_MAX
+
+
+async def test_missing_interpreter_is_reported(tmp_path: Path) -> None:
+    script = tmp_path / "agent"
+    script.write_text("#!/no/such/interpreter\n")
+    script.chmod(0o700)
+    assert "its '#!' line" in (await run(tmp_path, str(script)))[0]
+
+
+@pytest.mark.parametrize("script", ["(echo up; sleep 600) | grep up", "printf up; sleep 600"])
+async def test_unflushed_or_unfinished_line_appears(tmp_path: Path, script: str) -> None:
+    replica = Replica("agent-1", ["sh", "-c", script], "", "", tmp_path / "log", lambda _: None)
+    await replica.start()
+    try:
+        await eventually(lambda: replica.output.take() == ["up"])
+    finally:
+        await replica.kill()
+        replica.output.drain()
+
+
+def test_outside_agent_gets_no_replicas_label(cluster: DevCluster) -> None:
+    info = AgentInfo(agent="shop", labels={"pid": str(os.getpid())})
+    assert cluster.identify(Session(node_id="n2", info=info)) == f"shop (pid {os.getpid()})"
+    assert cluster.identify(Session(node_id="n2", info=AgentInfo(agent="shop"))) == "agent-2"
