@@ -381,3 +381,30 @@ def test_equivalent_value_spellings_are_accepted(tmp_path, name, meant, spelling
         assert repr(getattr(load(flags(tmp_path, **{name: value})).settings, name)) == repr(meant)
     for value in refused:
         assert ": must be " in wrong(**flags(tmp_path, **{name: value}))[name]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("peers", "n1=127.0.0.1:7070"),
+        ("peers", "n1=a:1,n2=b:1,n3=c:1"),
+        ("join", "a:1"),
+        ("peer_listen", "127.0.0.1:7070"),
+        ("peer_tls_ca", "ca.pem"),
+        ("bootstrap", False),
+        ("insecure", True),
+        ("socket", "/x.sock"),
+        ("data_dir", "data"),
+        ("data_dir", ""),
+    ],
+)
+def test_single_rejects_conflicting_settings(name: str, value: object, tmp_path: Path) -> None:
+    found = wrong(**{"single": True, "data_dir": str(tmp_path), name: value})
+    assert list(found) == [name] and "--single" in found[name]
+
+
+def test_single_keeps_two_sockets_on_unmarked_data(tmp_path: Path) -> None:
+    (tmp_path / "log.sqlite3").touch()
+    settings = load({"single": "true", "data_dir": str(tmp_path)}).settings
+    sockets = (settings.socket, settings.agent_socket, settings.operator_socket)
+    assert sockets == ("", f"{tmp_path}/tenure.sock", f"{tmp_path}/operator.sock")

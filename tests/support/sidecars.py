@@ -251,3 +251,15 @@ def sessions(channel: grpc.aio.Channel) -> session_pb2_grpc.SessionServiceAsyncS
 
 def leases(channel: grpc.aio.Channel) -> lease_pb2_grpc.LeaseServiceAsyncStub:
     return lease_pb2_grpc.LeaseServiceStub(channel)
+
+
+@contextmanager
+def launched(launcher: Sequence[str], flags: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a sidecar with only these flags. ``launcher`` runs ``tenure`` in namespaces, where defaults are safe."""
+    with log.open("wb") as file:
+        process = subprocess.Popen(tie_to_parent([*launcher, "serve", *flags]), stdout=file, stderr=file)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()

@@ -179,3 +179,36 @@ def test_renewal_keeps_another_clusters_node_directory():
     before = contents()
     assert run(["certs", "--renew", "--out", "prod"]) == 1
     assert contents() == before
+
+
+def test_missing_settings_point_to_both_starts(capsys):
+    assert run(["config", "check"]) == 2
+    error = capsys.readouterr().err
+    assert "tenure serve --single" in error and "tenure config init" in error
+
+
+@pytest.mark.parametrize("address", ["b:7070", "a:9000"])
+def test_init_rejects_a_new_address(address, capsys):
+    init("n1=a")
+    before = contents()
+    assert init(f"n1={address} n2=c") == 1
+    assert f"a:7070, not {address}" in capsys.readouterr().err and contents() == before
+
+
+def test_check_names_what_kept_the_old_address(capsys):
+    init("n1=10.0.0.1")
+    moved = "--peers=n1=10.0.0.9:7070"
+    assert check("prod/n1", moved) == 0
+    output = capsys.readouterr().out
+    assert "grpc_listen is 10.0.0.1:7071" in output and "does not name 10.0.0.9" in output
+    assert "peer_listen is" not in output
+    assert run(["certs", "n1=10.0.0.9", "--cluster", "prod", "--out", "prod"]) == 0
+    assert check("prod/n1", moved, "--grpc-listen=10.0.0.9:7071") == 0
+    assert capsys.readouterr().out.endswith("no errors found\n")
+
+
+@pytest.mark.parametrize(("pinned", "status"), [("127.0.0.1:7070", 2), ("10.0.0.1:7070", 0), ("0.0.0.0:9000", 0)])
+def test_check_names_a_pinned_peer_listener(pinned, status, capsys):
+    init("n1=10.0.0.9")
+    assert check("prod/n1", f"--peer-listen={pinned}") == status
+    assert f"peer_listen is {pinned}" in "".join(capsys.readouterr())
