@@ -1,5 +1,5 @@
 # An agent's image. Build it in the checkout: docker build -f examples/agent/Dockerfile .
-FROM python:3.14-slim
+FROM python:3.13-slim
 
 # The client is on no package index. In your own project, copy its wheel from `make dist`, and install that.
 COPY clients/python /src/client

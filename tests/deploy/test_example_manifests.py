@@ -78,6 +78,11 @@ def test_example_builds_each_image_once_and_pulls_none() -> None:
     assert {each["pull_policy"] for each in services} == {"never"}
 
 
+def test_example_agent_shares_the_sidecars_base() -> None:
+    bases = re.findall(r"^FROM (.+)", (EXAMPLES / "agent/Dockerfile").read_text(), re.MULTILINE)
+    assert bases == re.findall(r"^ARG BASE=(.+)", dockerfile(), re.MULTILINE)
+
+
 def test_example_publishes_only_the_dashboard_on_loopback() -> None:
     services = load_example()["services"]
     _, port = split_address(services["n1"]["environment"]["TENURE_PAGE_LISTEN"])

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # build_images.sh DIRECTORY: write the images of `make test-pods` to tenure.tar and pause.tar there.
-# BASE names the base image. By default one is made from Debian's packages and kept, so no image registry is needed.
+# BASE names the base image. By default ../build_base.sh makes one with the Dockerfile's Python, so no image registry is needed.
 set -euo pipefail
 out=$(realpath -m "$1")
 cd "$(dirname "$0")/../../.."
@@ -30,12 +30,11 @@ from_scratch() {
   buildah commit --quiet --rm "$draft" "$1" >/dev/null
 }
 
-base=${BASE:-localhost/tenure-base}
+python=$(sed -n 's/^ARG BASE=python:\([0-9.]*\).*/\1/p' Dockerfile)
+base=${BASE:-localhost/tenure-base:$python}
 if [ -z "${BASE:-}" ] && ! buildah inspect --type image "$base" >/dev/null 2>&1; then
-  echo "making $base from Debian's packages"
-  mmdebstrap --quiet --variant=essential --include=python3,python3-venv,libstdc++6,ca-certificates bookworm "$out/base.tar"
-  from_scratch "$base" "$out/base.tar" --env PATH=/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
-  rm "$out/base.tar"
+  archive=$(tests/deploy/build_base.sh "$python")
+  from_scratch "$base" "$archive" --env PATH=/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
 fi
 from_scratch "docker-archive:$out/pause.tar:localhost/pause:1" "$(realpath "$(command -v catatonit)")" --entrypoint '["/catatonit", "-P"]'
 
