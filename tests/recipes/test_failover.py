@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from collections import Counter
 from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
@@ -62,11 +63,15 @@ def hosts(address, receiver, tmp_path):
 def fail_over(hosts, receiver, client):
     """Return a function that moves the work from host a to b and back, and returns what the receiver got."""
 
-    def wait_for_work(host):
-        path = host.environment["REPLICA"]
-        receiver.wait_for(path, receiver.count(path) + 1)
+    def fail_over(command, files, job=None, *, lease=None, kill=False):
+        starts = Counter()
 
-    def fail_over(command, files, job=None, *, kill=False):
+        def wait_for_work(host):
+            """Wait for a job's next request. A command under a lease sends one request per start."""
+            path = host.environment["REPLICA"]
+            starts[path] += 1
+            receiver.wait_for(path, receiver.count(path) + 1 if job else starts[path])
+
         for host in hosts:
             for name, source in files.items():
                 host.write(name, source)
@@ -74,7 +79,7 @@ def fail_over(hosts, receiver, client):
         wait_for_work(hosts[0])
         for host in reversed(hosts):
             standby = host.start(*command)
-            wait_until(lambda: job is None or client.get_job(job).workers == 2, 60)
+            wait_until(lambda: client.get_job(job).workers == 2 if job else client.get_lease(lease).waiters, 60)
             if kill and host is hosts[1]:
                 active.kill()
             else:
@@ -134,10 +139,10 @@ def test_worker_command_runs_each_occurrence_once(client, fail_over):
 
 
 def test_locked_command_runs_on_one_replica(fail_over):
-    source = POST + 'import time\nwhile True:\n    post(os.environ["TENURE_FENCING_TOKEN"])\n    time.sleep(0.1)'
+    source = POST + 'import signal\npost(os.environ["TENURE_FENCING_TOKEN"])\nsignal.pause()'
     command = shlex.split(block("guide/programs.md", "tenure lock consumer"))
-    tokens = list(map(int, fail_over(command, {"consume.py": source})))
-    assert tokens == sorted(tokens) and len(set(tokens)) == 3
+    tokens = list(map(int, fail_over(command, {"consume.py": source}, lease="consumer")))
+    assert tokens == sorted(tokens) and len(set(tokens)) == len(tokens) == 3
 
 
 def test_redelivered_celery_task_charges_once(hosts, receiver):

@@ -48,7 +48,7 @@ def owner_of(connection: Connection, key: str) -> ActiveRun | None:
 
 
 class DurableCalls:
-    """What a run asks of its steps and effects. This base class answers for a run that has none."""
+    """The interface from a run to its steps and effects. These defaults apply to a run that has none."""
 
     @property
     def has_path(self) -> bool:

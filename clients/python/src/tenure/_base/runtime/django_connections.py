@@ -54,7 +54,7 @@ class _Parked:
     users: set[ConnectionScope] = field(default_factory=set)
 
 
-# Whoever removes an entry has its connections to itself.
+# A thread removes an entry before it uses or closes its connections, so no other thread can reach them meanwhile.
 _parked: dict[threading.Thread, _Parked] = {}
 _lock = threading.Lock()
 _inherited: list[_Parked] = []
