@@ -43,6 +43,8 @@ export class Leader {
   /** Set while the function is running. */
   #lease: HeldLease | undefined;
   readonly #logged = new Set<string>();
+  /** The latest message about waiting or a switch since the last term. */
+  #status = "";
   #streaks = new TermStreaks();
   /** The settings with which the latest campaign or term has declared the election, if it has. */
   #declared: LeaderSettings | undefined;
@@ -83,7 +85,7 @@ export class Leader {
         // The replica reports an outage, and the next campaign reports a switch.
         if (!isOutage(error) && !(error instanceof SwitchedOff)) {
           delayMs = this.#streaks.backoffMs();
-          this.#logOnce("warn", `${this.#label} cannot campaign, retrying: ${describe(error)}`);
+          this.#warnOnce(`${this.#label} cannot campaign, retrying: ${describe(error)}`);
         }
       }
       await pause(delayMs, stop);
@@ -103,8 +105,9 @@ export class Leader {
     const unsubscribe = watchSwitches(session, this.name, (applying) => {
       const first = applying.find(kills) ?? applying[0];
       const error = first && switchedOff(this.#label, first);
-      if (error) this.#logOnce("warn", error.message);
-      else this.#logOnce("info", `${this.#label} waits for its lease`);
+      const status = error?.message ?? `${this.#label} waits for its lease`;
+      if (status !== this.#status) this.log[error ? "warn" : "info"](status);
+      this.#status = status;
       // The first call sets the state in which the campaign starts. A change in either direction ends it.
       wasOffAtStart ??= Boolean(error);
       if (wasOffAtStart !== Boolean(error)) over.abort(error);
@@ -149,6 +152,7 @@ export class Leader {
       if (isSupported) void this.#declare(lease);
     });
     this.#logged.clear();
+    this.#status = "";
     const startedAt = now();
     const ending = lease.valid ? await this.#callFunction(lease, stop) : endingAfterStop(lease);
     lease.term?.end();
@@ -213,8 +217,8 @@ export class Leader {
   }
 
   /** Logs each message once between two terms, because a rejected campaign is repeated every second. */
-  #logOnce(level: keyof Logger, message: string): void {
-    if (!this.#logged.has(message)) this.log[level](message);
+  #warnOnce(message: string): void {
+    if (!this.#logged.has(message)) this.log.warn(message);
     this.#logged.add(message);
   }
 }

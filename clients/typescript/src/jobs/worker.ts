@@ -87,6 +87,7 @@ export class Worker implements RunTaker {
     const isOver = (): boolean => signal.aborted || session.signal.aborted;
 
     let deployed = new Set<Job>();
+    let loggedSlots: number | undefined;
     while (!isOver()) {
       const jobs = [...this.jobs];
       const added = [];
@@ -100,7 +101,9 @@ export class Worker implements RunTaker {
       const slots = this.#slots.count();
       const followsPaths = this.#followsPaths;
       await session.call("serveJobs", this.#prepareAnnouncement(names, slots), { signal });
-      log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
+      const hasChanged = slots !== loggedSlots || jobs.some(([, job]) => !deployed.has(job));
+      loggedSlots = slots;
+      if (hasChanged) log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
       for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
 
       deployed = new Set(jobs.map(([, job]) => job));

@@ -448,11 +448,13 @@ class Agent(AgentCalls):
     def run(self, *, slots: int | None = None, finish_timeout: Seconds | None = FINISH_TIMEOUT) -> None:
         """Serve the jobs and leaders in a new event loop, and block until SIGTERM or Ctrl-C. See `work`.
 
+        Unless the program has configured logging, it reports on standard error when it waits, leads or serves.
         In a daemon thread, it shuts down gracefully when the process exits.
         """
         finish_s = durations.seconds(finish_timeout, "finish_timeout")
 
         async def work() -> None:
+            self._get_or_open(asyncio.get_running_loop()).state.serving.status.prints = True
             try:
                 await self.work(slots=slots, finish_timeout=finish_timeout)
             finally:

@@ -36,7 +36,6 @@ from tenure._session.leases.candidacy import Candidacy
 from tenure._session.leases.leases import Leases
 from tenure._session.leases.state import LeaseState
 from tenure._session.serving.handler_calls import (
-    CallerContext,
     Handler,
     is_redefinition,
     returns_awaitable,
@@ -147,7 +146,7 @@ class Leaders(Part):
         started = {each.leader for each in self._campaigns.values() if not each.is_stopped}
         for leader in list(self.registered.values()):
             if self._serving.is_working and not self._serving.stop_pending and leader not in started:
-                campaign = _Campaign(leader, self._connection, self._leases, self._serving.caller)
+                campaign = _Campaign(leader, self._connection, self._leases, self._serving)
                 task = self._connection.spawn(campaign.run())
                 self._campaigns[task] = campaign
                 task.add_done_callback(self._campaigns.pop)
@@ -169,14 +168,15 @@ class Leaders(Part):
 
 
 class _Campaign:
-    def __init__(self, leader: Leader, connection: Connection, leases: Leases, caller: CallerContext) -> None:
+    def __init__(self, leader: Leader, connection: Connection, leases: Leases, serving: Serving) -> None:
         self.leader = leader
         self.term: Term | None = None
         self.is_stopped = False
         self._connection = connection
         self._switches = connection.switches
         self._leases = leases
-        self._caller = caller
+        self._caller = serving.caller
+        self._status = serving.status
         self._acquiring: asyncio.Task[LeaseState] | None = None
         self._changed = asyncio.Event()
         self._obstacle = ""  # the last one that was logged
@@ -264,6 +264,7 @@ class _Campaign:
     def _may_queue(self) -> bool:
         if (switch := self._switches.strongest(self.leader.name)) is not None:
             self._log_obstacle(switch.switch_id, f"switched off ({switch.mode}) by {switch.actor}: {switch.reason}")
+            self._status.forget(self.leader)
             return False
         if not self._connection.session.id:
             return False  # Without a session, the current switches are unknown.
@@ -271,7 +272,7 @@ class _Campaign:
 
     async def _acquire(self) -> LeaseState | None:
         """Wait for the lease. Return None if the campaign has left the queue, or after an error and a backoff."""
-        log.info("waiting to lead %s", self.leader.name)
+        self._status.report(self.leader, "waiting to lead %s", self.leader.name)
         request = lease_pb2.AcquireLeaseRequest(name=self.leader.name, capacity=1)
         timeout = self._connection.options.timeout
         self._is_transferring = False
@@ -300,9 +301,9 @@ class _Campaign:
             self._obstacle = ""
             self.term = leader.last_term = Term(lease, self._caller, leader.heartbeat_timeout_s, self._named_tasks)
             lease.session.hooks.rearm()  # Schedule the check for an unknown switch state.
-            log.info("leading %s with fencing token %d", leader.name, lease.token)
+            self._status.report(leader, "leading %s with fencing token %d", leader.name, lease.token)
             await self.term.run(leader.function, leader.make_handle(leader.function, lease))
-            log.info("no longer leading %s", leader.name)
+            self._status.report(leader, "no longer leading %s", leader.name)
             return self.term.age_s
         finally:
             self._step_down(lease)

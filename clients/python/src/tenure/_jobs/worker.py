@@ -350,9 +350,9 @@ class Worker(Part):
     def _log_served(self, jobs: tuple[str, ...], slots: int) -> None:
         """Log an accepted announcement, and warn once about each served job that does not exist."""
         if slots:
-            log.info("serving %s: %d at once", ", ".join(jobs), slots)
+            self._serving.status.report(self, "serving %s: %d at once", ", ".join(jobs), slots)
         else:
-            log.info("not accepting new runs")
+            self._serving.status.report(self, "not accepting new runs")
         new = [job for job in jobs if job not in self._checked_jobs and job not in self._definitions]
         self._checked_jobs.update(new)
         if new and slots:

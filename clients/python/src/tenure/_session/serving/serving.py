@@ -31,6 +31,7 @@ from tenure._session.leases.leases import Leases
 from tenure._session.serving.handler_calls import CallerContext
 from tenure._session.serving.parts import Part
 from tenure._session.serving.stall_reports import StallReports
+from tenure._session.serving.status_log import StatusLog
 from tenure.durations import Seconds, seconds
 from tenure.switches import Guard
 from tenure.v1 import election_pb2, session_pb2
@@ -69,6 +70,7 @@ class Serving(Feed):
         self.parts: tuple[Part, ...] = ()
         self.drain_ends: list[float] = []  # when draining sidecars stop, for a part that attaches after their pushes
         self.guards: set[Guard] = set()
+        self.status = StatusLog(connection.io_thread.writer)
         self._serving = False
         self.caller = CallerContext(None)
         self._stop_requests = 0  # how many times `work` was asked to stop
