@@ -33,7 +33,7 @@ These forms keep working, but [check less](replay.md#older-forms). In new code, 
 MAIN = {
     "Agents and runs": "Agent Run JobOptions Occurrence Lease",
     "Steps and effects": "step effect EffectOptions",
-    "Models and tests": "meteredFetch patient ai.durable testing.runHandler",
+    "Models and tests": "meteredFetch patient ai.durable testing.runHandler testing.runLeader",
     "Errors to throw": "Retry NotNow Permanent NotDone",
     "Errors to catch": "TenureError ApprovalRejected RecordInProgress OccurrenceFailed ResultTimeout LeaseHeld",
 }

@@ -84,6 +84,18 @@ test("a leader is listed with its pid, unless its own labels take that place", a
   }
 });
 
+test("a standby reports each change once", async (t) => {
+  await candidate(t, "reports").term(0);
+  const { lines } = candidate(t, "reports");
+  const states = () => lines.flatMap((line) => line.match(/waits|switched off/) ?? []);
+  await reaches("reports", 1, 1);
+  const clear = await setSwitch(SwitchMode.PAUSE, SwitchScope.JOB, "reports");
+  await reaches("reports", 1, 0);
+  await clear();
+  await reaches("reports", 1, 1);
+  assert.deepEqual(states(), ["waits", "switched off", "waits"]);
+});
+
 function startProcess(t: TestContext, name: string, manner = "obeys") {
   const child = spawn(process.execPath, [join(__dirname, "support/candidate.js"), sidecar.address, name, manner]);
   tieToThisProcess(child);

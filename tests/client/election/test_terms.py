@@ -63,10 +63,10 @@ async def test_each_heartbeat_restarts_the_timeout(server, next_check):
         lease = hung.leases[0]
         for _ in range(2):
             lease.heartbeat()
-            state_of(lease._lease)._heartbeat_at -= 60
+            state_of(lease._lease).heartbeat_at -= 60
             await next_check()
             assert not lease.cancelled
-        state_of(lease._lease)._heartbeat_at -= 60
+        state_of(lease._lease).heartbeat_at -= 60
         await eventually(lambda: lease.cancelled)
 
 
@@ -77,7 +77,7 @@ async def test_cleanup_at_shutdown_needs_no_heartbeat(server, next_check, caplog
     await eventually(lambda: hung.leases)
     stop.set()
     await eventually(lambda: hung.leases[0].cancelled)
-    state_of(hung.leases[0]._lease)._heartbeat_at -= 200
+    state_of(hung.leases[0]._lease).heartbeat_at -= 200
     await next_check()
     hung.cure.set()
     await working

@@ -23,7 +23,7 @@ import { Replica } from "../session/replica.js";
 import { stopOnSignals } from "../session/signals.js";
 import { type Guard, type GuardOptions, openGuard } from "../session/switches.js";
 import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
-import { registered } from "./registry.js";
+import { registered, registeredLeaders } from "./registry.js";
 import type { Handler } from "./run.js";
 import { currentContext, durable, election, jobs, serveJobs } from "./wiring.js";
 
@@ -162,6 +162,7 @@ export class Agent implements AsyncDisposable {
       this.#leaders.set(key, leader);
       this.#replica?.addLeader(leader);
     }
+    registeredLeaders.set(fn, { name: key, settings });
     return fn;
   }
 

@@ -10,6 +10,7 @@ export interface Logger {
 const write = (message: string): void => console.error(`tenure: ${message}`);
 
 export const standardError: Logger = { info: write, warn: write, error: write };
+export const silent: Logger = { info() {}, warn() {}, error() {} };
 
 const TOPICS_MAX = 10_000;
 /** The topics of each logger, least recently used first. */

@@ -238,7 +238,7 @@ function summarize(error: unknown): string {
 const causeOf = (lease: Lease): string | undefined => (lease.signal.reason as LeaseLost).facts.cause;
 
 /** Returns whether an error only reports the abort. Libraries throw the signal's reason, wrap it, or have their own. */
-function isStop(error: unknown, { aborted, reason }: AbortSignal): boolean {
+export function isStop(error: unknown, { aborted, reason }: AbortSignal): boolean {
   if (!aborted || !(error instanceof Error)) return false;
   return error === reason || error.cause === reason || /Abort/.test(error.name + error.constructor.name);
 }

@@ -566,6 +566,7 @@ class Agent(AgentCalls):
                     is_for_plain_threads = loop is None  # That client serves no leaders.
                     if not is_for_plain_threads and opened.usable:
                         opened.state.leaders.add(leader)
+            wiring.declarations.remember(function, name, self._tenant, heartbeat_timeout_s)
 
         return JobDecorator(register)
 

@@ -24,6 +24,7 @@ from tenure._session.records.records import Admission
 from tenure.v1 import job_pb2
 
 _MODULES = {
+    "declarations": "tenure._election.declarations",
     "leaders": "tenure._election.leaders",
     "active_run": "tenure._jobs.active_run",
     "every_replica": "tenure._jobs.every_replica",
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from tenure._durable.codec import codec as codec
     from tenure._durable.forms import idempotent as idempotent
     from tenure._durable.forms import older_forms as older_forms
+    from tenure._election import declarations as declarations
     from tenure._election import leaders as leaders
     from tenure._jobs import active_run as active_run
     from tenure._jobs import every_replica as every_replica

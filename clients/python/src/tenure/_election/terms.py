@@ -68,6 +68,10 @@ class Term:
         return not self.call.outcome.done() or bool(self.call.tracker.calls())
 
     @property
+    def has_begun(self) -> bool:
+        return self._has_begun
+
+    @property
     def age_s(self) -> float:
         return self._now() - self._granted_at
 

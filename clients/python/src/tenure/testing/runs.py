@@ -23,6 +23,7 @@ from tenure._base.amounts import NOTHING, Cost, Dollars
 from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
+from tenure._election.declarations import declaration_of
 from tenure._jobs.handler_specs import specs_of
 from tenure._jobs.handlers import check_handler
 from tenure._models.metering.usage import micros, validate_tokens
@@ -34,6 +35,7 @@ from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED, Attempt, Outcome
 from tenure.testing._fake.options import check_can_run, check_starting_deadline
 from tenure.testing._fake.specs import check_spec, time_zone
+from tenure.testing._pending import PendingRun
 from tenure.testing.cluster import cluster as new_cluster
 from tenure.testing.cluster import present
 from tenure.testing.pretend import PretendSidecar, until
@@ -137,16 +139,25 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
     if unknown:
         raise TypeError(f"run() has no {', '.join(unknown)}; it has: {', '.join(Given.__annotations__)}")
     job = given.get("job", "test")
-    check_handler(handler, job)
+    check_job_handler(handler, job)
     try:
         case = _Case(handler, job, given, spec_of(handler, given))
     except Rejected as rejected:
         raise rejected.for_caller() from None
     if returns_awaitable(handler):
-        return case.run()  # The caller awaits it.
+        return PendingRun(case.run())
     with share_transactions():
         ended: Ended = call_in_thread(asyncio.run, case.run())
     return ended
+
+
+def check_job_handler(handler: Callable[[Any], Any], job: str) -> None:
+    if (leader := declaration_of(handler)) is not None and not specs_of(handler):
+        raise TypeError(
+            f"this function is the leader {leader.name!r}, not a job's handler: test it with "
+            "tenure.testing.run_leader(function, until=lambda: ...)"
+        )
+    check_handler(handler, job)
 
 
 def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:

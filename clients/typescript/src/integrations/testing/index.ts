@@ -4,7 +4,7 @@
 
 import { create } from "@bufbuild/protobuf";
 import type { Agent } from "../../api/agent.js";
-import { registered } from "../../api/registry.js";
+import { registered, registeredLeaders } from "../../api/registry.js";
 import type { Handler } from "../../api/run.js";
 import { durable, election, jobs, metering, serveJobs } from "../../api/wiring.js";
 import { checkOptions } from "../../base/arguments.js";
@@ -13,7 +13,7 @@ import { decodeResult, decodeValue, encodeValue } from "../../base/codec/values.
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument, NotFound } from "../../base/errors.js";
 import { JobSpecSchema, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
-import type { Logger } from "../../base/log.js";
+import { type Logger, silent } from "../../base/log.js";
 import { triggerJob } from "../../jobs/client/calls.js";
 import { waitForResult } from "../../jobs/client/results.js";
 import { toJobSpec } from "../../jobs/definitions/definitions.js";
@@ -26,6 +26,8 @@ import { type Crashes, MemoryCluster } from "./memory.js";
 import { checkCanRun, checkCanTrigger, checkStartingDeadline } from "./options.js";
 import { Store } from "./store.js";
 import { connectTriggers } from "./triggers.js";
+
+export { type RunLeaderOptions, runLeader } from "./leaders.js";
 
 // A test runner may reset its own registry of modules. A part loaded after that would have other error classes.
 for (const load of [election, jobs, durable, metering]) load();
@@ -51,7 +53,6 @@ const STATES: Record<Outcome, HandlerResult["state"]> = {
   asked: "retrying",
   replayed: "retrying",
 };
-const silent: Logger = { info() {}, warn() {}, error() {} };
 
 /** If the handler was passed to `agent.job`, then `job`, `schema`, `payload`, `zone` and `timeout` come from there. */
 export interface RunHandlerOptions<Payload = unknown> extends Crashes {
@@ -241,6 +242,9 @@ function chooseResultType(result: unknown, notKept: string): ResultType {
 
 function check<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Payload>): void {
   if (typeof handler !== "function") throw new InvalidArgument("runHandler needs a function, which agent.job returns");
+  if (registeredLeaders.has(handler) && !registered.has(handler)) {
+    throw new InvalidArgument("this function is a leader, not a job's handler: test it with runLeader");
+  }
   checkOptions(options, "runHandler", {
     payload: "any",
     schema: "any",

@@ -88,7 +88,7 @@ class LeaseState:
         # The release of an election's lease reports these two.
         self.term_end = election_pb2.TERM_END_UNSPECIFIED
         self.term_error = ""
-        self._heartbeat_at = time.monotonic()
+        self.heartbeat_at = time.monotonic()
         self._releasing = False
         self._was_held: bool | None = None  # once the release has finished: whether the lease was still held
         self._waiting: tuple[Callable[[bool | None], object], ...] = ()  # the replies that wait for the release
@@ -117,11 +117,11 @@ class LeaseState:
 
     def heartbeat(self) -> None:
         """Record a sign of progress. Any thread may call this."""
-        self._heartbeat_at = time.monotonic()
+        self.heartbeat_at = time.monotonic()
 
     @property
     def since_heartbeat_s(self) -> float:
-        return time.monotonic() - self._heartbeat_at
+        return time.monotonic() - self.heartbeat_at
 
     def dismiss(self) -> None:
         """Make a thread see the lease as lost. It stays held until that thread has stopped."""

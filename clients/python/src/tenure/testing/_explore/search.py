@@ -15,7 +15,6 @@ from datetime import datetime
 from typing import Any
 
 from tenure._api.jobs.options import wall_ms
-from tenure._jobs.handlers import check_handler
 from tenure._session.connection.connection import Connection
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.checker import Checker, Keys, format_story
@@ -30,7 +29,7 @@ from tenure.testing._explore.world import Container, World
 from tenure.testing._fake.checks import DAY_MS
 from tenure.testing._fake.history import first_run
 from tenure.testing._fake.specs import shortest_gap_ms
-from tenure.testing.runs import DUE_WALL_MS, call_in_thread, spec_of
+from tenure.testing.runs import DUE_WALL_MS, call_in_thread, check_job_handler, spec_of
 from tenure.v1 import job_pb2
 
 BASELINES = 2
@@ -103,7 +102,7 @@ def explore(
     Raises:
         AssertionError: An uninterrupted run fails or has no effect, or an assertion in the handler fails.
     """
-    check_handler(handler, job)
+    check_job_handler(handler, job)
     if not isinstance(effects, Mapping) or not effects:
         raise TypeError('effects must name at least one real-world effect, as in effects={"email": outbox}')
     _check_names("keys", keys or (), effects)
