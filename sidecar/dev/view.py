@@ -350,6 +350,8 @@ class PlainView:
         self._noted = seen.noted
         if seen.dashboard and self._changed("dashboard", seen.dashboard):
             yield f"dashboard: {seen.dashboard}"
+        if cluster.replicas and not cluster.replicas[0].started_at:
+            return  # The nodes' first election would read like a problem of the user's program.
         now = time.strftime("%H:%M:%S")
         facts = describe(cluster, seen)
         yield from (f"{now} {line}" for line in self._changes(facts))
