@@ -23,11 +23,11 @@ from tenure._jobs.commands.child import GuardedChild, NotStarted
 from sidecar.cli.programs.cluster_wait import raise_if_not_ready
 from sidecar.cli.programs.lease_claim import LeaseClaim, parse_election, report_end
 from sidecar.cli.programs.lease_wait import LeaseWait
+from sidecar.cli.programs.signals import CLEANUP_S, Signals
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.options import DEFAULT_ADDRESS, AgentAddress, duration
-from sidecar.cli.terminal.signals import CLEANUP_S, Signals
 from sidecar.cli.terminal.stubs import election_pb2
 from sidecar.cli.terminal.target import Target
 

@@ -21,13 +21,13 @@ from sidecar.cli.programs.cluster_wait import wait_for_cluster
 from sidecar.cli.programs.cost_follower import CostFollower
 from sidecar.cli.programs.lock import CONNECT_S, find
 from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
+from sidecar.cli.programs.signals import CLEANUP_S, STOP_SIGNALS, Signals
 from sidecar.cli.terminal import job_helpers
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.options import DEFAULT_ADDRESS, AgentAddress, duration
 from sidecar.cli.terminal.outlet import standard_error
-from sidecar.cli.terminal.signals import CLEANUP_S, STOP_SIGNALS, Signals
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 

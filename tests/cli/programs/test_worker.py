@@ -22,9 +22,9 @@ from tenure._jobs.commands import child, guard
 
 from sidecar.cli.app import run as run_here
 from sidecar.cli.programs.lock import lock as lock_command
+from sidecar.cli.programs.signals import CLEANUP_S
 from sidecar.cli.programs.worker import OWN_GRACE_S
 from sidecar.cli.programs.worker import worker as worker_command
-from sidecar.cli.terminal.signals import CLEANUP_S
 from tests.cli.containers import Container
 from tests.client.jobs.commands.test_child import NO_KILL
 from tests.support import sidecars
