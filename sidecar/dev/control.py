@@ -128,6 +128,12 @@ class Controller:
                 return {"said": await self.kill(target)}
             case {"order": "partition", "target": str(target), "one_way": bool(one_way)}:
                 return {"said": await self.partition(target, one_way)}
+            case {"order": "locate"}:  # for discovery.py
+                return {
+                    "root": str(self._cluster.folder.root),
+                    "operator_addresses": list(map(self._cluster.address, self._cluster.nodes)),
+                    "agent_addresses": list(map(self._cluster.agent_address, self._cluster.nodes)),
+                }
             case {"order": "heal"}:
                 return {"said": await self.heal()}
             case {"order": "restart", "target": str(target)}:

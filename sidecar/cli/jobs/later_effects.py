@@ -53,7 +53,7 @@ async def warn(target: Target, channel: Channel, occurrence: job_pb2.Occurrence,
     lines = await fetch_warning(target, channel, occurrence)
     for line in lines:
         target.print_notice(line)
-    if lines and ask and prompts.is_interactive(target) and not prompts.confirm("Continue anyway?"):
+    if lines and ask and prompts.is_interactive(target) and not prompts.confirm(target, "Continue anyway?"):
         raise CliError("nothing was changed", reason="NOT_CONFIRMED")
 
 

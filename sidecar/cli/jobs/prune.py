@@ -7,13 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
-import click
-
 from sidecar.cli import limits
 from sidecar.cli.jobs import budget_changes
 from sidecar.cli.jobs.commands import source_label
 from sidecar.cli.jobs.explain import lacks_definer
-from sidecar.cli.terminal import calls, output
+from sidecar.cli.terminal import calls, output, prompts
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
@@ -90,7 +88,7 @@ async def prune(
             return
         if not removed.count:
             return
-        if not yes and not confirm_removal(removed.count):
+        if not yes and not confirm_removal(target, removed.count):
             return
         responses = await _delete(target, channel, removed, actor)
     _report_deleted_jobs(target, responses)
@@ -253,7 +251,7 @@ async def reject_if_still_used(
             raise CliError(message, reason="BUDGET_IN_USE")
 
 
-def confirm_removal(count: int) -> bool:
+def confirm_removal(target: Target, count: int) -> bool:
     if not sys.stdin.isatty():
         raise UsageError(f"{count} would be removed", todo="add --yes to remove them")
-    return click.confirm(f"Remove {count}?", err=True)
+    return prompts.confirm(target, f"Remove {count}?")

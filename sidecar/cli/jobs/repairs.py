@@ -55,7 +55,7 @@ async def warn_before_trigger(target: Target, channel: Channel, job: Selection, 
     else:
         target.print_notice("To continue that occurrence instead:")
         target.print_notice(review.retry_command(occurrence, flags))
-    if ask and prompts.is_interactive(target) and not prompts.confirm("Trigger a new occurrence anyway?"):
+    if ask and prompts.is_interactive(target) and not prompts.confirm(target, "Trigger a new occurrence anyway?"):
         raise CliError("the job was not triggered", reason="NOT_CONFIRMED")
 
 

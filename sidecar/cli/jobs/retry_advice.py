@@ -63,7 +63,7 @@ async def _switch_lines(target: Target, channel: Channel, occurrences: Sequence[
 def confirm_repeat(target: Target, *, ask: bool) -> None:
     """Warn that an at-most-once handler will start again. Ask for confirmation only in an interactive terminal."""
     target.print_notice(f"tenure: warning: {cautions.AT_MOST_ONCE}")
-    if ask and prompts.is_interactive(target) and not prompts.confirm("Continue it?"):
+    if ask and prompts.is_interactive(target) and not prompts.confirm(target, "Continue it?"):
         raise CliError("the occurrence was not continued", reason="NOT_CONFIRMED")
 
 

@@ -161,7 +161,7 @@ def confirm(target: Target, count: int) -> None:
     if not prompts.is_interactive(target):
         todo = "add --yes to confirm, or --dry-run to see only the preview"
         raise CliError(f"retrying {what} needs confirmation", reason="NOT_CONFIRMED", status=USAGE, todo=todo)
-    if not prompts.confirm(f"Retry {what}?"):
+    if not prompts.confirm(target, f"Retry {what}?"):
         raise CliError("nothing was retried", reason="NOT_CONFIRMED")
 
 

@@ -86,7 +86,7 @@ class Batch:
             raise CliError(
                 f"this would {action}, and needs confirmation", reason="NOT_CONFIRMED", status=USAGE, todo=todo
             )
-        if not prompts.confirm(f"{action.capitalize()}?"):
+        if not prompts.confirm(self.target, f"{action.capitalize()}?"):
             raise CliError("nothing was changed", reason="NOT_CONFIRMED")
 
     async def send(self, call: Call = calls.send) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 import click
 
-from sidecar.cli.terminal import advice, failures, output, stale
+from sidecar.cli.terminal import advice, dev_cluster, failures, output, stale
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.suggestions import add_suggestions
@@ -48,18 +48,21 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
         for name in SHARED_OPTIONS:
             if name not in own:
                 del given[name]
-        target = _build_target(options, allows_markdown="output" in own)
+        context = click.get_current_context()
+        target = dev_cluster.choose_target(_build_target(options, allows_markdown="output" in own), context)
+        dev_cluster.announce(target, context)
         target.warn_of_unknown_variables()
 
         work: Any = function
         try:
-            with stale.allow_fallback(target, click.get_current_context().info_name or ""):
+            with stale.allow_fallback(target, context.info_name or ""):
                 asyncio.run(work(target, **given))
         except Exception as error:
             failure = failures.explain(add_suggestions(target, error, given.get("job")) or error)
-            if failure is None or not failure.todo:
+            if failure is None:
                 raise
-            failure.todo = advice.complete(failure.todo, target, given.get("job"))
+            todo = advice.complete(failure.todo, target, given.get("job"))
+            failure.todo = "\n".join(filter(None, (todo, dev_cluster.advise(target, context, failure))))
             raise failure from None
 
     # commands.Command reads these attributes to build the options and the help.

@@ -10,7 +10,8 @@ from importlib import import_module
 import click
 
 from sidecar.cli.terminal.commands import inherit_root_options
-from sidecar.cli.terminal.target import Target
+from sidecar.cli.terminal.dev_cluster import choose_target
+from sidecar.cli.terminal.target import CONNECTION_OPTIONS, Target
 
 TIMEOUT_S = 1.0
 OFFERED_MAX = 200
@@ -28,8 +29,9 @@ def name_completer(kind: str) -> Callable[[click.Context, click.Parameter, str],
         # Offer no names on an error. A message would be printed into the middle of the user's command line.
         with contextlib.suppress(Exception):
             inherit_root_options(context)
-            given = {name: context.params[name] for name in ("address", "tenant", "tls_ca", "tls_cert", "tls_key")}
-            return asyncio.run(fetch_names(Target(json=True, timeout=TIMEOUT_S, **given), kind, begun))
+            given = {name: context.params[name] for name in ("tenant", *CONNECTION_OPTIONS)}
+            target = choose_target(Target(json=True, timeout=TIMEOUT_S, **given), context)
+            return asyncio.run(fetch_names(target, kind, begun))
         return []
 
     return names

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -232,8 +231,6 @@ def suggest_next_step(error: TenureError) -> str:
     if isinstance(error, errors.ConnectError):  # its message already includes a next step
         if error.reason == "PLAINTEXT_REFUSED":
             return "pass --tls-ca, plus --tls-cert and --tls-key if the sidecar requires a client certificate"
-        if Path(".tenure/dev").is_dir():
-            return 'to use the development cluster in this directory: eval "$(tenure dev env)"'
         return ""
     if isinstance(error, errors.Unavailable):
         return "'tenure status' shows the node's state and its leader; --address selects another node"

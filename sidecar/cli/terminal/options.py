@@ -14,7 +14,8 @@ from sidecar.files import times
 E = TypeVar("E", bound=StrEnum)
 
 
-DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock"
+DEFAULT_SOCKET = "/run/tenure/tenure.sock"
+DEFAULT_ADDRESS = f"unix:{DEFAULT_SOCKET}"
 DEFAULT_TENANT = "default"
 DEFAULT_TIMEOUT_S = 5.0
 # Upper bound for durations. gRPC treats a deadline after the year 2262 as already expired.

@@ -13,8 +13,10 @@ def is_interactive(target: Target) -> bool:
     return not target.json and all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
 
 
-def confirm(question: str) -> bool:
+def confirm(target: Target, question: str) -> bool:
     """Ask a yes-or-no question on the terminal. The default answer is no."""
+    if target.implicit_cluster:
+        question = f"Using {target.implicit_cluster}. {question}"
     # Restore Python's default Ctrl-C handler for the prompt, because asyncio's would not interrupt it.
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 NOTICE_AFTER_S = 1.0  # wait this long before printing a "waiting" notice
 READY_TIMEOUT_S = 1.0  # timeout of the readiness check when there are several addresses
+CONNECTION_OPTIONS = ("address", "tls_ca", "tls_cert", "tls_key")
 
 # Environment variables that the CLI, the client and agents read. The sidecar's settings are slow to import, so they are
 # consulted only for TENURE_ variables that are not in this set.
@@ -81,7 +82,7 @@ class Target:
     def connection_flags(self) -> str:
         """The flags that a command pasted into the same shell needs to reach the same sidecar."""
         flags = ""
-        for name in ("address", "tls_ca", "tls_cert", "tls_key"):
+        for name in CONNECTION_OPTIONS:
             default = os.environ.get(f"TENURE_{name.upper()}")
             if not default and name == "address":
                 default = local_sidecar()
@@ -89,6 +90,11 @@ class Target:
             if value and value != default:
                 flags += f" --{name.replace('_', '-')} {display.quote(value)}"
         return flags
+
+    @property
+    def implicit_cluster(self) -> str:
+        """The cluster's description, if the user may not expect that cluster (see dev_cluster.py)."""
+        return ""
 
     def tenant_flag(self, tenant: str = "") -> str:
         """Return the --tenant flag for a command that the user will paste into the same shell.

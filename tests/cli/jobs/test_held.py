@@ -167,7 +167,7 @@ async def test_prompt_covers_only_what_it_showed(terminal, night, monkeypatch, a
         return agrees
 
     monkeypatch.setattr(prompts, "is_interactive", lambda _: True)
-    monkeypatch.setattr(prompts, "confirm", lambda _: asyncio.run_coroutine_threadsafe(meanwhile(), loop).result())
+    monkeypatch.setattr(prompts, "confirm", lambda *_: asyncio.run_coroutine_threadsafe(meanwhile(), loop).result())
     await terminal.paste(f"dedup resolve --job {night.jobs} --as retry --reason x", status=0 if agrees else 1)
     assert await night.left() == ({"late"} if agrees else {"late", "bob", "eve", "joe"})
     assert ": failed, attempt 1" in (await terminal.paste(f"dedup get {night.keys['ann']}")).out

@@ -51,7 +51,7 @@ async def test_warned_operator_gives_the_hold_up(terminal, overtaken, mail, monk
         text = (await terminal.paste(f"explain {first}")).out
         assert_warns(text)
         monkeypatch.setattr(prompts, "is_interactive", lambda _: True)
-        monkeypatch.setattr(prompts, "confirm", lambda _: False)
+        monkeypatch.setattr(prompts, "confirm", lambda *_: False)
         for command in (printed(text, "--as completed"), f"job resolve {first} --attempt 1 --as retry --reason x"):
             declined = await terminal.paste(command, status=1)
             assert_warns(declined.err)

@@ -38,7 +38,7 @@ async def play(scene, events):
 @pytest.mark.parametrize("command", [each for each in COMMANDS if each not in LOCAL])
 async def test_command_of_the_page_works(scene, command, monkeypatch):
     monkeypatch.setattr(prompts, "is_interactive", lambda _: True)
-    monkeypatch.setattr(prompts, "confirm", lambda _: True)
+    monkeypatch.setattr(prompts, "confirm", lambda *_: True)
     paste = scene.terminal.paste
     await play(scene, next((events for start, events in EVENTS.items() if command.startswith(start)), ""))
     words = dict.fromkeys(("JOB", "BUDGET", "NAME"), scene.name)
