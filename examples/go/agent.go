@@ -7,12 +7,14 @@ import (
 	"os"
 	"os/exec"
 	"reflect"
+	"strings"
 	"sync"
 	"time"
 
 	pb "agent/tenure/v1"
 	"github.com/google/uuid"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -74,10 +76,27 @@ func work(ctx context.Context, records pb.DedupServiceClient, run *pb.Run) error
 	return err
 }
 
-func main() {
+func connect() *grpc.ClientConn {
+	address, _, _ := strings.Cut(os.Getenv("TENURE_ADDRESS"), ",") // the first of a list
+	if address == "" {
+		address = "unix:/run/tenure/tenure.sock"
+	}
+	log.Println("waiting for the sidecar at", address)
+	reconnect := grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: 5 * time.Second}
+	reconnect.Backoff.MaxDelay = time.Second // the default is two minutes
+
 	timeout := grpc.WithDefaultServiceConfig(`{"methodConfig": [{"name": [{}], "timeout": "2s"}]}`) // 7
-	sidecar := must(grpc.Dial(os.Getenv("TENURE_ADDRESS"), grpc.WithInsecure(), timeout, grpc.WithUnaryInterceptor(call)))
+	return must(grpc.Dial(address, grpc.WithInsecure(), grpc.WithConnectParams(reconnect), timeout, grpc.WithUnaryInterceptor(call)))
+}
+
+func main() {
+	if len(os.Args) < 2 {
+		log.Fatal("usage: agent JOB...")
+	}
+	sidecar := connect()
 	sessions, leases, jobs := pb.NewSessionServiceClient(sidecar), pb.NewLeaseServiceClient(sidecar), pb.NewJobServiceClient(sidecar)
+	// Wait out an outage here. Exiting again and again would make the supervisor back off.
+	must(leases.ListLeases(always, &pb.ListLeasesRequest{PageSize: 1}))
 	end := time.AfterFunc(ttl*99/100, func() { log.Fatal("the session may be lost") })
 	session = must(sessions.OpenSession(always, &pb.OpenSessionRequest{TtlMs: &ttlMs})).Session.SessionId
 	go renew(sessions, leases, end)

@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import subprocess
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -21,6 +23,7 @@ from tests.services.api import DEADLINE_S
 from tests.services.cluster import Stubs
 from tests.services.work import apply, clear_switch, definition, last, set_switch, trigger
 from tests.support import sidecars
+from tests.support.empty_host import on_empty_host
 from tests.support.proxy import DroppingProxy
 from tests.support.waiting import eventually
 
@@ -95,7 +98,7 @@ async def relay(sidecar: sidecars.Process) -> AsyncIterator[DroppingProxy]:
 
 @pytest.fixture
 async def agent(program: Program, relay: DroppingProxy, tmp_path: Path) -> AsyncIterator[Process]:
-    async with running(program, f"127.0.0.1:{relay.port}", tmp_path / "output") as process:
+    async with running(program, f"127.0.0.1:{relay.port},unix:{tmp_path}/absent", tmp_path / "output") as process:
         yield process
 
 
@@ -106,6 +109,52 @@ async def test_go_agent_meets_conformance_requirements(program: Program, tmp_pat
             await tested.over.wait()
         said = agent.log_tail(20)
     assert tested.status == 0, (tested.verdict, said)
+
+
+@pytest.fixture(params=["go", "python"])
+def example(request: pytest.FixtureRequest) -> list[str]:
+    if request.param == "go":
+        return [*request.getfixturevalue("program")[0], "report"]
+    guide = (EXAMPLES.parent / "docs/guide/leader-election.md").read_text()
+    (source,) = (block for block in re.findall(r"```python\n(.*?)```", guide, re.DOTALL) if "_pb2" in block)
+    return [sys.executable, "-c", source]
+
+
+async def test_example_outlasts_outage_of_default_socket(example: list[str], tmp_path: Path) -> None:
+    attempts = 0
+
+    def hang_up(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal attempts
+        attempts += 1
+        writer.close()
+
+    link = tmp_path / "tenure.sock"
+    link.symlink_to("down.sock")
+    command = [*on_empty_host(f'ln -s {tmp_path} /run/tenure && exec "$@"'), *example]
+    agent = Process("agent", command, {}, tmp_path / "output", lambda _: None)
+    node = sidecars.one(tmp_path)
+    stubs = Stubs(node.address)
+
+    async def holds_lease() -> bool:
+        listed = await stubs.lease.ListLeases(lease_pb2.ListLeasesRequest(tenant="default"), timeout=DEADLINE_S)
+        return any(lease.holder_count for lease in listed.leases)
+
+    try:
+        node.start()
+        async with await asyncio.start_unix_server(hang_up, tmp_path / "down.sock"):
+            await agent.start()
+            # With gRPC's default backoff, so many attempts take five minutes.
+            await eventually(lambda: attempts >= 12 or not agent.running, PATIENCE_S)
+        assert agent.running, agent.log_tail(20)
+        await node.ready()
+        await apply(stubs, definition("report"))
+        link.unlink()
+        link.symlink_to(node.socket)
+        await eventually(holds_lease, PATIENCE_S)
+    finally:
+        await agent.kill()
+        await stubs.channel.close()
+        node.kill()
 
 
 async def test_stub_only_agent_survives_faults_without_duplicates(
