@@ -9,13 +9,14 @@ import subprocess
 
 import pytest
 
-_UNSHARE = ["unshare", *([] if os.getuid() == 0 else ["--user", "--map-root-user"]), "--mount", "sh", "-c"]
+_PROGRAM = shutil.which("unshare") or ""
+_UNSHARE = [_PROGRAM, *([] if os.getuid() == 0 else ["--user", "--map-root-user"]), "--mount", "sh", "-c"]
 _MOUNT = "mount -n -t tmpfs none /run && mount -n -t tmpfs none /var/lib || exit 99"
 
 
 @functools.cache
 def _is_supported() -> bool:
-    return bool(shutil.which("unshare")) and subprocess.run([*_UNSHARE, _MOUNT], check=False).returncode == 0
+    return bool(_PROGRAM) and subprocess.run([*_UNSHARE, _MOUNT], check=False).returncode == 0
 
 
 def on_empty_host(script: str) -> list[str]:

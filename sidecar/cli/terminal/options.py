@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Annotated, Any, Generic, TypeVar
 
 from sidecar.cli.terminal.commands import Option
-from sidecar.config.directories import default_data_dirs
+from sidecar.config.directories import SYSTEM_DATA_DIR, default_data_dirs
 from sidecar.files import times
 
 E = TypeVar("E", bound=StrEnum)
@@ -69,13 +69,17 @@ def duration(
 
 
 def local_sidecar() -> str:
-    """Return the address of the local operator socket if this user may open it, and otherwise of the agent socket."""
-    for default in default_data_dirs():
-        data_dir = os.environ.get("TENURE_DATA_DIR") or default
-        path = os.environ.get("TENURE_OPERATOR_SOCKET") or f"{data_dir}/operator.sock"
-        if os.access(path, os.R_OK | os.W_OK):
-            return f"unix:{path}"
-    return DEFAULT_ADDRESS
+    """Return the address of the local operator socket if this user may open it, and otherwise of the agent socket.
+
+    This user's own ``serve --single`` comes first, even while it is down, so a restart never redirects a command.
+    """
+    data_dir = os.environ.get("TENURE_DATA_DIR")
+    path = os.environ.get("TENURE_OPERATOR_SOCKET")
+    own = default_data_dirs()[0]
+    if not data_dir and not path and own != SYSTEM_DATA_DIR and os.path.isdir(own):
+        return f"unix:{own}/operator.sock"
+    path = path or f"{data_dir or SYSTEM_DATA_DIR}/operator.sock"
+    return f"unix:{path}" if os.access(path, os.R_OK | os.W_OK) else DEFAULT_ADDRESS
 
 
 Json = Annotated[bool, Option("--json", help="Print JSON, also for errors.")]

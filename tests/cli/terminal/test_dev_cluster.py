@@ -47,7 +47,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     log = directory / "log"
     with log.open("w") as file, start(directory, "exec tenure dev --no-agents", stdout=file, stderr=file) as dev:
         try:
-            wait_until(lambda: "#token=" in log.read_text(), 90)
+            wait_until(lambda: "#token=" in log.read_text() or dev.poll() is not None, 90)
+            assert dev.poll() is None, log.read_text()
             run(directory, "tenure job apply -f jobs.json")
             yield directory
         finally:
@@ -99,6 +100,28 @@ def test_completion_follows_the_same_rule_silently(project: Path) -> None:
 def test_unused_cluster_is_explained(project: Path, command: str, why: str, status: int) -> None:
     _, err = run(project, command, status)
     assert f"because {why}" in err and "tenure dev env" in err and USING not in err
+
+
+def test_own_single_sidecar_comes_first_even_when_down(project: Path) -> None:
+    own = "/var/lib/ann/.local/state/tenure"
+    prepare = (
+        "echo ann:x:1234:1234::/var/lib/ann:/bin/sh > /run/passwd && mount -n --bind /run/passwd /etc/passwd && "
+        f"mkdir -p {own}"
+    )
+    ls = "unshare --user --map-user=1234 tenure job ls"
+    _, err = run(project, f"{prepare} && {ls}", 4)
+    assert f"{own}/operator.sock" in err and f"because {own} exists" in err
+
+    serve = f'ln -s "$(readlink .tenure/dev/sockets)/n2.sock" {own}/operator.sock'
+    out, err = run(project, f"{prepare} && {serve} && {ls}")
+    assert "parcels" in out and USING not in err
+
+
+@pytest.mark.parametrize("environment", ["", "TENURE_DATA_DIR=/var/lib/tenure TENURE_HTTP_LISTEN=127.0.0.1:8321"])
+def test_system_sidecar_is_found_on_host_and_in_image(project: Path, environment: str) -> None:
+    serve = 'mkdir /var/lib/tenure && ln -s "$(readlink .tenure/dev/sockets)/n2.sock" /var/lib/tenure/operator.sock'
+    out, err = run(project, f"{serve} && {environment} tenure job ls")
+    assert "parcels" in out and USING not in err
 
 
 def test_advice_works_when_pasted(project: Path) -> None:
