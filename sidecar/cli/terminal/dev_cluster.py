@@ -107,7 +107,7 @@ def _find_other_sidecar(context: click.Context) -> str:
     signs = [f"{flag} was given" for flag in _given_flags(context)]
     signs += [f"{name} is set" for name in sorted(os.environ) if _OTHER_SIDECAR.fullmatch(name)]
     # A relay's host and an agent's container have only the socket's directory.
-    directories = (*default_data_dirs(), os.path.dirname(DEFAULT_SOCKET))
+    directories = (*default_data_dirs(), Path(DEFAULT_SOCKET).parent)
     signs += [f"{directory} exists" for directory in directories if os.path.lexists(directory)]
     return signs[0] if signs else ""
 
