@@ -58,6 +58,7 @@ class Runtime:
     prepare_for_peer: Callable[[str], str] = lambda address: ""
     started_s: float = 0.0  # monotonic time
     certificate_ends_wall_ms: int = 0  # expiry of the certificate that expires first; 0 without certificates
+    find_expiring: Callable[[], dict[str, int] | None] = lambda: None  # see Vitals.expiring
     # The dashboard's URL on this machine, or the reason why there is none.
     dashboard_url: str = ""
     dashboard_problem: str = "it has not started"
@@ -123,6 +124,7 @@ class Runtime:
             memory_bytes=memory,
             memory_max_bytes=memory_max,
             certificate_ends_wall_ms=self.certificate_ends_wall_ms,
+            expiring=self.find_expiring(),
             clock_offsets_ms=dict(self.node.clock_offsets_ms()),
         )
 

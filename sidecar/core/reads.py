@@ -29,6 +29,7 @@ from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
+from sidecar.core.extensions.notifications.certificate_alerts import CertificateAlerts
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import DefaultTargets, Notifications
 from sidecar.core.jobs.definitions import Definitions
@@ -87,6 +88,7 @@ class Reads:
         self.estimates = context.part(Estimates)
         self.run_costs = context.part(RunCosts)
         self._notifier = context.part(Notifications)
+        self.certificate_alerts = context.part(CertificateAlerts)
         self._steps = context.part(Steps)
         self._retries = context.part(Retries)
         self._workers = context.part(Workers)

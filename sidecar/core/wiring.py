@@ -37,6 +37,7 @@ from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
 from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
+from sidecar.core.extensions.notifications.certificate_alerts import CertificateAlerts
 from sidecar.core.extensions.notifications.election_alerts import ElectionAlerts
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.definitions import Definitions
@@ -94,7 +95,8 @@ PARTS: tuple[PartFactory, ...] = (
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access
-    Notifications, BlockedJobs, BudgetAlerts, ElectionAlerts, JobChanges, Actions, Approvals, Gates, Tokens, Audit,
+    Notifications, BlockedJobs, BudgetAlerts, ElectionAlerts, CertificateAlerts,
+    JobChanges, Actions, Approvals, Gates, Tokens, Audit,
     Files,
 )  # fmt: skip
 

@@ -1,6 +1,7 @@
 """Health reports (vitals) that the nodes exchange, so that any node can show the status of the whole cluster.
 
-Reports are sent every few seconds, outside the Raft log. They also feed the diagnosis in lost_majority.py.
+Reports are sent every few seconds, outside the Raft log. They also feed the diagnosis in lost_majority.py,
+and the alert in certificates.py.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     awaits_admission: bool = False
     roster_index: int = 0
     lost_voters: tuple[str, ...] = ()
+    # The wall time at which the "certificate" and the "CA" expire, if that is soon or past. None means unknown.
+    expiring: dict[str, int] | None = None
 
 
 class PeerReport(NamedTuple):
@@ -87,6 +90,7 @@ class VitalsDuty:
         self.reports: dict[str, PeerReport] = {}
         self.notes: deque[ClusterEvent] = deque(maxlen=NOTES_MAX)
         self.own: Callable[[], Vitals] = Vitals
+        self.sent = Vitals()  # this node's latest report
         self._leader = ""
         self._connected: dict[str, bool] = {}
 
@@ -97,7 +101,8 @@ class VitalsDuty:
     def poll(self) -> None:
         self._schedule(self._clock.monotonic_s() + REPORT_S)
         self._record_changes()
-        self._node.broadcast(msgspec.msgpack.encode(self.own()))
+        self.sent = self.own()
+        self._node.broadcast(msgspec.msgpack.encode(self.sent))
 
     def _receive(self, peer: str, payload: bytes) -> None:
         try:

@@ -25,6 +25,7 @@ from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport, TransportError
 from sidecar.core.kernel.levels import LEVEL, Feature
 from sidecar.core.machine import Machine
+from sidecar.duties.certificates import CertificateDuty
 from sidecar.duties.levels import Levels
 from sidecar.duties.notifier import Notifier
 from sidecar.duties.presence import Presence
@@ -70,6 +71,7 @@ class Assembly:
         self.metrics = metrics or Metrics()
         self.clock = SystemClock()
         self.peer_port = 0
+        self.why_closed = ""  # If this is set before ``build``, the peer port waits for ``open_peer_port``.
         self._cleanup = contextlib.AsyncExitStack()
 
     def build(self, tls: PeerContexts | None = None) -> None:
@@ -82,7 +84,7 @@ class Assembly:
         mark_older_restore(self.store, snapshots)
         self.transport = self._transport(tls)
         self._has_tls = tls is not None
-        self.peer_port = self.transport.open() if settings.peer_ids else 0
+        self.peer_port = self.transport.open() if settings.peer_ids and not self.why_closed else 0
         self._cleanup.push_async_callback(self.transport.stop)
 
         proposer = AsyncProposer(
@@ -134,6 +136,15 @@ class Assembly:
             # The log now defines the members, so the store stops comparing its voters with those in the settings.
             self.store.set_voters_replicated()
 
+    def open_peer_port(self) -> None:
+        """Open the peer port that ``why_closed`` has kept closed. Raise TransportError on failure."""
+        try:
+            self.peer_port = self.transport.open()
+        except TransportError as error:
+            self.why_closed = str(error)
+            raise
+        self.why_closed = ""
+
     def _listen(self) -> None:
         """Open the peer port if it is still closed, as when a single node gets its first peer.
 
@@ -141,6 +152,8 @@ class Assembly:
         """
         if self.peer_port:
             return
+        if self.why_closed:
+            raise TransportError(self.why_closed)
         if not (self._has_tls or self.settings.peers_plaintext):
             raise TransportError(
                 f"{self.settings.node_id} has no certificate for peer connections. What to do: create one with "
@@ -228,7 +241,8 @@ class Assembly:
         webhooks = Webhooks(settings.hooks_allowed, settings.hooks_key, clock)
         self._cleanup.callback(webhooks.stop)
         notifier = Notifier(proposer, node, clock, webhooks.send, settings.page_url, settings.cluster_id)
-        regular = (levels, Presence(proposer, node, clock), vitals, notifier)
+        certificates = CertificateDuty(proposer, node, clock, settings.node_id, vitals)
+        regular = (levels, Presence(proposer, node, clock), vitals, certificates, notifier)
         timers = [AlignedTimer(duty, clock, node.is_leader) for duty in regular]
         proposer.on_role_change += [timer.role_changed for timer in timers]
         self._duties = [DutyTimer(scheduler, clock), *timers]

@@ -7,7 +7,7 @@ If a certificate in use expires soon, the status shows a warning, which is also 
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from sidecar.observability.logs import Log
@@ -90,6 +90,19 @@ class CertReload:
     def _stat_files(self) -> tuple[object, ...]:
         """Stat the files, following symlinks, because Kubernetes renews a mounted secret by switching a symlink."""
         return tuple(map(_state, self._files.values()))
+
+
+def find_expiring(reloads: Iterable[CertReload]) -> dict[str, int]:
+    """Return the earliest expiry of the certificates and of the CAs that need a renewal, as wall times."""
+    now = datetime.datetime.now(datetime.UTC)
+    found: dict[str, int] = {}
+    for reload in reloads:
+        for setting, validity in reload.validities.items():
+            if validity.warning(now):
+                kind = "CA" if setting.endswith("_ca") else "certificate"
+                ends_ms = int(validity.ends.timestamp() * 1000)
+                found[kind] = min(ends_ms, found.get(kind, ends_ms))
+    return found
 
 
 def _state(file: Path) -> tuple[int, int, int] | None:

@@ -14,7 +14,7 @@ import grpc
 from sidecar.config.settings import Settings
 from sidecar.core.kernel.identity import Role
 from sidecar.runtime import Runtime
-from sidecar.server.listeners import TcpCertificates, UnixSocket, add_tcp_port
+from sidecar.server.listeners import ListenError, TcpCertificates, UnixSocket, add_tcp_port
 from sidecar.services.calls.access.authentication import (
     ANYBODY,
     Authenticator,
@@ -39,7 +39,9 @@ class GrpcServers:
         self._node = runtime.node
         self._servers: list[grpc.aio.Server] = []
         self._sockets = contextlib.ExitStack()
+        self._tcp: grpc.aio.Server | None = None
         self.port = 0
+        self.why_closed = ""  # why ``grpc_listen`` waits for ``open_tcp``
 
     async def start(self) -> None:
         """Bind all configured listeners and start serving. Raise ListenError or CertificateError."""
@@ -50,7 +52,8 @@ class GrpcServers:
             server = self._server(CertificateAuthenticator(settings.cluster_id, default_role))
             # The same port also serves relays, which call the services under prefixed names.
             self.api.add_to(server, RelayAuthenticator(settings.cluster_id, default_role, self._node))
-            self.port = add_tcp_port(server, settings, self._certificates)
+            self._tcp = server
+            self._bind_tcp(server)
         if settings.socket:
             self._open(
                 Authenticator(ANYBODY, settings.node_id), settings.socket, settings.socket_mode, settings.socket_group
@@ -64,7 +67,25 @@ class GrpcServers:
             mode = GROUP_TOO if settings.operator_group else OWNER_ONLY
             self._open(operators, settings.operator_socket, mode, settings.operator_group)
         for server in self._servers:
-            await server.start()
+            if server is not self._tcp or self.port:
+                await server.start()
+
+    async def open_tcp(self) -> None:
+        """Open a closed ``grpc_listen`` if its certificates were renewed. Raise ListenError or CertificateError."""
+        if self._tcp is not None and not self.port:
+            self._bind_tcp(self._tcp)
+            if self.port:
+                await self._tcp.start()
+
+    def _bind_tcp(self, server: grpc.aio.Server) -> None:
+        expiry = self._certificates.describe_expiry() if self._certificates else ""
+        if not expiry:
+            try:
+                self.port = add_tcp_port(server, self._settings, self._certificates)
+            except ListenError as error:
+                self.why_closed = str(error)
+                raise
+        self.why_closed = expiry
 
     async def stop(self, grace_s: float) -> None:
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers))

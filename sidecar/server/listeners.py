@@ -27,7 +27,7 @@ from tenure._base.socket_id import read_socket_id
 from sidecar.config.settings import Settings
 from sidecar.config.values import group_id, split_address
 from sidecar.lock_files import record_owner
-from sidecar.tls.contexts import CertificateError, check_server_files
+from sidecar.tls.contexts import CertificateError, CertificateExpired, check_server_files, check_unexpired
 
 
 class ListenError(Exception):
@@ -143,8 +143,18 @@ class TcpCertificates:
             files["grpc_tls_client_ca"] = self._authority
         return files
 
+    def describe_expiry(self) -> str:
+        """Return which file has expired, with the remedy, or "". Raise CertificateError if a file is unusable."""
+        check_server_files(self._certificate, self._key, self._authority)
+        try:
+            check_unexpired(self.files)
+        except CertificateExpired as error:
+            return str(error)
+        return ""
+
     def credentials(self) -> grpc.ServerCredentials:
         """Load the files and return credentials that follow later reloads. Raise CertificateError on failure."""
+        self._renewed.clear()  # An earlier reload must not replace the files that are read now.
         take: Any = self._take  # gRPC's type stubs do not allow the callback to return None.
         return grpc.dynamic_ssl_server_credentials(
             self._read(), take, require_client_authentication=self._authority is not None

@@ -42,6 +42,7 @@ from sidecar.server import single
 from sidecar.server.assembly import Assembly
 from sidecar.server.cert_reload import CertReload
 from sidecar.server.exit_when_idle import ExitWhenIdle
+from sidecar.server.expired_start import require_single
 from sidecar.server.grpc_servers import GrpcServers
 from sidecar.server.listeners import ListenError, TcpCertificates
 from sidecar.server.occurrence_spans import OccurrenceSpans, start_export
@@ -50,7 +51,7 @@ from sidecar.server.scheduled_backups import ScheduledBackups
 from sidecar.server.sizing import shortages_here
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.access.roles import ROUTES
-from sidecar.tls.contexts import CertificateError, PeerContexts, peer_contexts
+from sidecar.tls.contexts import CertificateError, CertificateExpired, PeerContexts, peer_contexts
 from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer
 from sidecar.web.server import DashboardServer
@@ -70,6 +71,7 @@ CYCLE_LATE_S = 10.0  # The liveness check fails if the node's loop has not run f
 # An agent without a stream renews its session with unary calls. It counts as connected for this long after a call.
 UNARY_QUIET_S = 5.0
 IDLE_CHECK_S = 0.1
+RENEWAL_CHECK_S = 2.0  # How often the certificates are read while a TLS listener is closed.
 CORE = ("sidecar.core", "sidecar.consensus", "sidecar.proposer", "sidecar.duties", "sidecar.scheduling")
 
 
@@ -142,7 +144,10 @@ class Sidecar:
                 raise
             self.fail(error)
             raise StartError(Status.FAILED, str(error)) from error
+        self.runtime.warnings.append(self._describe_closed)
         self._start_sampler()
+        if self._describe_closed():
+            self._run_in_background(self._open_after_renewal())
         for shortage in shortages_here(self.settings.limits, self.settings.data_dir):
             log.warning("the configured state limits exceed this machine's resources", why=shortage)
         if self.settings.backup_dir is not None:
@@ -183,7 +188,12 @@ class Sidecar:
                 "peer_tls_ca": settings.peer_tls_ca,
             }
             self._cert_reloads.append(CertReload("peers", files, self._renew_peer_tls))
-            tls = self._load_peer_tls()
+            try:
+                tls = self._load_peer_tls()
+            except CertificateExpired as expired:
+                require_single(settings, expired)
+                tls = self._load_peer_tls(ignore_dates=True)
+                assembly.why_closed = str(expired)
 
         self._cleanup.push_async_callback(assembly.stop)
         is_new = not (settings.data_dir / LOG_FILE).exists()
@@ -208,17 +218,40 @@ class Sidecar:
         except OSError as error:
             raise StoreError(f"{mark}: {error.strerror or error}") from error
 
-    def _load_peer_tls(self) -> PeerContexts:
+    def _load_peer_tls(self, *, ignore_dates: bool = False) -> PeerContexts:
         settings = self.settings
         assert settings.peer_tls_cert and settings.peer_tls_key and settings.peer_tls_ca
         files = (settings.peer_tls_cert, settings.peer_tls_key, settings.peer_tls_ca)
-        tls = peer_contexts(*files, cluster_id=settings.cluster_id, node_id=settings.node_id)
+        tls = peer_contexts(*files, cluster_id=settings.cluster_id, node_id=settings.node_id, ignore_dates=ignore_dates)
         self.metrics.certificate_expires.set(tls.expires.timestamp())
         return tls
 
     def _renew_peer_tls(self) -> None:
         tls = self._load_peer_tls()
         self._assembly.transport.use_tls(tls.server, tls.client)
+
+    def _describe_closed(self) -> list[str]:
+        causes = {"peer_listen": self._assembly.why_closed, "grpc_listen": self._grpc_servers.why_closed}
+        return [f"{listener} is closed: {why}" for listener, why in causes.items() if why]
+
+    async def _open_after_renewal(self) -> None:
+        """Open each listener that an expired certificate has kept closed, as soon as its files are valid."""
+        logged: list[str] = []
+        while closed := self._describe_closed():
+            if closed != logged:
+                log.error("serving without a TLS listener", why="; ".join(closed))
+                logged = closed
+            await asyncio.sleep(RENEWAL_CHECK_S)
+            # The sampler logs unusable files, and ``why_closed`` reports a busy port.
+            with contextlib.suppress(CertificateError, TransportError):
+                if self._assembly.why_closed:
+                    self._renew_peer_tls()
+                    self._assembly.open_peer_port()
+            with contextlib.suppress(CertificateError, ListenError):
+                await self._grpc_servers.open_tcp()
+                self.grpc_port = self._grpc_servers.port
+        self._sampler.check_certificates()
+        log.info("the TLS listeners are open", peer_port=self._assembly.peer_port, grpc_port=self.grpc_port)
 
     async def _start_http(self) -> None:
         self._http = HealthServer(self.metrics, self._live, self._ready)

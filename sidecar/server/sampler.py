@@ -18,7 +18,7 @@ from sidecar.duties.timer import round_to_beat
 from sidecar.observability.logs import Log
 from sidecar.runtime import Runtime
 from sidecar.server.budget_metrics import BudgetMetrics
-from sidecar.server.cert_reload import CertReload
+from sidecar.server.cert_reload import CertReload, find_expiring
 from sidecar.server.election_metrics import ElectionMetrics
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
@@ -64,6 +64,7 @@ class Sampler:
         self._disk_warnings: list[str] = []
         runtime.warnings.append(lambda: self._disk_warnings)
         runtime.warnings += [reload.warnings for reload in cert_reloads]
+        runtime.find_expiring = lambda: find_expiring(cert_reloads)
         runtime.proposer.subscribe(self.count, kinds=_JOB_EVENT_KINDS | _REPORT_KINDS)
         self._register_collectors()
         runtime.metrics.build.info({"version": VERSION})

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NoReturn
 from urllib.parse import quote
 
+from sidecar.text.certificates import RENEW_ADVICE
 from sidecar.tls.pem import Certificate, certificates
 
 PROTOCOLS = (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
@@ -28,6 +29,10 @@ WARN_BEFORE = datetime.timedelta(days=30)
 
 class CertificateError(Exception):
     """A certificate, key or CA cannot be created or used. The message names the file and the remedy."""
+
+
+class CertificateExpired(CertificateError):
+    """A certificate or CA has expired."""
 
 
 @dataclass(frozen=True)
@@ -53,12 +58,11 @@ class Validity:
         "Soon" means within 30 days, or within a third of the validity period if that is shorter.
         """
         if now > self.ends:
-            return f"{self.file} expired at {self.ends:%Y-%m-%d %H:%M} UTC: new connections with it fail"
+            expired = f"{self.file} expired at {self.ends:%Y-%m-%d %H:%M} UTC"
+            return f"{expired}: new connections with it fail. Renew it: {RENEW_ADVICE}"
         if self.ends - now > min(WARN_BEFORE, (self.ends - self.begins) / 3):
             return ""
-        return (
-            f"{self.file} expires at {self.ends:%Y-%m-%d %H:%M} UTC. Renew it, for example with 'tenure certs --renew'"
-        )
+        return f"{self.file} expires at {self.ends:%Y-%m-%d %H:%M} UTC. Renew it: {RENEW_ADVICE}"
 
 
 def identity_uri(cluster_id: str, node_id: str) -> str:
@@ -82,6 +86,16 @@ def read_validities(files: Mapping[str, Path]) -> dict[str, Validity]:
     return validities
 
 
+def check_unexpired(files: Mapping[str, Path]) -> None:
+    """Raise CertificateExpired if one of these files, by setting name, has expired."""
+    try:
+        validities = read_validities(files)
+    except CertificateError:
+        return  # OpenSSL decides whether the files are usable, and it reads more forms than pem.py.
+    for validity in validities.values():
+        _check_end(validity.file, validity.ends, datetime.datetime.now(datetime.UTC))
+
+
 def peer_contexts(
     certificate: Path,
     key: Path,
@@ -90,18 +104,21 @@ def peer_contexts(
     cluster_id: str,
     node_id: str,
     now: datetime.datetime | None = None,
+    ignore_dates: bool = False,
 ) -> PeerContexts:
     """Build mutual TLS contexts for peers. They require TLS 1.2 or newer and trust only the CA in ``authority``.
 
     Raise CertificateError if a file is missing, unreadable or corrupt, if the key does not match, or if the certificate
-    has expired, was signed by another CA or belongs to another node.
+    has expired, was signed by another CA or belongs to another node. ``ignore_dates`` applies only to these checks:
+    the contexts always verify dates.
     """
     at_another_time = now is not None
     now = now or datetime.datetime.now(datetime.UTC)
     own, *chain = _certificates(certificate)
     trusted = _certificates(authority)
     _check_key(certificate, key)
-    _check_time(certificate, own, now)
+    if not ignore_dates:
+        _check_time(certificate, own, now)
 
     # A rotated CA has the same name as its predecessor, so only the signature identifies the issuer.
     named = [issuer for issuer in (*trusted, *chain) if issuer.subject == own.issuer]
@@ -109,7 +126,7 @@ def peer_contexts(
     if not issuers:
         raise CertificateError(f"{certificate}: it was not signed by the CA in {authority}")
     # The CA bundle needs only one currently valid issuer. It may also hold expired issuers, such as last year's CA.
-    if not any(issuer.begins <= now <= issuer.ends for issuer in issuers):
+    if not ignore_dates and not any(issuer.begins <= now <= issuer.ends for issuer in issuers):
         issuer_file = authority if issuers[0] in trusted else certificate
         # This raises the error that names the dates.
         _check_time(issuer_file, issuers[0], now)
@@ -122,7 +139,7 @@ def peer_contexts(
             f"node_id, cluster_id or peer_tls_cert, or issue a certificate with this subject alternative name (URI)"
         )
     # OpenSSL can check the dates only against the real time.
-    _try_peer_handshake(certificate, key, authority, ignore_dates=at_another_time)
+    _try_peer_handshake(certificate, key, authority, ignore_dates=ignore_dates or at_another_time)
     server, client = (_context(protocol, certificate, key, authority) for protocol in PROTOCOLS)
     return PeerContexts(server, client, own.ends)
 
@@ -262,9 +279,13 @@ def _read(path: Path) -> bytes:
         raise CertificateError(f"{path}: {error.strerror or error}") from error
 
 
+def _check_end(path: Path, ends: datetime.datetime, now: datetime.datetime) -> None:
+    if now > ends:
+        raise CertificateExpired(f"{path}: it expired at {ends:%Y-%m-%d %H:%M} UTC. What to do: {RENEW_ADVICE}")
+
+
 def _check_time(path: Path, certificate: Certificate, now: datetime.datetime) -> None:
-    if now > certificate.ends:
-        raise CertificateError(f"{path}: it expired at {certificate.ends:%Y-%m-%d %H:%M} UTC")
+    _check_end(path, certificate.ends, now)
     if now < certificate.begins:
         raise CertificateError(
             f"{path}: it is not valid before {certificate.begins:%Y-%m-%d %H:%M} UTC. What to do: check "

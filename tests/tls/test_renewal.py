@@ -94,7 +94,8 @@ def test_expiring_certificate_causes_warning(tmp_path: Path, caplog: pytest.LogC
     (warning,) = reload.warnings()
     assert warning.startswith(f"{own} expires at 2026-04-01 00:00 UTC. Renew it")
     told(91)
-    assert reload.warnings() == [f"{own} expired at 2026-04-01 00:00 UTC: new connections with it fail"]
+    (warning,) = reload.warnings()
+    assert warning.startswith(f"{own} expired at 2026-04-01 00:00 UTC: new connections with it fail. Renew it: run")
     renew_certificates(tmp_path, now=clock[0])
     reload.check()
     assert not reload.warnings()

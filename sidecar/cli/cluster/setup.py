@@ -18,6 +18,7 @@ from sidecar.cli.terminal.settings_flags import build_parser, load_settings, tak
 
 if TYPE_CHECKING:
     from sidecar.config.settings import Settings
+    from sidecar.tls.contexts import CertificateExpired
 
 
 def _client_option(help: str) -> Any:
@@ -220,24 +221,54 @@ def _check_webhook_keys(settings: Settings) -> None:
 def check_certificates(settings: Settings) -> None:
     """Raise CliError unless the configured certificates are currently valid and match their keys and CA.
 
-    The peer certificate must also name this node and this cluster.
+    The peer certificate must also name this node and this cluster. On a single node, an expiry is only a warning.
     """
-    from sidecar.tls.contexts import CertificateError, check_server_files, peer_contexts
+    from sidecar.tls.contexts import CertificateError, CertificateExpired
+
+    try:
+        try:
+            _check_tls_files(settings)
+        except CertificateExpired as expired:
+            if settings.join:
+                raise
+            _warn_if_single(settings, expired)
+    except CertificateError as error:
+        raise CliError(str(error), reason="CERTIFICATE", status=USAGE) from error
+
+
+def _warn_if_single(settings: Settings, expired: CertificateExpired) -> None:
+    """Print a warning if the node starts despite the expiry. Otherwise raise CertificateError."""
+    from sidecar.consensus.ports import StoreError
+    from sidecar.server.expired_start import require_single
+    from sidecar.tls.contexts import CertificateError
+
+    try:
+        require_single(settings, expired, may_be_running=True)
+    except StoreError as error:
+        message = f"{expired}. A single node would start, but this node's membership cannot be read: {error}"
+        raise CertificateError(message) from error
+    _check_tls_files(settings, ignore_dates=True)
+    output.line(f"WARNING: {expired}. This single node starts, but listeners with that file stay closed.", sys.stderr)
+
+
+def _check_tls_files(settings: Settings, *, ignore_dates: bool = False) -> None:
+    from sidecar.tls.contexts import check_server_files, check_unexpired, peer_contexts
     from sidecar.tls.issue import check_agent_certificate
 
     certificate = settings.peer_tls_cert
     key = settings.peer_tls_key
     authority = settings.peer_tls_ca
-    try:
-        if settings.join:
-            from sidecar.relay.identity import Identity
+    if settings.join:
+        from sidecar.relay.identity import Identity
 
-            # Loading a relay's identity checks its certificate.
-            Identity(settings)
-        if certificate and key and authority:
-            peer_contexts(certificate, key, authority, cluster_id=settings.cluster_id, node_id=settings.node_id)
-        if settings.grpc_tls_cert and settings.grpc_tls_key:
-            check_server_files(settings.grpc_tls_cert, settings.grpc_tls_key, settings.grpc_tls_client_ca)
+        # Loading a relay's identity checks its certificate.
+        Identity(settings)
+    if certificate and key and authority:
+        files = (certificate, key, authority)
+        peer_contexts(*files, cluster_id=settings.cluster_id, node_id=settings.node_id, ignore_dates=ignore_dates)
+    if settings.grpc_tls_cert and settings.grpc_tls_key:
+        check_server_files(settings.grpc_tls_cert, settings.grpc_tls_key, settings.grpc_tls_client_ca)
+        if not ignore_dates:
+            dated = {"grpc_tls_cert": settings.grpc_tls_cert, "grpc_tls_client_ca": settings.grpc_tls_client_ca}
+            check_unexpired({name: file for name, file in dated.items() if file})
             check_agent_certificate(settings.grpc_tls_cert, settings.grpc_tls_key)
-    except CertificateError as error:
-        raise CliError(str(error), reason="CERTIFICATE", status=USAGE) from error

@@ -118,6 +118,7 @@ class Feature(IntEnum):
     OWN_DEADLINES = 5
     SWEEPS = 5
     # Release 0.6.0
+    CERTIFICATE_ALERTS = 6
     CHECKSUMS = 6
     ELECTIONS = 6
     ORDERED_TRIMS = 6

@@ -1,13 +1,25 @@
-"""Renders the diagnoses in the facts of notifications (services/translate/diagnoses.py)."""
+"""Renders what to do about notifications: commands, and diagnoses (services/translate/diagnoses.py)."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.extensions.notifications.notifications import Notification
+from sidecar.duties.formats.decisions import decision_lines
+from sidecar.text.certificates import RENEW_COMMAND
+
+
+def command_lines(rows: Sequence[Notification], escape: Callable[[str], str], code: str = "`") -> list[str]:
+    """Return the escaped lines with commands to paste. ``code`` is the format's mark for literal text."""
+    lines = decision_lines(rows, escape, code)
+    certificates = [row for row in rows if row.is_certificate]
+    if certificates and not certificates[-1].is_ending:
+        advice = "What to do: Renew the certificates in the CA's directory, then copy the new files to each node:"
+        lines.append(f"{escape(advice)} {RENEW_COMMAND}")
+    return lines
 
 
 def describe_advice(rows: Iterable[Notification]) -> str:

@@ -15,10 +15,12 @@ from collections.abc import Iterable, Sequence
 from sidecar.core.extensions.notifications.notifications import (
     BUDGET_EXHAUSTED,
     BUDGET_WARNING,
+    EXPIRED,
+    EXPIRING,
     NEEDS_APPROVAL,
     Notification,
 )
-from sidecar.duties.formats.decisions import decision_lines
+from sidecar.duties.formats.advice import command_lines
 from sidecar.duties.formats.escaping import escape_slack
 from sidecar.duties.formats.wording import NAME_MAX, TEST, Sender, advice_lines, cause_of, headline, iso, links, shorten
 
@@ -27,7 +29,10 @@ EXPIRY_MS = 86_400_000
 SKEW_MAX_MS = 900_000
 _JOB = ("TenureJobNeedsAttention", "critical")
 _ELECTION = ("TenureElectionNeedsAttention", "critical")
+_CERTIFICATE = ("TenureCertificateNeedsRenewal", "warning")
 _NAME_AND_SEVERITY = {
+    EXPIRING: _CERTIFICATE,
+    EXPIRED: _CERTIFICATE,
     BUDGET_WARNING: ("TenureBudgetWarning", "warning"),
     BUDGET_EXHAUSTED: ("TenureBudgetAtCap", "critical"),
     NEEDS_APPROVAL: ("TenureApprovalRequested", "warning"),
@@ -83,7 +88,7 @@ def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     texts = {"summary": headline([row]), "description": description, "owner": shorten(row.owner, NAME_MAX)}
     annotations = {key: escape_slack(text) for key, text in texts.items()}
     annotations["runbook_url"] = found.get("Runbook", "")
-    annotations["description"] = "\n".join([annotations["description"], *decision_lines([row], escape_slack)]).strip()
+    annotations["description"] = "\n".join([annotations["description"], *command_lines([row], escape_slack)]).strip()
 
     alert: dict[str, object] = {"labels": _without_empty(labels), "annotations": _without_empty(annotations)}
     if "Dashboard" in found:

@@ -6,7 +6,7 @@ import hashlib
 import json
 
 from sidecar.core.extensions.notifications.notifications import LATE, Notification
-from sidecar.duties.formats.decisions import decision_lines
+from sidecar.duties.formats.advice import command_lines
 from sidecar.duties.formats.escaping import escape_slack
 from sidecar.duties.formats.wording import TEST, advice_lines, dashboard_url, headline, iso
 
@@ -21,6 +21,9 @@ def encode_payload(row: Notification, page_url: str = "") -> bytes:
     if row.budget:
         kind = row.what.replace("_", ".")
         facts = _budget_facts(row)
+    elif row.is_certificate:
+        kind = f"certificate.{row.what}"
+        facts = {"since": iso(row.since_ms), "reason": row.reason}
     elif row.election:
         kind = f"election.{row.what}"
         facts = _election_facts(row)
@@ -33,7 +36,7 @@ def encode_payload(row: Notification, page_url: str = "") -> bytes:
         facts["dashboard_url"] = dashboard_url([row], page_url)
     # Slack-compatible receivers display ``text``, so it is escaped for them.
     lines = [headline([row]), *advice_lines([row])]
-    text = "\n".join([*map(escape_slack, lines), *decision_lines([row], escape_slack)])
+    text = "\n".join([*map(escape_slack, lines), *command_lines([row], escape_slack)])
     message = {"type": kind, "timestamp": iso(row.wall_ms), "data": facts, "text": text}
     return json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
 

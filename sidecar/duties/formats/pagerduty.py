@@ -6,7 +6,7 @@ import hashlib
 import json
 from collections.abc import Sequence
 
-from sidecar.core.extensions.notifications.notifications import BUDGET_WARNING, NEEDS_APPROVAL, Notification
+from sidecar.core.extensions.notifications.notifications import BUDGET_WARNING, EXPIRING, NEEDS_APPROVAL, Notification
 from sidecar.core.extensions.notifications.receivers import option_of
 from sidecar.duties.formats.escaping import break_links
 from sidecar.duties.formats.wording import TEST, Sender, describe, iso, links, name_of
@@ -60,4 +60,4 @@ def _dedup_key(row: Notification, sender: Sender) -> str:
 def severity(rows: Sequence[Notification]) -> str:
     if rows[-1].what == TEST:
         return "info"
-    return "warning" if all(row.what in (BUDGET_WARNING, NEEDS_APPROVAL) for row in rows) else "error"
+    return "warning" if all(row.what in (BUDGET_WARNING, EXPIRING, NEEDS_APPROVAL) for row in rows) else "error"

@@ -17,8 +17,7 @@ from sidecar.core.extensions.approvals.actions import NOTIFIED_MAX
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification, Subject
 from sidecar.core.jobs.reasons import Why, parse, without_advice
-from sidecar.duties.formats.advice import advise_settling, describe_advice
-from sidecar.duties.formats.decisions import decision_lines
+from sidecar.duties.formats.advice import advise_settling, command_lines, describe_advice
 from sidecar.text.elections import advise_retiring
 from sidecar.text.reasons import in_words
 
@@ -45,6 +44,8 @@ _PHRASES = {
     kinds.NO_LEADER: ("has no leader", "have no leader"),
     kinds.STALLED: ("has a stalled leader", "have a stalled leader"),
     kinds.FAILING: ("is failing", "are failing"),
+    kinds.EXPIRING: ("expires soon", "expire soon"),
+    kinds.EXPIRED: ("has expired", "have expired"),
 }
 
 
@@ -91,6 +92,8 @@ def cause_of(row: Notification) -> str:
 
 
 def name_of(row: Notification) -> str:
+    if row.is_certificate:
+        return "Tenure"
     return shorten("/".join(filter(None, (row.tenant, row.budget or row.election or row.job))), NAME_MAX)
 
 
@@ -99,6 +102,8 @@ def headline(rows: Sequence[Notification]) -> str:
     last = rows[-1]
     if last.what == TEST:
         line = "Test message from Tenure" + (f" for {name_of(last)}" if last.job else "")
+    elif last.is_certificate:
+        line = "Tenure's certificates were renewed" if last.is_ending else f"A certificate of Tenure {_story([last])}"
     else:
         line = f"{_noun(last).capitalize()} {name_of(last)} {_story(rows)}"
 
@@ -128,6 +133,8 @@ def _time(wall_ms: int) -> str:
 
 
 def _noun(row: Notification) -> str:
+    if row.is_certificate:
+        return "certificate"
     if row.election:
         return "election"
     return "budget" if row.budget else "job"
@@ -156,10 +163,10 @@ def by_subject(rows: Sequence[Notification]) -> list[list[Notification]]:
 def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: int, code: str = "`") -> list[str]:
     """Return the escaped lines of a message. Together they take at most ``most`` UTF-16 code units.
 
-    The first line is complete by itself. The lines for deciding a request stay whole, and the others get equal parts of
+    The first line is complete by itself. The lines with commands stay whole, and the others get equal parts of
     the remaining space, as far as they need it. ``code`` is the format's mark for literal text.
     """
-    decision = decision_lines(rows, escape, code)
+    decision = command_lines(rows, escape, code)
     most -= sum(length(line) + 1 for line in decision)
 
     subjects = by_subject(rows)

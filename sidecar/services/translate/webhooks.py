@@ -135,6 +135,8 @@ def describe_failure(row: Notification) -> str:
     about = f"{row.tenant}/{row.job}, {row.event}"
     if row.election:
         about = f"election {row.tenant}/{row.election}, {row.event}"
+    if row.is_certificate:
+        about = f"certificate, {row.event}"
     if row.budget:
         name = f"budget {row.tenant}/{row.budget}" if row.tenant else f"fleet budget {row.budget}"
         about = f"{name}, {row.what.removeprefix('budget_')}"

@@ -68,3 +68,19 @@ class RecordMessage(Command, frozen=True, tag=112):
     retry_after_ms: Annotated[int, Bound(0, bounds.RETRY_AFTER_MAX_MS)] = 0
     gone: bool = False
     overtaken: tuple[int, ...] = ()  # the earlier notifications that a success leaves out of date
+
+
+class ReportCertificates(Command, frozen=True, tag=117):
+    """Report all nodes whose certificate or CA needs a renewal. The leader proposes this."""
+
+    LEVEL = Feature.CERTIFICATE_ALERTS
+    REPEATABLE = True
+    IS_DUTY = True
+
+    nodes: tuple[str, ...]
+    reason: ReasonText = ""  # empty if none of the nodes is reachable
+    has_expired: bool = False
+
+    def problem(self) -> str | None:
+        fits = all(bounds.fits(node, 1, bounds.NAME_BYTES_MAX) for node in self.nodes)
+        return None if fits and len(self.nodes) <= bounds.NODES_MAX else f"nodes must be up to {bounds.NODES_MAX} ids"

@@ -21,6 +21,8 @@ BUDGET_RECOVERED = "budget_recovered"
 NO_LEADER = "no_leader"
 STALLED = "stalled"
 FAILING = "failing"
+EXPIRING = "expiring"
+EXPIRED = "expired"
 
 
 class Subject(NamedTuple):
@@ -114,6 +116,11 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def is_review(self) -> bool:
         """True if the notification opens or ends the alert about a job's held occurrences."""
         return NEEDS_REVIEW in (self.what, self.ends)
+
+    @property
+    def is_certificate(self) -> bool:
+        """True if the notification opens or ends the alert about the cluster's certificates. Its subject is empty."""
+        return (self.ends or self.what) in (EXPIRING, EXPIRED)
 
     @property
     def event(self) -> str:

@@ -1,7 +1,8 @@
 """Webhooks: the notification targets of jobs, and the outbox of undelivered notifications.
 
 A notification reports that a job failed, was missed, is late, is blocked (blocked_jobs.py), has recovered, or needs
-approval, that a budget is running out (budget_alerts.py), or that an election has a problem (election_alerts.py).
+approval, that a budget is running out (budget_alerts.py), that an election has a problem (election_alerts.py), or that
+a certificate expires (certificate_alerts.py).
 
 Rules
   * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the
