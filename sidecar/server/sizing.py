@@ -14,6 +14,7 @@ from sidecar.consensus.files import disk_space
 from sidecar.core.commands import Limits
 from sidecar.duties.vitals import memory_bytes
 
+SMALL_MACHINE = "docs/operate/one-machine.md#a-machine-with-1-gb"
 MB = 1_000_000
 EMPTY_BYTES = 80 * MB
 # User data is held three times while a follower catches up: in its old state, the snapshot, and its new state.
@@ -61,14 +62,14 @@ def shortages_here(limits: Limits, data_dir: Path) -> Iterator[str]:
 
 def shortages(limits: Limits, memory_bytes: int, disk_bytes: int) -> Iterator[str]:
     """Yield a warning for each resource that is too small for the limits. A size of 0 means unknown."""
-    for what, needed, available in (
-        ("memory", memory_needed(limits), memory_bytes),
-        ("disk", disk_needed(limits), disk_bytes),
+    for what, needed, available, more in (
+        ("memory", memory_needed(limits), memory_bytes, f". Tested limits for a small machine: {SMALL_MACHINE}"),
+        ("disk", disk_needed(limits), disk_bytes, ""),
     ):
         is_known = available > 0
         if is_known and available < needed:
             yield (
                 f"a state that fills all limits needs {needed // MB:,} MB of {what}, and this node has "
                 f"{available // MB:,} MB. Add more, or lower limits_* on all nodes: "
-                "docs/operate/runbook-sidecars.md#memory-and-disk"
+                f"docs/operate/runbook-sidecars.md#memory-and-disk{more}"
             )

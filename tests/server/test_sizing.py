@@ -26,6 +26,7 @@ def test_memory_and_disk_shortages_are_reported() -> None:
     assert not list(shortages(LIMITS, 0, 0))  # unknown
     (memory,) = shortages(LIMITS, 512 << 20, enough[1])
     assert "MB of memory, and this node has 536 MB" in memory
+    assert memory.endswith("one-machine.md#a-machine-with-1-gb")
     (disk,) = shortages(LIMITS, enough[0], 1 << 30)
     assert "MB of disk, and this node has 1,073 MB" in disk
 
