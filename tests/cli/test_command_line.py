@@ -250,7 +250,7 @@ runpy.run_module("sidecar", run_name="__main__")
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("module", ["signal", "click", "asyncio", "sidecar.cli.jobs.commands", "tenure.errors"])
+@pytest.mark.parametrize("module", ["signal", "click", "asyncio", "sidecar.cli.jobs.commands", "tenure._base.errors"])
 def test_ctrl_c_during_startup_prints_nothing(module: str) -> None:
     command = [sys.executable, "-c", HANGING.format(module=module)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=CLEAN) as process:
