@@ -2,12 +2,11 @@
 
 import asyncio
 import functools
-import inspect
 import io
 import subprocess
 import sys
 import threading
-from contextlib import closing, redirect_stdout, suppress
+from contextlib import redirect_stdout, suppress
 
 import pytest
 import tenure
@@ -184,20 +183,3 @@ def test_wrong_helper_or_condition_is_rejected():
     for until in (False, asyncio.Event().wait, lambda: asyncio.Event().wait()):
         with pytest.raises(TypeError, match="until"):
             testing.run_leader(poll, until=until)
-
-
-def test_missing_and_extra_await_are_explained():
-    outbox = []
-
-    async def handler(run):
-        outbox.append("ann")
-
-    async def awaits_explore():
-        await testing.explore(handler, effects={"email": outbox}, faults=["crash"])
-
-    with closing(testing.run(handler)) as pending:
-        with pytest.raises(AttributeError, match="write `await"):
-            _ = pending.state
-        assert inspect.iscoroutine(pending) and asyncio.run(pending).state == "succeeded"
-    with pytest.raises(TypeError, match="remove the `await`"):
-        asyncio.run(awaits_explore())

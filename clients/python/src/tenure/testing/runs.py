@@ -35,7 +35,6 @@ from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED, Attempt, Outcome
 from tenure.testing._fake.options import check_can_run, check_starting_deadline
 from tenure.testing._fake.specs import check_spec, time_zone
-from tenure.testing._pending import PendingRun
 from tenure.testing.cluster import cluster as new_cluster
 from tenure.testing.cluster import present
 from tenure.testing.pretend import PretendSidecar, until
@@ -145,7 +144,7 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
     except Rejected as rejected:
         raise rejected.for_caller() from None
     if returns_awaitable(handler):
-        return PendingRun(case.run())
+        return case.run()  # The caller awaits it.
     with share_transactions():
         ended: Ended = call_in_thread(asyncio.run, case.run())
     return ended

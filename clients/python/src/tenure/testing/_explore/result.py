@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NoReturn
+from typing import Literal
 
 ProblemKind = Literal["twice", "never", "partially", "held"]
 
@@ -83,11 +83,6 @@ class Exploration:
         __tracebackhide__ = True  # pytest then shows the caller's line
         if self.problems:
             raise AssertionError(str(self))
-
-    if not TYPE_CHECKING:  # A type checker must still reject the await.
-
-        def __await__(self) -> NoReturn:
-            raise TypeError("explore() returns its result directly, even for an async handler: remove the `await`")
 
     def __bool__(self) -> bool:
         return not self.problems
