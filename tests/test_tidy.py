@@ -45,7 +45,10 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     ),
     ("sidecar.core", ("sidecar.core",)),
     ("sidecar.consensus", ("sidecar.consensus", "sidecar.lock_files")),
-    ("sidecar.config", ("sidecar.config", "sidecar.core", "sidecar.text.decoding", "sidecar.text.packages")),
+    (
+        "sidecar.config",
+        ("sidecar.config", "sidecar.core", "sidecar.data_dirs", "sidecar.text.decoding", "sidecar.text.packages"),
+    ),
     ("sidecar.tls", ("sidecar.tls", "sidecar.text.certificates")),
     ("sidecar.observability", ("sidecar.observability", "tenure._base.escaping")),
     ("sidecar.proposer", ("sidecar.core", "sidecar.consensus", "sidecar.proposer")),

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
 
-from sidecar.config.directories import SYSTEM_DATA_DIR, find_owner
 from sidecar.config.settings import (
     LOG_FILE,
     SOCKETS,
@@ -29,6 +28,7 @@ from sidecar.config.values import (
     is_loopback,
     split_address,
 )
+from sidecar.data_dirs import SYSTEM_DATA_DIR, find_owner
 from sidecar.text.packages import install_command
 
 CLUSTER_SIZES = (1, 3, 5, 7)

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from sidecar.config.directories import SYSTEM_DATA_DIR, default_data_dirs
 from sidecar.config.values import (
     format_value,
     one_of,
@@ -32,6 +31,7 @@ from sidecar.config.values import (
 )
 from sidecar.core.commands import Limits
 from sidecar.core.kernel.levels import latest_defaults
+from sidecar.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
 PREFIX = "TENURE_"
 DEFAULT_SOCKET = "/run/tenure/tenure.sock"

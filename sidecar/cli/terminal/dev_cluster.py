@@ -23,7 +23,7 @@ from click.core import ParameterSource
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError
 from sidecar.cli.terminal.options import DEFAULT_SOCKET
 from sidecar.cli.terminal.target import CONNECTION_OPTIONS, Target
-from sidecar.config.directories import default_data_dirs
+from sidecar.data_dirs import default_data_dirs
 from sidecar.dev.discovery import find_own_cluster
 from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import DEFAULT

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sidecar.config import directories
-from sidecar.config.directories import SYSTEM_DATA_DIR, default_data_dirs
+from sidecar import data_dirs
+from sidecar.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
 ANN, SERVICE, IMAGE, NAMELESS = 1000, 999, 10001, 123456
 
@@ -16,7 +16,7 @@ ANN, SERVICE, IMAGE, NAMELESS = 1000, 999, 10001, 123456
 def users(tmp_path, monkeypatch):
     homes = {0: tmp_path, ANN: tmp_path, SERVICE: tmp_path, IMAGE: SYSTEM_DATA_DIR}
     monkeypatch.setattr(pwd, "getpwuid", lambda user: SimpleNamespace(pw_dir=str(homes[user])))
-    monkeypatch.setattr(directories, "find_owner", lambda _: SERVICE)
+    monkeypatch.setattr(data_dirs, "find_owner", lambda _: SERVICE)
     for name in ("HOME", "XDG_STATE_HOME"):
         monkeypatch.setenv(name, str(tmp_path / "other"))
 
