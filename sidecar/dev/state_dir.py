@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
@@ -95,6 +93,8 @@ class StateDir:
             path.unlink(missing_ok=True)
         sockets_are_in_temporary_dir = self.sockets != self.root
         if sockets_are_in_temporary_dir:
+            import shutil  # Imported late because every command loads this module.
+
             shutil.rmtree(self.sockets, ignore_errors=True)
             (self.root / "sockets").unlink(missing_ok=True)
         if not keep:
@@ -161,6 +161,8 @@ class StateDir:
         own_paths = {path for pattern in self._own_names for path in self.root.glob(pattern)}
         for path in own_paths - {marker}:
             if path.is_dir() and not path.is_symlink():
+                import shutil  # Imported late because every command loads this module.
+
                 shutil.rmtree(path)
             else:
                 path.unlink()
@@ -180,6 +182,8 @@ class StateDir:
             pointer.unlink()
         if len(os.fsencode(self.root)) > SOCKET_DIR_BYTES_MAX:
             # The system's temporary directory may itself have too long a path.
+            import tempfile  # Imported late because every command loads this module.
+
             short = len(os.fsencode(tempfile.gettempdir())) <= SOCKET_DIR_BYTES_MAX // 2
             self.sockets = Path(tempfile.mkdtemp(prefix="tenure-", dir=None if short else "/tmp"))
             pointer.symlink_to(self.sockets)
