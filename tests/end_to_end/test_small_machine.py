@@ -172,7 +172,7 @@ def test_full_stores_fit_through_snapshot_backup_and_restart(tmp_path):
             assert run([*command, "--address", node.address, "--timeout", "60s"]) == 0
             check_peak(" ".join(command[:2]))
         stores = LIMITS.job_bytes_max + LIMITS.record_bytes_max + LIMITS.step_bytes_max
-        assert (tmp_path / name).stat().st_size > stores
+        assert (tmp_path / name).stat().st_size > 0.9 * stores  # The limits also count an overhead for each row.
 
     try:
         start()

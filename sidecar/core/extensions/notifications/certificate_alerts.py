@@ -77,7 +77,7 @@ class CertificateAlerts(Part):
         if not command.reason:
             return []
         what = EXPIRED if command.has_expired else EXPIRING
-        informed = {url for url, sent in self.incident.notified if sent in (what, EXPIRED)}
+        informed = [url for url, sent in self.incident.notified if sent in (what, EXPIRED)]
         urls = dict.fromkeys(each.on_failure for each in self._list_defaults())
         return [(url, what) for url in urls if url not in informed]
 
