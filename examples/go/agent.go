@@ -3,6 +3,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"log"
 	"os"
 	"os/exec"
@@ -98,7 +99,8 @@ func main() {
 	// Wait out an outage here. Exiting again and again would make the supervisor back off.
 	must(leases.ListLeases(always, &pb.ListLeasesRequest{PageSize: 1}))
 	end := time.AfterFunc(ttl*99/100, func() { log.Fatal("the session may be lost") })
-	session = must(sessions.OpenSession(always, &pb.OpenSessionRequest{TtlMs: &ttlMs})).Session.SessionId
+	info := &pb.AgentInfo{Labels: map[string]string{"pid": fmt.Sprint(os.Getpid())}}
+	session = must(sessions.OpenSession(always, &pb.OpenSessionRequest{TtlMs: &ttlMs, Info: info})).Session.SessionId
 	go renew(sessions, leases, end)
 	must(leases.AcquireLease(always, &pb.AcquireLeaseRequest{Name: "serves/" + os.Args[1], WaitMs: &ttlMs}))
 	for {
