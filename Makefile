@@ -143,7 +143,7 @@ dist: | $(BIN)/python  ## build the wheels, the npm tarball, the chart and the i
 
 clean:  ## remove all generated files
 	$(PYTHON) scripts/dist.py --clean
-	rm -rf $(VENV) .tenure build/docs build/mutation build/pods chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .tenure build/base build/docs build/guest build/mutation build/pods chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	rm -rf $(foreach folder,$(TS) examples/typescript scripts/docs,$(addprefix $(folder)/,node_modules build dist *.tgz))
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
@@ -276,6 +276,14 @@ test-pods: $(VENV)/.dev $(VENV)/kubernetes/bin/kubelet  ## the image and the cha
 	@tests/deploy/chart/build_images.sh build/pods
 	@PATH="$(abspath $(VENV))/kubernetes/bin:$$PATH" tests/deploy/chart/isolate.sh \
 	  $(BIN)/python -m pytest -v -s --durations 7 -o faulthandler_timeout=1800 $(or $(TESTS),tests/deploy/chart/test_pods.py) $(PODS)
+
+$(VENV)/compose/bin/docker-compose: | $(BIN)/python
+	@command -v micromamba >/dev/null || { echo "make test-guest gets Compose from conda-forge: put micromamba on PATH" >&2; exit 1; }
+	@micromamba create --quiet --yes --prefix "$(abspath $(VENV))/compose" --channel conda-forge docker-compose=2.40
+
+test-guest: $(VENV)/.dev $(VENV)/compose/bin/docker-compose  ## systemd and Docker in an emulated Debian, with a reboot and power cuts; needs Linux and root (GUEST="-k systemd")
+	@tests/deploy/guest/build_disk.sh
+	@$(BIN)/python -m pytest -v -s --durations 7 -o faulthandler_timeout=0 tests/deploy/guest/checks.py $(GUEST)
 
 ##@ Fault injection
 

@@ -733,6 +733,7 @@ MIRRORED = {
     "client": CLIENT / "tenure",
     "conformance": ROOT / "clients/conformance",
     "typescript": ROOT / "clients/typescript",
+    "deploy/guest": ROOT / "deploy/systemd",
     "deploy/chart": ROOT / "deploy/helm/tenure",
 }
 # These tests may use `tenure.testing.sidecar()`, because they either test it or run as a user's tests do.
