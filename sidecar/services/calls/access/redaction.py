@@ -88,6 +88,8 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
     if isinstance(message, approval_pb2.FieldChange) and _is_public_job_key(message.field):
         return value
     visibility = visibility_of(field)
+    if visibility is Visibility.OMITTED:
+        return ""
     if visibility is Visibility.SENTENCE:
         return conceal(value)
     if visibility is Visibility.WEBHOOK:

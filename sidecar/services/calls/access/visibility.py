@@ -16,6 +16,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 
 class Visibility(Enum):
+    OMITTED = auto()  # viewers get an empty field
     SECRET = auto()  # viewers see only that the field is set
     WEBHOOK = auto()  # viewers see the host of a URL, or the name of a job
     SENTENCE = auto()  # the services compose it, and mark its secrets with ``secret_text.secret``
@@ -25,6 +26,11 @@ class Visibility(Enum):
 
 # Each line has the name of a message, followed by names of its fields.
 _TABLE: Mapping[Visibility, str] = {
+    Visibility.OMITTED: """
+        JobSummary payload_excerpt
+        Occurrence payload_excerpt
+        Record payload_excerpt
+    """,
     Visibility.SECRET: """
         ActionDecision key
         Approval payload_text arguments
@@ -57,6 +63,7 @@ _TABLE: Mapping[Visibility, str] = {
     Visibility.SENTENCE: """
         ExplainOccurrenceResponse explanation
         GetStatusResponse warnings
+        JobGroup sentence
         JobSummary explanation postponed_by
         Period text
         Story explanation
@@ -102,12 +109,12 @@ _TABLE: Mapping[Visibility, str] = {
         GetOverviewResponse next_page_token
         GetStatusResponse cluster_id node_id leader_id not_ready_reason version tzdata_version cluster_tzdata_version
         GetStatusResponse schedule_held_reason way_back open_access cluster_identity
-        Job tenant name schedule_text changed_by changed_identity switch_id warnings source
+        Job tenant name schedule_text changed_by changed_identity switch_id warnings source caveat
         JobCost budgets
         JobGroup group_id summary names job_prefix budget
         JobRevision actor identity reason
         JobSpec owner runbook_url description labels expected_by limits budget
-        JobSummary tenant name owner runbook_url otherwise schedule_text switch_id
+        JobSummary tenant name owner runbook_url otherwise schedule_text switch_id caveat
         Lease tenant name switch_id switch_mode
         LeaseHolder session_id metadata agent host killed_by
         LeaseWaiter session_id agent host

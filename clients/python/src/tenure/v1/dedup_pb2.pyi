@@ -256,6 +256,7 @@ class Record(_message.Message):
     REJECTED_FIELD_NUMBER: _builtins.int
     CLEARED_FIELD_NUMBER: _builtins.int
     RESOLVED_FIELD_NUMBER: _builtins.int
+    PAYLOAD_EXCERPT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     state: Global___RecordState.ValueType
@@ -291,6 +292,8 @@ class Record(_message.Message):
     """The value of `ResolveRecordRequest.new_path`: later attempts need not reach the effects from before this one."""
     resolved: _builtins.bool
     """True if an operator, and not the owner, has given the latest attempt its outcome."""
+    payload_excerpt: _builtins.str
+    """Occurrence.payload_excerpt of the record's occurrence. Set only by GetRecord and ListRecords, for a record in doubt."""
     @_builtins.property
     def fence(self) -> Global___Fence: ...
     @_builtins.property
@@ -323,10 +326,11 @@ class Record(_message.Message):
         rejected: _builtins.bool = ...,
         cleared: _builtins.bool = ...,
         resolved: _builtins.bool = ...,
+        payload_excerpt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "cleared", b"cleared", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "ended_revision", b"ended_revision", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "placement", b"placement", "rejected", b"rejected", "resolved", b"resolved", "result", b"result", "retention_ms", b"retention_ms", "run_token", b"run_token", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "cleared", b"cleared", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "ended_revision", b"ended_revision", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "payload_excerpt", b"payload_excerpt", "placement", b"placement", "rejected", b"rejected", "resolved", b"resolved", "result", b"result", "retention_ms", b"retention_ms", "run_token", b"run_token", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

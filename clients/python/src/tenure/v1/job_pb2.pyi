@@ -1301,6 +1301,7 @@ class Job(_message.Message):
     COST_FIELD_NUMBER: _builtins.int
     CHANGED_IDENTITY_FIELD_NUMBER: _builtins.int
     SERVED_FIELD_NUMBER: _builtins.int
+    CAVEAT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     revision: _builtins.int
@@ -1344,6 +1345,10 @@ class Job(_message.Message):
     """The authenticated identity behind the unverified `changed_by`. Empty if none was recorded, as below feature level 3."""
     served: _builtins.bool
     """Whether any session serves the job. Unlike `workers`, this includes one that takes no runs at the moment."""
+    caveat: _builtins.str
+    """What the job's last outcome does not show, such as "2 held for review, 9 failed" or "identical effects merged".
+    Show it beside that outcome. Its wording can change in any release.
+    """
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     @_builtins.property
@@ -1394,10 +1399,11 @@ class Job(_message.Message):
         cost: Global___JobCost | None = ...,
         changed_identity: _builtins.str = ...,
         served: _builtins.bool = ...,
+        caveat: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_total", b"cancelled_total", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_total", b"cancelled_total", "caveat", b"caveat", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1636,6 +1642,8 @@ class Occurrence(_message.Message):
     RETRIES_FIELD_NUMBER: _builtins.int
     LOST_STEPS_FIELD_NUMBER: _builtins.int
     RESULT_TYPE_FIELD_NUMBER: _builtins.int
+    PAYLOAD_EXCERPT_FIELD_NUMBER: _builtins.int
+    EFFECTS_MERGED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -1687,6 +1695,12 @@ class Occurrence(_message.Message):
     A later attempt runs those steps again, and is held before it starts an effect that may repeat an earlier one.
     """
     result_type: Global___ResultType.ValueType
+    payload_excerpt: _builtins.str
+    """One line that tells people which work this is, such as "order=4821, customer=ann". It is made from the trigger's own
+    payload while that is stored, with credentials masked. Empty for viewers. Its form can change in any release.
+    """
+    effects_merged: _builtins.bool
+    """True if the occurrence has succeeded, and its calls that are still kept include one with CALL_NOTICE_MERGED."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___OccurrenceStep]: ...
     @_builtins.property
@@ -1739,10 +1753,12 @@ class Occurrence(_message.Message):
         retries: _builtins.int = ...,
         lost_steps: _builtins.str = ...,
         result_type: Global___ResultType.ValueType = ...,
+        payload_excerpt: _builtins.str = ...,
+        effects_merged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["capped_by_unconfirmed"]  # noqa: Y015
     _WhichOneofArgType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed"]  # noqa: Y015

@@ -197,6 +197,8 @@ class JobSummary(_message.Message):
     SWITCH_ID_FIELD_NUMBER: _builtins.int
     FAILED_TRIGGERS_FIELD_NUMBER: _builtins.int
     RECENT_HELD_FIELD_NUMBER: _builtins.int
+    PAYLOAD_EXCERPT_FIELD_NUMBER: _builtins.int
+    CAVEAT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     owner: _builtins.str
@@ -232,6 +234,10 @@ class JobSummary(_message.Message):
     """The number of triggered occurrences that failed or were missed in the last 24 hours and still have their own
     payload. A later success does not replace them. Set only if the cause is FAILED or MISSED.
     """
+    payload_excerpt: _builtins.str
+    """Occurrence.payload_excerpt of the occurrence that the problem concerns. Set only in JobGroup.example."""
+    caveat: _builtins.str
+    """As in Job."""
     @_builtins.property
     def recent(self) -> _containers.RepeatedScalarFieldContainer[_job_pb2.OccurrenceState.ValueType]:
         """The states of the last 12 occurrences at most, oldest first."""
@@ -273,10 +279,12 @@ class JobSummary(_message.Message):
         switch_id: _builtins.str = ...,
         failed_triggers: _builtins.int = ...,
         recent_held: _abc.Iterable[_builtins.bool] | None = ...,
+        payload_excerpt: _builtins.str = ...,
+        caveat: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "can_retry", b"can_retry", "cause", b"cause", "condition", b"condition", "cost", b"cost", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -307,6 +315,7 @@ class JobGroup(_message.Message):
     DOUBT_FIELD_NUMBER: _builtins.int
     QUESTION_FIELD_NUMBER: _builtins.int
     EXAMPLE_ERROR_FIELD_NUMBER: _builtins.int
+    SENTENCE_FIELD_NUMBER: _builtins.int
     group_id: _builtins.str
     """Selects the group in GetOverviewRequest. It is valid on the responding node until that node restarts."""
     count: _builtins.int
@@ -331,6 +340,8 @@ class JobGroup(_message.Message):
     """The number of held, failed or missed occurrences. 0 for other causes."""
     example_error: _builtins.str
     """The start of the error of one failed occurrence, or of one effect in doubt. Hidden from viewers."""
+    sentence: _builtins.str
+    """The problem in one sentence for people. Its wording can change in any release."""
     @_builtins.property
     def example(self) -> Global___JobSummary:
         """The group's first job by name. All jobs of the group have the same tenant, condition and cause as this job."""
@@ -371,10 +382,11 @@ class JobGroup(_message.Message):
         doubt: _job_pb2.DoubtKind | None = ...,
         question: _story_pb2.Question | None = ...,
         example_error: _builtins.str = ...,
+        sentence: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
