@@ -235,7 +235,8 @@ class DevCluster:
             return
         if isinstance(process, Replica) and not process.killed:
             process.output.drain()  # The view then shows its error above this note.
-            self._note(f"{process.name} exited with status {process.exit_status}, and will start again")
+            hint = "" if process.exit_status else "; an agent must keep running, as in agent.run()"
+            self._note(f"{process.name} exited with status {process.exit_status}, and will start again{hint}")
         elif not process.killed:
             why = last_error(process.log_tail(100))
             self._note(f"{process.name} exited unexpectedly, status {process.exit_status}: {why}")

@@ -168,7 +168,8 @@ class Controller:
             if found:
                 return found
             if not can_still_appear or asyncio.get_running_loop().time() > deadline:
-                raise DevError(f"there is no {ROLES[target]} now")
+                other = "; the agent that runs a job is the 'holder'" if target == "elected" and seen.work.jobs else ""
+                raise DevError(f"there is no {ROLES[target]} now{other}")
             await asyncio.sleep(0.02)
 
     def _find_owner(self, target: str) -> job_pb2.Run | lease_pb2.LeaseHolder | None:

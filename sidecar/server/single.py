@@ -7,12 +7,13 @@ import os
 import shlex
 import sys
 
-from sidecar.config.settings import DEFAULT_SOCKET, Settings
+from sidecar.config.settings import DEFAULT_SOCKET, LOG_FILE, Settings
 from sidecar.consensus.files import ForeignStore, LockedStore, write_all
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.members import Contacts
 from sidecar.consensus.ports import StoreError
 from sidecar.server.second_cluster import MARKER
+from sidecar.server.stored_members import open_log, read_contacts
 
 NO_PEERS = (
     "this node runs with --single, so it has no peer address or certificate. What to do: restart it with files from "
@@ -28,6 +29,16 @@ def require_alone(settings: Settings, store: SqliteLogStore, contacts: Contacts)
         raise _rejection(settings, f"a cluster that also has {', '.join(sorted(others))}")
     if (settings.data_dir / MARKER).exists():
         raise _rejection(settings, "a node that a larger cluster counts as its member")
+
+
+def check_data(settings: Settings) -> None:
+    """Raise StoreError if a start would reject the data. Data that this user cannot read is not checked."""
+    if os.access(settings.data_dir / LOG_FILE, os.R_OK):
+        try:
+            with open_log(settings, as_copy=True) as store:
+                require_alone(settings, store, read_contacts(settings, store))
+        except ForeignStore as error:
+            raise explain(settings, error) from error
 
 
 def explain(settings: Settings, error: ForeignStore | LockedStore) -> StoreError:

@@ -81,6 +81,7 @@ class Machine:
         before = read()
         process, output = self.start(f"--single {flags}", until="cannot start.*\n")
         assert process.wait(START_S) == 3 and reason in output and "without --single" in output, output
+        assert reason in self.run(f"tenure config check --single {flags}", status=2)
         assert before and read() == before
 
     def take_token(self, user=0, socket="/run/tenure/tenure.sock"):
@@ -174,6 +175,7 @@ async def test_node_grows_and_moves_by_the_manual(machine):
     node, _ = machine.start()
     first = machine.take_token()
     machine.run("tenure pause --fleet --reason 'set while alone'")
+    assert "no errors" in machine.run("tenure config check --single")
     assert "#grow-to-three-nodes" in machine.run("tenure cluster add n2 127.7.1.2:7070 --reason early", status=1)
     machine.run(filled_in(block("operate/one-machine.md", "config init"), HOSTS))
     crash(node)

@@ -153,6 +153,8 @@ def check(context: click.Context) -> None:
 
     check_certificates(loaded.settings)
     _check_webhook_keys(loaded.settings)
+    if loaded.settings.single:
+        _check_single_data(loaded.settings)
     warnings = _check_address(loaded.settings)
     settings = effective(loaded)
     if "--json" in arguments:
@@ -234,6 +236,16 @@ def check_certificates(settings: Settings) -> None:
             _warn_if_single(settings, expired)
     except CertificateError as error:
         raise CliError(str(error), reason="CERTIFICATE", status=USAGE) from error
+
+
+def _check_single_data(settings: Settings) -> None:
+    from sidecar.consensus.ports import StoreError
+    from sidecar.server import single
+
+    try:
+        single.check_data(settings)
+    except (StoreError, OSError) as error:
+        raise CliError(str(error), reason="CONFIG", status=USAGE) from error
 
 
 def _warn_if_single(settings: Settings, expired: CertificateExpired) -> None:

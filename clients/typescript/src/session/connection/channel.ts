@@ -51,7 +51,8 @@ export function socketId(address: Address): string {
 function explain(address: Address, { code, message }: NodeJS.ErrnoException): Unreachable {
   const local = "path" in address;
   if (code === "ENOENT") {
-    const remedy = "start a sidecar (`tenure dev` or `tenure serve`), or set TENURE_ADDRESS or the address option";
+    const remedy =
+      "start a sidecar (for a trial, `tenure dev -- COMMAND`), or set TENURE_ADDRESS or the address option";
     return unreachable(address, `there is no such socket; ${remedy}`, { refused: true });
   }
   if (code === "ECONNREFUSED") {

@@ -312,13 +312,16 @@ def advice(address: Address, error: OSError) -> str:
         return f"{address}: {error.strerror or error}"
     if error.errno == errno.ENOENT:
         directory = Path(path).parent
-        hint = "" if directory.is_dir() else f" (there is no directory {directory}: is the volume mounted?)"
+        hint = "" if directory.is_dir() else f" (a container must mount {directory})"
         return (
-            f"{address}: there is no such socket{hint}; start the sidecar (tenure serve), or set its address "
-            f"with {ADDRESS_VARIABLE} or connect(address)"
+            f"{address}: there is no such socket{hint}; start the sidecar, or set its address with {ADDRESS_VARIABLE}. "
+            "'tenure serve --single' prints its address, and 'tenure dev -- COMMAND' sets it for a trial"
         )
     if error.errno in (errno.EACCES, errno.EPERM):
-        return f"{address}: not allowed to use this socket; join its group (TENURE_SOCKET_GROUP of the sidecar)"
+        return (
+            f"{address}: not allowed to use this socket; join its group (TENURE_SOCKET_GROUP of the sidecar), "
+            f"or set {ADDRESS_VARIABLE} if you run a sidecar of your own"
+        )
     if error.errno == errno.ECONNREFUSED:
         return f"{address}: the socket exists but nothing is listening; the sidecar has stopped, start it again"
     return f"{address}: {error.strerror or error}"
