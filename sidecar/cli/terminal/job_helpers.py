@@ -126,7 +126,8 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
 
 def format_cost(amounts: job_pb2.Cost) -> str:
     """Format a cost, such as ``$0.40 and 4,000 tokens``."""
-    from sidecar.core.kernel.costs import Unit, format_amount
+    from sidecar.core.kernel.costs import Unit
+    from sidecar.text.money import format_amount
 
     stated = zip(Unit, (amounts.usd_micros, amounts.tokens), strict=True)
     return " and ".join(format_amount(unit, each) for unit, each in stated if each) or "nothing"

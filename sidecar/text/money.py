@@ -1,0 +1,33 @@
+"""Formats amounts for people: three significant digits below a dollar, and cents from there on.
+
+JSON, exports, diffs and amounts in commands stay exact. So do the sentences that the core stores, which are rounded
+only when they are shown.
+"""
+
+from __future__ import annotations
+
+import re
+
+from sidecar.core.kernel import costs
+from sidecar.core.kernel.costs import MICROS, Unit
+
+_DIGITS = 3
+_CENT = MICROS // 100
+_EXACT = re.compile(r"\$(\d[\d,]{0,24})\.(\d{3,6})(?!\d)")
+
+
+def format_amount(unit: int, amount: int) -> str:
+    """Format an amount such as "$12.35", "$0.176" or "4,000 tokens". Only zero becomes "$0"."""
+    if unit != Unit.TOKENS:
+        step = _CENT if amount >= MICROS else 10 ** max(0, len(str(amount)) - _DIGITS)
+        amount = (amount + step // 2) // step * step
+    return costs.format_amount(unit, amount)
+
+
+def round_amounts(sentence: str) -> str:
+    """Round the dollars in a sentence that Tenure wrote. Never pass a user's text, such as a handler's error."""
+    return _EXACT.sub(_round_match, sentence)
+
+
+def _round_match(match: re.Match[str]) -> str:
+    return format_amount(Unit.USD_MICROS, int(match[1].replace(",", "") + match[2].ljust(6, "0")))
