@@ -17,6 +17,7 @@ from tenure.v1.overview_pb2 import JobCause
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.jobs.reasons import without_advice
 from sidecar.services.overview.health import JobHealth
+from sidecar.services.overview.sentences import state_problem
 from sidecar.story.doubts import ask_group
 from sidecar.text.durations import shorten
 from sidecar.text.redacted import cut_command
@@ -72,6 +73,7 @@ class Group(NamedTuple):
             group_id=self.group_id,
             count=len(names),
             summary=with_detail.format(first.detail) if first.detail else without_detail,
+            sentence=state_problem(self.members),
             example=example,
             names=names[:NAMES_MAX],
             job_prefix=os.path.commonprefix(names),  # noqa: RUF071 (these are not paths)
