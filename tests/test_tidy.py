@@ -98,6 +98,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
         "sidecar.services",
         (
             "tenure.v1",
+            "tenure._durable.codec.credentials",
             "sidecar.core",
             "sidecar.consensus.ports",
             "sidecar.duties.levels",

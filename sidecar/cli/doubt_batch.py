@@ -83,7 +83,10 @@ async def preview(target: Target, channel: Channel, wanted: Filter) -> None:
     answers = _list_answers(doubts)
     commands = {each.name: wanted.command(review.answer_options(each) + flags) for each in answers}
     if target.json:
-        effects = [{"job": each.occurrence.job} | calls.as_dict(each.entry) for each in doubts]
+        effects = [
+            {"job": each.occurrence.job, "payload_excerpt": each.occurrence.payload_excerpt} | calls.as_dict(each.entry)
+            for each in doubts
+        ]
         target.print({"effects": effects, "previewed": code, "commands": commands})
         return
     await _print_doubts(target, channel, doubts)
@@ -124,7 +127,7 @@ async def settle(
 
     await batch.send()
     rest = f"tenure job held {display.quote(str(wanted.jobs))}{target.connection_flags}"
-    batch.report(f"settled as {outcome}", "To see what still needs review:", rest)
+    batch.report(f"settled as {outcome}", "To see what is still held for review:", rest)
 
 
 async def _skip_settled_meanwhile(
@@ -194,13 +197,15 @@ def _list_answers(doubts: Sequence[Doubt]) -> list[story_pb2.Action]:
 
 
 async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt]) -> None:
-    headings = ("job", "function", "call", "started", "why", "key")
+    headings = ("job", "payload", "function", "call", "started", "why", "key")
     rows = (
-        (each.job, facts.function_of(entry) or "-", entry.detail or "-", display.wall(entry.started_wall_ms),
-         _describe_why(entry), entry.key)
+        (each.job, each.payload_excerpt or "-", facts.function_of(entry) or "-", entry.detail or "-",
+         display.wall(entry.started_wall_ms), _describe_why(entry), entry.key)
         for each, entry in doubts
     )  # fmt: skip
-    target.print_table(headings, rows, empty="no held occurrence has such effects in doubt", extra=("key",))
+    target.print_table(
+        headings, rows, empty="no held occurrence has such effects in doubt", extra=("key",), optional="payload"
+    )
     if doubts:
         output.lines(["", f"{display.pluralize(len(doubts), 'effect')} selected."])
     for question in _list_questions(doubts):

@@ -76,8 +76,8 @@ async def list_(
     where = "" if everywhere else f" in tenant {target.tenant}"
     empty = f"no matching records{where}"
     effect_headings = ("job", "effect") if has_effects else ()
-    headings = ("key", "state", "attempt", "owner", *effect_headings, "error")
-    calls.print_list(target, records, headings, rows, empty=empty, extra=("error",))
+    headings = ("key", "state", "attempt", "owner", *effect_headings, "payload", "error")
+    calls.print_list(target, records, headings, rows, empty=empty, extra=("error",), optional="payload")
 
 
 def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) -> list[object]:
@@ -85,8 +85,7 @@ def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) ->
     row: list[object] = [key, display.enum(record, "state"), record.attempt, record.owner_session_id or "-"]
     if effects:
         row += [record.job or "-", _describe(record) or "-"]
-    row.append(record.error or "-")
-    return row
+    return [*row, record.payload_excerpt or "-", record.error or "-"]
 
 
 def _describe(record: dedup_pb2.Record) -> str:
@@ -106,6 +105,8 @@ async def get(target: Target, key: Key) -> None:
     output.line(f"record   {record.key}: {display.enum(record, 'state')}, attempt {record.attempt}")
     if record.job:
         output.line(f"job      {record.tenant}/{record.job}, due {format_utc(record.due_wall_ms)}")
+    if record.payload_excerpt:
+        output.line(f"payload  {record.payload_excerpt}")
     if record.name:
         output.line(f"effect   {_describe(record)}")
     if record.owner_session_id:

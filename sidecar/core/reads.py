@@ -375,6 +375,10 @@ class Reads:
         table = self._occurrences.table
         return count, [table[job.tenant, job.name, due_ms, sequence] for _, due_ms, sequence in newest_and_oldest]
 
+    def count_held(self, job: Job) -> int:
+        index = self._occurrences.by_job.get((job.tenant, job.name))
+        return 0 if index is None else len(index.held)
+
     def jobs_with_history(self, tenant: str, prefix: str, after: str, *, held: bool = False) -> Iterator[str]:
         """Yield the sorted names of the jobs that have occurrences, or ``held`` ones, including deleted jobs."""
         order = self._occurrences.held_order if held else self._occurrences.job_order
@@ -411,6 +415,9 @@ class Reads:
     def calls_of(self, row: Occurrence) -> list[LoggedCall]:
         """Return the reported calls of all attempts, in order."""
         return self._context.part(CallLog).of(row_key(row))
+
+    def has_call_notice(self, row: Occurrence, notice: int) -> bool:
+        return self._context.part(CallLog).has_notice(row_key(row), notice)
 
     def steps_since(self, first: StoredStep) -> list[StoredStep]:
         """Return a step and those that its occurrence saved after it."""

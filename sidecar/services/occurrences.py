@@ -292,7 +292,7 @@ class Occurrences(Resource):
         return response
 
     def _with_progress(self, row: Occurrence) -> job_pb2.Occurrence:
-        occurrence = self._views.occurrence(row)
+        occurrence = self._views.occurrence(row, with_excerpt=True)
         if occurrence.HasField("progress"):
             occurrence.progress.entries.extend(list_progress(self._machine, row, self._views.now_ms()))
         return occurrence

@@ -30,6 +30,7 @@ from sidecar.services.calls.waiting import (
     recall_outcome,
 )
 from sidecar.services.translate.claims import explain_claim
+from sidecar.services.translate.excerpts import excerpt_of
 
 
 class Records(Resource):
@@ -150,7 +151,9 @@ class Records(Resource):
                 message = "there is no record of this key"
                 raise rejection(Reason.RECORD_NOT_FOUND, message, key=key)
             page = read_ahead.fill(map(page_item, page_keys), len(row.result))
-            return dedup_pb2.GetRecordResponse(record=_record_message(row), read=info, page=page)
+            record = _record_message(row)
+            record.payload_excerpt = excerpt_of(self._payload_of_doubt(row, caller))
+            return dedup_pb2.GetRecordResponse(record=record, read=info, page=page)
 
         self._read(request, caller, answer, produce)
 
@@ -160,12 +163,26 @@ class Records(Resource):
         state = RecordState(request.state) if check.enum(request, "state", required=False) else None
         page = Page(("records", caller.tenant, prefix, str(request.state)), request.page_size, request.page_token)
 
+        def convert(row: Record) -> dedup_pb2.Record:
+            record = _record_message(row, with_result=False)
+            payload = self._payload_of_doubt(row, caller)
+            page.count_parsed(payload)
+            record.payload_excerpt = excerpt_of(payload)
+            return record
+
         def produce(info: lease_pb2.ReadInfo) -> Message:
             rows = self._machine.records(caller.tenant, prefix, page.after, page.limit, state)
-            items = page.fill(rows, lambda row: row.key, lambda row: _record_message(row, with_result=False))
+            items = page.fill(rows, lambda row: row.key, convert)
             return dedup_pb2.ListRecordsResponse(records=items, next_page_token=page.next_token, read=info)
 
         self._read(request, caller, answer, produce)
+
+    def _payload_of_doubt(self, row: Record, caller: Caller) -> bytes | None:
+        """Return the payload of the occurrence that has this effect in doubt, if the caller may read it."""
+        if caller.is_viewer or row.effect is None or row.state is not RecordState.UNKNOWN:
+            return None
+        occurrence = self._machine.occurrence(*row.effect.occurrence)
+        return None if occurrence is None else occurrence.payload
 
 
 def _lost_session(request: dedup_pb2.CompleteRecordRequest | dedup_pb2.FailRecordRequest) -> str:

@@ -24,6 +24,7 @@ from sidecar.services.explain import Explainer
 from sidecar.services.progress import list_progress
 from sidecar.services.translate import unconfirmed_costs
 from sidecar.services.translate.budget_specs import cost_message, cost_of
+from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.later_effects import find_later_effects
 from sidecar.story import effect_lists, facts
@@ -52,7 +53,13 @@ class Stories(Resource):
         self._change(command, request, caller, answer, revision_response(job_pb2.ReportCallsResponse))
 
     def get_story(self, request: story_pb2.GetStoryRequest, caller: Caller, answer: Answer) -> None:
-        self._read_occurrence(request, caller, answer, self._reader.tell)
+        def produce(row: Occurrence, info: lease_pb2.ReadInfo) -> Message:
+            response = self._reader.tell(row, info)
+            # Webhooks quote stories too, so the excerpt is added only here.
+            response.occurrence.payload_excerpt = excerpt_of(row.payload)
+            return response
+
+        self._read_occurrence(request, caller, answer, produce)
 
     def get_stored_value(self, request: story_pb2.GetStoredValueRequest, caller: Caller, answer: Answer) -> None:
         """Return the result of the step or effect ``key``, or the occurrence's payload if the key is empty."""

@@ -59,12 +59,14 @@ JOB_COMMANDS = ("job show", "job history", "job occurrences")
 
 
 class Receiver(BaseHTTPRequestHandler):
-    """Collects traces. Rejects webhooks with a status line that repeats their path."""
+    """Collects traces and webhooks. Rejects webhooks with a status line that repeats their path."""
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
         if self.path == "/traces":
             self.server.traces.append(body.decode("latin-1"))
+        else:
+            self.server.webhooks.append(body.decode())
         self.send_response(200 if self.path == "/traces" else 500, self.path)
         self.send_header("Content-Length", "0")
         self.end_headers()
@@ -80,6 +82,7 @@ class World:
         self._stack = stack
         self.folder = StateDir(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="t-"))))
         self.traces: list[str] = []
+        self.webhooks: list[str] = []
         receiver = self._start_receiver()
         self._start_sidecars(receiver)
         self.admin = stack.enter_context(grpc.insecure_channel(self.node.address))
@@ -100,6 +103,7 @@ class World:
     def _start_receiver(self) -> str:
         server = self._stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Receiver))
         server.traces = self.traces
+        server.webhooks = self.webhooks
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         self._stack.callback(server.shutdown)
         return f"http://127.0.0.1:{server.server_port}"
@@ -260,6 +264,40 @@ def test_fleet_viewer_and_anonymous_dashboard_get_no_secret(world: World) -> Non
         assert "A notification has not reached" in text and find(PUBLIC, text)
         assert "the answer was" not in text  # An older leader stores the status line, which may repeat the URL.
         assert not find(SECRET, text)
+
+
+def list_excerpts(world: World) -> set[str]:
+    rows = world.planter.plain("ListOccurrences", tenant=OWN, page_size=1_000).occurrences
+    excerpts = {row.payload_excerpt for row in rows if re.fullmatch(rf"{SECRET}\d+z", row.payload_excerpt)}
+    assert excerpts
+    return excerpts
+
+
+def test_excerpts_are_absent_for_viewers_and_anonymous_readers(world: World) -> None:
+    operator = world.by_dashboard("operator")
+    for method in ("ListOccurrences", "GetJob", "GetStory", "GetOverview"):
+        assert re.search(rf'^{method}: .*"payloadExcerpt": ?"{SECRET}', operator, re.MULTILINE), method
+    assert re.search(r'^GetOverview: .*"caveat": ?"1 held for review', operator, re.MULTILINE)
+    for reader in ("viewer", ""):
+        assert "payloadExcerpt" not in world.by_dashboard(reader)
+
+
+def test_webhooks_about_failures_have_no_excerpt(world: World) -> None:
+    wait_until(lambda: "job.failed" in "".join(world.webhooks), WAIT_S, "the webhook of a failure")
+    # A trusted target of approval requests receives the payload that it is to decide about.
+    sent = "".join(body for body in world.webhooks if "approval.requested" not in body)
+    assert "job.failed" in sent and not [each for each in list_excerpts(world) if each in sent]
+
+
+def test_approval_link_shows_no_other_work(world: World) -> None:
+    p = world.planter
+    approval = p.plain("ListApprovals", tenant=OWN).approvals[0]
+    link = p.call("CreateApprovalLink", approval_id=approval.approval_id).link
+    opened = p.plain("OpenApprovalLink", link=link).approval
+    assert {each for each in list_excerpts(world) if each in str(opened)} == {opened.payload_text}
+    request = request_of("ListOccurrences", {"tenant": OWN})
+    with pytest.raises(grpc.RpcError, match="UNAUTHENTICATED"):
+        stub(world.admin, "ListOccurrences")(request, timeout=WAIT_S, metadata=[("authorization", f"Bearer {link}")])
 
 
 def test_search_does_not_match_secret_values(world: World) -> None:

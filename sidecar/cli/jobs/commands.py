@@ -212,7 +212,7 @@ async def list_(
     tenant = "" if everywhere else target.tenant
     filters = Filters(failed_since, label, owner)
     headings = ("job", "schedule", "next due (UTC)", "running", "waiting", "slots/workers", "last outcome", "owner")
-    extra = ("owner", "slots/workers", "waiting", "running", "schedule", "last outcome", "next due (UTC)")
+    extra = ("owner", "slots/workers", "waiting", "running", "schedule")
     table = target.table(headings, extra)
     found: list[job_pb2.Job] = []
     async with target.channel() as channel:
@@ -276,8 +276,11 @@ def format_next_due(job: job_pb2.Job, now_ms: int) -> str:
 
 def format_last_outcome(job: job_pb2.Job, now_ms: int) -> str:
     if not job.recent:
-        return "-"
+        return job.caveat or "-"
     last = job.recent[0]
+    if job.caveat:
+        state = "held for review" if last.held else display.enum(last, "state")
+        return f"{job.caveat}; last {state}, due {format_relative(last.due_wall_ms, now_ms)}"
     return f"{format_outcome(last)}, due {format_relative(last.due_wall_ms, now_ms)}"
 
 
@@ -304,6 +307,8 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     output.line(f"{line('job')}{job.tenant}/{job.name}, revision {job.revision}{mode}")
     if spec.description:
         output.line(f"{line('')}{spec.description}")
+    if job.caveat:
+        output.line(f"{line('attention')}{job.caveat}")
     output.line(f"{line('owner')}{spec.owner}")
     output.line(f"{line('runbook')}{spec.runbook_url}")
 
@@ -320,7 +325,7 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     for number, each in enumerate(job.recent):
         heading = "recent" if number == 0 else ""
         due = format_zoned_time(each.due_wall_ms, spec.schedule.zone)
-        output.line(f"{line(heading)}{due}: {format_outcome(each)}")
+        output.line(f"{line(heading)}{due}{job_helpers.format_excerpt(each)}: {format_outcome(each)}")
     author = display.author(job.changed_identity, job.changed_by) or "an unknown actor"
     output.line(f"{line('changed')}{format_utc(job.changed_wall_ms)} by {author}")
     if job.warnings:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Any
 
+from sidecar.cli import trigger_keys
 from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import later_effects, review
 from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
@@ -12,9 +13,9 @@ from sidecar.cli.leases import show_lease
 from sidecar.cli.terminal import calls, job_helpers, lease_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
+from sidecar.cli.terminal.completion import name_completer
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import (
-    JobName,
     format_cost,
     format_unconfirmed,
     format_zoned_time,
@@ -42,7 +43,10 @@ NO_WORKER_REASONS = (*OVERLAPPED, Why.STARTING_DEADLINE)
 @calling
 async def explain(
     target: Target,
-    job: JobName,
+    job: Annotated[
+        str,
+        Argument("JOB", help="The job: NAME, or TENANT/NAME. Optional with --key.", complete=name_completer("job")),
+    ] = "",
     time: Annotated[
         str,
         Argument(
@@ -52,13 +56,22 @@ async def explain(
             show_default="the last one",
         ),
     ] = "",
+    key: trigger_keys.TriggerKey = None,
 ) -> None:
     """Explain an occurrence: who ran it, what happened and its outcome, or why it did not run and what to do.
 
     For the name of a leader or another lease, show who holds it, who waits, and an election's problem and terms.
     """
+    if key is None and not job:
+        raise UsageError("give JOB or --key", todo="'tenure job ls' lists the jobs")
+    if key is not None and time:
+        raise UsageError("give either TIME or --key, not both")
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
+        keyed = None if key is None else await trigger_keys.find_one(target, channel, tenant, name, key)
+        if keyed is not None:
+            name = keyed.job
+            time = times.rfc3339(keyed.due_wall_ms)
         if not time and await lease_helpers.is_only_lease(target, channel, tenant, name):
             await show_lease(target, channel, tenant, name)
             return
@@ -69,6 +82,8 @@ async def explain(
             zone = (await job_helpers.explain_at(target, channel, tenant, name, 0)).job.spec.schedule.zone
             due_ms = await resolve_due_time(target, channel, (tenant, name), zone, time)
         response = await job_helpers.explain_at(target, channel, tenant, name, due_ms)
+        if keyed is not None:
+            await trigger_keys.keep_only(target, channel, response, keyed)
         flags = target.connection_flags
         approvals = await fetch_approvals(target, channel, response)
         stories = [await fetch_story(target, channel, response, each) for each in response.occurrences]

@@ -32,7 +32,7 @@ class Doubt(NamedTuple):
 
 @calling
 async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere: AllTenants = False) -> None:
-    """List occurrences that need review and their effects in doubt, with the commands that settle them.
+    """List occurrences that are held for review and their effects in doubt, with the commands that settle them.
 
     More than three are grouped by function and cause. With -o wide, each is shown in full.
     """
@@ -45,7 +45,7 @@ async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere
             output.line(f"{display.pluralize(len(found), 'occurrence')} held for review (-o wide shows each)")
             output.lines([*group_lines(list_doubts(found), selection, flags), *_other_lines(found, flags)])
         else:
-            print_occurrences(target, found, selection, empty="no occurrences need review")
+            print_occurrences(target, found, selection, empty="no occurrences are held for review")
             if target.json:
                 return
             await _print_each(target, channel, found)
@@ -104,6 +104,7 @@ def group_lines(doubts: Iterable[Doubt], jobs: Selection, flags: str) -> list[st
             text += f", such as {shorten(sentences.without_command(commonest_error))}"
         lines += [
             f"{len(members):>5}  {display.one_line(text)}",
+            *_example_lines(each.occurrence for each in members),
             review.preview_command(tenant, function, cause, flags),
         ]
     return lines
@@ -118,8 +119,17 @@ def _other_lines(occurrences: Iterable[job_pb2.Occurrence], flags: str) -> list[
     lines = ["", "Held for other reasons. Each command explains one of them:"] if groups else []
     for (_, reason), members in groups.items():
         lines.append(f"{len(members):>5}  in {_name_jobs(members)}: {in_words(reason)}")
+        lines += _example_lines(members)
         lines.append(review.explain_command(members[0], flags))
     return lines
+
+
+def _example_lines(occurrences: Iterable[job_pb2.Occurrence]) -> list[str]:
+    """Return a line that says which work a group is, or none if no payload tells."""
+    excerpts = list({each.idempotency_key: each.payload_excerpt for each in occurrences}.values())
+    first = next(filter(None, excerpts), "")
+    more = f" and {len(excerpts) - 1} more" if len(excerpts) > 1 else ""
+    return [f"       for {first}{more}"] if first else []
 
 
 def _name_jobs(occurrences: Iterable[job_pb2.Occurrence]) -> str:
@@ -137,6 +147,6 @@ async def _print_each(target: Target, channel: Channel, occurrences: Sequence[jo
         # Unlike GetJob, explain_at also works for a deleted job.
         if name not in jobs:
             jobs[name] = (await job_helpers.explain_at(target, channel, each.tenant, each.job, each.due_wall_ms)).job
-        output.lines(["", f"{name}, due {job_helpers.format_utc(each.due_wall_ms)}:"])
+        output.lines(["", f"{name}, due {job_helpers.format_utc(each.due_wall_ms)}{job_helpers.format_excerpt(each)}:"])
         output.lines(f"  {line}" for line in loss_lines([each]))
         output.lines(review.advice_lines(review.diagnose(each, jobs[name]), each, jobs[name], target.connection_flags))

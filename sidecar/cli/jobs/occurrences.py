@@ -9,6 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
+from sidecar.cli import trigger_keys
 from sidecar.cli.jobs import bulk_backfill, later_effects, repairs, retry_advice, retry_selection, review
 from sidecar.cli.jobs.left_out import unless_unsupported
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
@@ -29,6 +30,7 @@ from sidecar.cli.terminal.options import Actor, AllTenants, Attempt, EndedSince,
 from sidecar.cli.terminal.patterns import JobOrPattern, Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target, read_file
+from sidecar.cli.trigger_keys import TriggerKey
 from sidecar.files import times
 from sidecar.story import facts
 from sidecar.text import display, sentences
@@ -303,11 +305,14 @@ async def occurrences(
         Option("--state", metavar="STATE", parser=OneOf(State), help=f"Only those in this state: {', '.join(State)}."),
     ] = None,
     since: EndedSince = "",
+    key: TriggerKey = None,
     limit: Limit = 100,
     everywhere: AllTenants = False,
 ) -> None:
     """List occurrences and their outcomes, newest first within each job."""
     request = job_pb2.ListOccurrencesRequest()
+    if key is not None:
+        request.trigger_key = trigger_keys.check_key(key)
     if state is not None:
         request.state = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state.name}")
     async with target.channel() as channel:
@@ -320,7 +325,16 @@ async def occurrences(
             await sidecar_clock.adopt(target, channel)
             request.ended_since_wall_ms = job_helpers.parse_since(since, zone)
         found = await fetch_occurrences(target, channel, selection, request, limit)
-    print_occurrences(target, found, selection, empty="no matching occurrences")
+        is_only_key = key and not state and not since
+        empty = trigger_keys.NO_MATCH if is_only_key else "no matching occurrences"
+        print_occurrences(target, found, selection, empty=empty)
+        if key:  # The footer's command would also retry the work of other keys.
+            return
+        if found and len(found) == limit and not selection.is_pattern and not target.json:
+            # Newer successes may have pushed unsettled work off the list.
+            latest = await job_helpers.explain_at(target, channel, selection.tenant, selection.name, 0)
+            if latest.job.caveat:
+                target.print_notice(f"In the whole job: {latest.job.caveat}")
     since_flag = f" --since {times.rfc3339(request.ended_since_wall_ms)}" if since else ""
     for line in repairs.list_footer(found, selection, state or "", since_flag + target.connection_flags):
         target.print_notice(line)
@@ -346,14 +360,16 @@ async def fetch_occurrences(
 
 def print_occurrences(target: Target, found: list[job_pb2.Occurrence], jobs: Selection, *, empty: str) -> None:
     rows = (_occurrence_row(each, everywhere=not jobs.tenant) for each in found)
-    headings = ("job", "due (UTC)", "origin", "outcome", "attempts", "ended", "error")
-    calls.print_list(target, found, headings, rows, empty=empty, extra=("error", "ended", "origin", "attempts"))
+    headings = ("job", "due (UTC)", "payload", "origin", "outcome", "attempts", "ended", "error")
+    extra = ("error", "ended", "origin", "attempts")
+    calls.print_list(target, found, headings, rows, empty=empty, extra=extra, optional="payload")
 
 
 def _occurrence_row(occurrence: job_pb2.Occurrence, *, everywhere: bool) -> tuple[object, ...]:
     return (
         display.qualified_name(occurrence, occurrence.job, everywhere=everywhere),
         format_due_range(occurrence),
+        occurrence.payload_excerpt or "-",
         display.enum(occurrence, "origin"),
         format_outcome(occurrence),
         occurrence.attempt or "-",
@@ -434,6 +450,6 @@ async def find_held_sequence(target: Target, channel: Channel, tenant: str, name
     held = [each for each in response.occurrences if each.held]
     if len(held) > 1:
         choices = " or ".join(str(each.sequence) for each in held)
-        message = f"{len(held)} occurrences at that time need review: add --sequence {choices}"
+        message = f"{len(held)} occurrences at that time are held for review: add --sequence {choices}"
         raise UsageError(message, todo="'tenure job held -o wide' shows each with its command")
     return held[0].sequence if held else 0

@@ -13,6 +13,7 @@ from sidecar.cli.jobs import later_effects, retry_advice
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.batches import CONCURRENCY, NOT_SENT
 from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
+from sidecar.cli.terminal.job_helpers import format_excerpt
 from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
@@ -123,7 +124,9 @@ async def _send_all(
         for item in remaining:
             try:
                 request = build_request(template, item.occurrence, dry_run=dry_run)
+                excerpt = item.occurrence.payload_excerpt  # The response has none.
                 item.occurrence = (await _send_with_backoff(target, channel, request)).occurrence
+                item.occurrence.payload_excerpt = excerpt
             except grpc.RpcError as error:
                 item.failure = failures.explain_call(error)
                 if item.failure is None:
@@ -220,7 +223,7 @@ def _cause(occurrence: job_pb2.Occurrence) -> str:
 
 def _example_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:
     shown = occurrences if target.output is OutputFormat.WIDE else occurrences[:EXAMPLES_MAX]
-    lines = [f"  {display.quote(each.job)}  {times.rfc3339(each.due_wall_ms)}" for each in shown]
+    lines = [f"  {display.quote(each.job)}  {times.rfc3339(each.due_wall_ms)}{format_excerpt(each)}" for each in shown]
     more = len(occurrences) - len(shown)
     return [*lines, f"  and {more} more (-o wide lists all)"] if more else lines
 

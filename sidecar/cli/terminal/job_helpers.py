@@ -104,9 +104,9 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     """Format an occurrence's state and reason, such as ``skipped (the job was paused)``."""
     from sidecar.core.jobs.reasons import split_not_done
     from sidecar.story import facts
-    from sidecar.text.reasons import LEFT_PATH, in_words
+    from sidecar.text.reasons import EFFECTS_MERGED, LEFT_PATH, in_words
 
-    state = display.enum(occurrence, "state")
+    state = "held for review" if occurrence.held else display.enum(occurrence, "state")
     not_done = facts.count_not_done(occurrence)
     why = occurrence.reason
     undone = ""
@@ -116,12 +116,17 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
         undone = f"{display.pluralize(not_done, 'effect')} not done"
     if occurrence.held and facts.is_only_path_held(occurrence.progress):
         why = LEFT_PATH
-    why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone)))
+    merged = EFFECTS_MERGED if occurrence.effects_merged else ""
+    why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone, merged)))
 
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""
     reason = f" ({why})" if why else ""
-    held = ", HELD for review" if occurrence.held else ""
-    return f"{count}{state}{reason}{held}"
+    return f"{count}{state}{reason}"
+
+
+def format_excerpt(occurrence: job_pb2.Occurrence) -> str:
+    """Format the excerpt of the payload, to follow a due time. Return "" if there is none."""
+    return f" ({occurrence.payload_excerpt})" if occurrence.payload_excerpt else ""
 
 
 def format_cost(amounts: job_pb2.Cost) -> str:

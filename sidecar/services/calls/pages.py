@@ -32,6 +32,8 @@ ITEM_BYTES_MAX = 900 * 1024
 # matches few rows could block the event loop.
 SCAN_MAX = 5_000
 SCAN_STEP = 500
+# A page also ends once this much stored data has been parsed for its items.
+PARSED_BYTES_MAX = 1024 * 1024
 
 
 class _Token(msgspec.Struct, array_like=True):
@@ -55,6 +57,7 @@ class Page:
         if self.after and form and not re.fullmatch(form, self.after, re.ASCII | re.DOTALL):
             raise invalid_token(token)
         self._bytes = 0
+        self._parsed_bytes = 0
         self._count = 0
         self._finished = False
 
@@ -85,7 +88,7 @@ class Page:
         """
         items: list[M] = []
         for scanned, row in enumerate(rows):
-            if scanned >= SCAN_MAX:
+            if scanned >= SCAN_MAX or self._parsed_bytes >= PARSED_BYTES_MAX:
                 return items
             if not wanted(row):
                 self.after = name_of(row)  # The next page need not scan this row again.
@@ -96,6 +99,10 @@ class Page:
             items.append(item)
         self.finish()
         return items
+
+    def count_parsed(self, data: bytes | None) -> None:
+        """Count data that an item was made from, but does not contain."""
+        self._parsed_bytes += len(data or b"")
 
     def take(self, name: str, item: Message) -> bool:
         """Count the item toward the page, or return False if it does not fit. The first item always fits."""

@@ -23,6 +23,7 @@ from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.scheduling.expected import expected_ms
+from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS
 from sidecar.services.translate.doubts import DoubtKind
 from sidecar.services.translate.job_views import Views
 from sidecar.text.reasons import describe, in_words
@@ -32,8 +33,6 @@ LATE_MS = 60_000
 RECENT_SCAN_MAX = 30
 # The most held, skipped and cancelled occurrences that the search for a failure passes over.
 PASSED_OVER_MAX = 1_000
-# A failed or missed trigger with its own payload needs attention for this long, unless it is retried.
-FAILED_TRIGGER_HOURS = 24
 
 _BAD_STATES = (OccurrenceState.FAILED, OccurrenceState.UNKNOWN, OccurrenceState.MISSED)
 # These states do not indicate whether a job is healthy.

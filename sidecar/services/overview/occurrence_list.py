@@ -44,7 +44,9 @@ class OccurrenceLists(Resource):
         page = Page(("occurrences", caller.tenant, *query.scope), request.page_size, request.page_token, _NAME_FORM)
 
         def convert(row: Occurrence) -> job_pb2.Occurrence:
-            occurrence = self._views.occurrence(row, listed=True)
+            occurrence = self._views.occurrence(row, listed=True, with_excerpt=not caller.is_viewer)
+            if not caller.is_viewer:
+                page.count_parsed(row.payload)
             if doubts := query.find_doubts(row)[:DOUBTS_MAX]:
                 occurrence.progress.entries.extend(list_entries(self._machine, [*doubts], self._views.now_ms()))
             return occurrence

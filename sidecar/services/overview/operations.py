@@ -31,11 +31,13 @@ from sidecar.services.limits import Limits
 from sidecar.services.overview.attention import list_attention
 from sidecar.services.overview.changes import list_changes
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
-from sidecar.services.overview.health import FAILED_TRIGGER_HOURS, RECENT_SCAN_MAX, HealthCheck, JobHealth
+from sidecar.services.overview.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
 from sidecar.services.overview.holds import JobHolds
 from sidecar.services.overview.nodes import Nodes
 from sidecar.services.translate import approval_views, budget_views, job_specs, replica_views
+from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS, describe_caveat
+from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
 from sidecar.text.durations import duration, utc
 
@@ -247,7 +249,7 @@ class Overviews(Resource):
             shared_limits_total=len(shared),
             costliest=[self._summary(health) for health in self._costliest(scan)],
             groups=[
-                group.message(self._summary(group.members[0]), self._scans[group.tenant].jobs)
+                group.message(self._example(group.members[0]), self._scans[group.tenant].jobs)
                 for group in most_important(groups)
             ],
             attention=list_attention(problems, held, nodes, budgets, approvals_total, sick, elections),
@@ -287,6 +289,12 @@ class Overviews(Resource):
             self._agent_history.fill_agent_counts(team)
             yield team
 
+    def _example(self, health: JobHealth) -> overview_pb2.JobSummary:
+        summary = self._summary(health)
+        if health.about is not None:
+            summary.payload_excerpt = excerpt_of(health.about.payload)
+        return summary
+
     def _summary(self, health: JobHealth) -> overview_pb2.JobSummary:
         job = health.job
         about = health.about
@@ -307,6 +315,7 @@ class Overviews(Resource):
             free_slots=free_slots,
             recent=[job_pb2.OccurrenceState.ValueType(row.state) for row in reversed(recent)],
             recent_held=[row.held for row in reversed(recent)],
+            caveat=describe_caveat(self._machine, job, recent, self._views.now_ms()),
             revision=job.revision,
             cost=budget_views.job_cost(self._machine, job),
             cause=health.cause,

@@ -369,12 +369,13 @@ def text_of(spec: JobSpec) -> str:
     }[spec.misfire]
     if spec.misfire is not s.Misfire.SKIP:
         late += f", if not older than {durations.duration(spec.catch_up_window_ms)}"
+    queued = "triggers with a payload or key are queued"
     overlap = {
-        s.Overlap.SKIP: "overlapping occurrences are skipped",
-        s.Overlap.BUFFER_ONE: "one overlapping occurrence is queued, more are skipped",
-        s.Overlap.BUFFER_ALL: f"up to {spec.buffer_max} overlapping occurrences are queued",
+        s.Overlap.SKIP: f"one runs at a time, then {queued} and others are skipped",
+        s.Overlap.BUFFER_ONE: f"one runs at a time, then {queued}, others only if none waits",
+        s.Overlap.BUFFER_ALL: f"one runs at a time, then {queued}, others only if fewer than {spec.buffer_max} wait",
         s.Overlap.CANCEL_RUNNING: "a new occurrence interrupts the unfinished one",
-        s.Overlap.ALLOW: f"up to {spec.concurrent_max} run at once, more are skipped",
+        s.Overlap.ALLOW: f"up to {spec.concurrent_max} run at once, then {queued} and others are skipped",
     }[spec.overlap]
     spread = f"; spread over {durations.duration(spec.jitter_ms)}" if spec.jitter_ms else ""
     late = "" if spec.schedule.kind is ScheduleKind.MANUAL else f"; {late}"

@@ -18,6 +18,8 @@ from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress, describe_loss
 from sidecar.services.translate import budget_views, job_specs, limit_warnings, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
+from sidecar.services.translate.caveats import describe_caveat, has_merged_effects
+from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.unconfirmed_costs import (
     booked_by,
     is_capped_by_unconfirmed,
@@ -63,6 +65,7 @@ class Views:
         runs = machine.runs(row.tenant, row.name, 0, RUNS_LISTED_MAX if listed else RUNS_SHOWN_MAX)
         wall_ms = self.wall_ms()
         defined_by_code, definers = machine.job_definers(row.tenant, row.name)
+        recent = self._recent(row)
         return job_pb2.Job(
             tenant=row.tenant,
             name=row.name,
@@ -83,7 +86,8 @@ class Views:
             free_slots=free_slots,
             flag_age_ms=max(0, wall_ms - row.flag_since_ms) if row.flag_since_ms else 0,
             runs=[self.run(run, listed=True) for run in runs],
-            recent=[self.occurrence(recent, listed=True) for recent in self._recent(row)],
+            recent=[self.occurrence(each, listed=True, with_excerpt=not listed) for each in recent],
+            caveat=describe_caveat(machine, row, recent, self.now_ms()),
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
@@ -159,7 +163,7 @@ class Views:
 
     # ---- occurrences ------------------------------------------------------------------------------------------------
 
-    def occurrence(self, row: Occurrence, *, listed: bool = False) -> job_pb2.Occurrence:
+    def occurrence(self, row: Occurrence, *, listed: bool = False, with_excerpt: bool = False) -> job_pb2.Occurrence:
         """Build an occurrence's message. With ``listed``, omit the result and the steps."""
         run = self._machine.run(row.run) if row.run else None
         has_undone_effects = bool(row.succeeded_token)  # Only a success that left effects undone sets this token.
@@ -205,6 +209,8 @@ class Views:
             no_retry_cause=dict(no_retry.facts).get("cause", no_retry.reason.name.lower()) if no_retry else "",
             restored=not all_done and self._machine.is_restored(row),
             retries=row.retries,
+            payload_excerpt=excerpt_of(row.payload) if with_excerpt else "",
+            effects_merged=has_merged_effects(self._machine, row),
         )
 
     # ---- runs -------------------------------------------------------------------------------------------------------

@@ -73,6 +73,9 @@ class CallLog(JobListener):
         rows = self._table[key].rows if key in self._table else {}
         return [rows[place] for place in sorted(rows)]
 
+    def has_notice(self, key: OccurrenceKey, notice: int) -> bool:
+        return key in self._table and any(row.call.notice == notice for row in self._table[key].rows.values())
+
     def report(self, command: ReportCalls) -> Done | Rejected:
         """Store a run's calls, then evict calls until the occurrence and the whole log are within their limits."""
         run = self._runs.held_by(command)

@@ -1470,6 +1470,7 @@ export type Occurrence = Message<"tenure.v1.Occurrence"> & {
   /**
    * One line that tells people which work this is, such as "order=4821, customer=ann". It is made from the trigger's own
    * payload while that is stored, with credentials masked. Empty for viewers. Its form can change in any release.
+   * Set by ListOccurrences, ExplainOccurrence, GetJob and GetStory.
    *
    * @generated from field: string payload_excerpt = 51;
    */
@@ -3155,7 +3156,7 @@ export const ListOccurrencesRequestSchema: GenMessage<ListOccurrencesRequest> = 
 export type ListOccurrencesResponse = Message<"tenure.v1.ListOccurrencesResponse"> & {
   /**
    * Results and steps are omitted. With `held_only` or `doubt`, `progress.entries` has the first 200 effects in doubt.
-   * A filtered page can be short or empty although another page follows.
+   * A page can be short, and a filtered one empty, although another page follows.
    *
    * @generated from field: repeated tenure.v1.Occurrence occurrences = 1;
    */

@@ -1,0 +1,37 @@
+"""Finds what a plain "succeeded" would hide: a job's unsettled work, and effects that were merged."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tenure.v1.job_pb2 import CALL_NOTICE_MERGED
+
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.machine import Machine
+from sidecar.text.reasons import EFFECTS_MERGED
+
+# A failed or missed trigger with its own payload needs attention for this long, unless it is retried.
+FAILED_TRIGGER_HOURS = 24
+
+_UNDONE = {
+    OccurrenceState.FAILED: "failed",
+    OccurrenceState.MISSED: "missed",
+    OccurrenceState.SUCCEEDED: "with effects not done",
+}
+
+
+def has_merged_effects(machine: Machine, row: Occurrence) -> bool:
+    return row.state is OccurrenceState.SUCCEEDED and machine.has_call_notice(row, CALL_NOTICE_MERGED)
+
+
+def describe_caveat(machine: Machine, job: Job, recent: Sequence[Occurrence], now_ms: int) -> str:
+    """Return a text such as "2 held for review, 9 failed". ``recent`` has the finished occurrences, newest first."""
+    since_ms = now_ms - FAILED_TRIGGER_HOURS * 3_600_000
+    counts = {"held for review": machine.count_held(job)}
+    for state, words in _UNDONE.items():
+        counts[words], _ = machine.undone_triggers(job, state, since_ms)
+    parts = [f"{count} {words}" for words, count in counts.items() if count]
+    if recent and has_merged_effects(machine, recent[0]):
+        parts.append(EFFECTS_MERGED)
+    return ", ".join(parts)
