@@ -39,6 +39,9 @@ from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 
+# A run starts with its mean cost, but each model call reserves its worst case, which is often far more.
+HEADROOM_MIN = {Unit.USD_MICROS: 1_000_000, Unit.TOKENS: 200_000}
+
 Name = Annotated[str, Argument("BUDGET", help="The budget: NAME, or TENANT/NAME.")]
 Fleet = Annotated[bool, Option("--fleet", help="Select a budget that all tenants share.")]
 Usd = Annotated[str, Option("--usd", metavar="AMOUNT", help="Dollars, such as 5 or 0.40.")]
@@ -139,10 +142,10 @@ async def show(target: Target, name: Name, fleet: Fleet = False) -> None:
         target.print(calls.as_dict(budget))
         return
     print_budgets(target, [budget])
-    output.lines(f"{label(word)}{text}" for word, text in _list_details(budget, target.connection_flags) if text)
+    output.lines(f"{label(word)}{text}" for word, text in _list_details(target, budget) if text)
 
 
-def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
+def _list_details(target: Target, budget: budget_pb2.Budget) -> Iterator[tuple[str, str]]:
     """Yield the (label, text) lines of 'budget show'. Lines with an empty text are not printed."""
     spec = budget.spec
     yield "covers", "all jobs" if spec.all_jobs else "the jobs that name it, or a budget whose parent it is"
@@ -155,8 +158,8 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
         yield "skipped", display.pluralize(budget.skipped_total, "occurrence")
 
     yield from _list_spending(budget)
-    yield from _list_raise_advice(budget, flags)
-    yield from _list_settle_advice(budget, flags)
+    yield from _list_raise_advice(target, budget)
+    yield from _list_settle_advice(budget, target.connection_flags)
 
     for each in budget.revisions:
         yield (
@@ -174,7 +177,7 @@ def _list_spending(budget: budget_pb2.Budget) -> Iterator[tuple[str, str]]:
         yield "run", f"{format_cost(costly.spent)} by {ended}{format_unconfirmed(costly.in_doubt, '; ')}"
 
 
-def _list_raise_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
+def _list_raise_advice(target: Target, budget: budget_pb2.Budget) -> Iterator[tuple[str, str]]:
     for use in (each for each in budget.uses if each.shortfall):
         lacking = format_amount(use.cap.unit, use.shortfall)
         yield "waiting", f"starting all waiting work needs {lacking} more than {_format_cap(use)}"
@@ -187,7 +190,7 @@ def _list_raise_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[
             )
         else:
             yield "do", "To allow more spending for a while, adapt and run:"
-        yield "", _raise_command(budget, flags)
+        yield "", raise_command(target, budget)
 
 
 def _list_settle_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
@@ -206,20 +209,22 @@ def _list_settle_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple
         yield "unsettled", f"and {more} more, which are listed once these are settled"
 
 
-def _raise_command(budget: budget_pb2.Budget, flags: str) -> str:
-    """Return a command that raises the budget by what waiting work lacks, and at least a tenth of its smallest cap."""
-    increases: dict[Unit, int] = {}
-    largest_cap_first = sorted(budget.uses, key=lambda use: -use.cap.amount)
-    for unit in {Unit(use.cap.unit) for use in budget.uses}:
-        uses = [use for use in largest_cap_first if Unit(use.cap.unit) is unit]
-        smallest = uses[-1]
-        # A new raise replaces the current raise, so both amounts include ``raised``.
-        minimum = smallest.raised + max(1, smallest.cap.amount // 10)
-        for_waiting_work = max(use.raised + use.shortfall for use in uses)
-        increases[unit] = max(minimum, for_waiting_work)
-    amount_flags = _amount_flags(increases.get(Unit.USD_MICROS), increases.get(Unit.TOKENS))
-    scope_flag = f" --tenant {budget.tenant}" if budget.tenant else " --fleet"
-    return f"tenure budget raise {display.quote(budget.name)}{amount_flags} --for 4h{scope_flag} --reason '...'{flags}"
+def raise_command(target: Target, budget: budget_pb2.Budget) -> str:
+    amounts = _amount_flags(_suggest_raise(budget, Unit.USD_MICROS), _suggest_raise(budget, Unit.TOKENS))
+    flags = (target.tenant_flag(budget.tenant) if budget.tenant else " --fleet") + target.connection_flags
+    return f"tenure budget raise {display.quote(budget.name)}{amounts} --for 4h --reason '...'{flags}"
+
+
+def _suggest_raise(budget: budget_pb2.Budget, unit: Unit) -> int | None:
+    """Return a round amount that covers what is lacking, with headroom. The dashboard's dialog has the same rule."""
+    uses = [use for use in budget.uses if Unit(use.cap.unit) is unit]
+    if not uses:
+        return None
+    # A new raise replaces the current one.
+    lacking = max(max(use.raised + use.shortfall, use.spent - use.overrun - use.cap.amount) for use in uses)
+    amount = lacking + max(HEADROOM_MIN[unit], min(use.cap.amount for use in uses) // 2)
+    step: int = 10 ** (len(str(amount)) - 1)
+    return -(-amount // step) * step
 
 
 def _amount_flags(usd_micros: int | None, tokens: int | None) -> str:

@@ -51,7 +51,7 @@ def test_views_show_real_identity_despite_claimed_name(tmp_path, capsys, monkeyp
         op = tenure("auth token create op --role operator --reason test").strip()
 
         agent(f"job apply -f {jobs}")
-        for view in ("job show mail", "job history mail", "job history mail --diff", "status --all"):
+        for view in ("job show mail", "job history mail", "job history mail --diff", "status --all -o wide"):
             assert shown in tenure(view, status=None), view
         [revision] = json.loads(tenure("job history mail --json"))
         assert (revision["actor"], revision["identity"]) == ("ann (token op)", "token bot")

@@ -61,9 +61,9 @@ def test_wrong_cost_report_blocks_only_its_tenant_until_corrected(run, address, 
             assert "budget raise" not in shown
             for total in ("$1", "$2"):
                 advice = re.search(r"tenure (budget raise .*)", ok(run("budget", "show", "own", "--tenant", "acme")))
-                # The waiting run needs this much, also after a smaller raise, which the next one replaces.
-                assert "--usd 5000 " in advice[1]
-                smaller = advice[1].replace("--usd 5000", f"--usd {total[1:]}")
+                # The waiting run needs $5,000, also after a smaller raise, which the next one replaces.
+                assert "--usd 6000 " in advice[1]
+                smaller = advice[1].replace("--usd 6000", f"--usd {total[1:]}")
                 assert f"raised by {total} for" in ok(run(*shlex.split(smaller)))
 
             advice = re.search(r"tenure (budget settle .*)", shown)[1]

@@ -45,7 +45,7 @@ async def paste(cluster: Cluster, text: str, label: str) -> str:
 async def test_only_owned_election_changes_exit_status(cluster: Cluster, owner: str, status: int) -> None:
     await fail_terms(cluster, "poller", "KeyError: \x1b[2J'inbox'", owner)
     await tenure(cluster, "status --all --json", status)
-    for text in (await tenure(cluster, "status"), await tenure(cluster, "status --all", status)):
+    for text in (await tenure(cluster, "status -o wide"), await tenure(cluster, "status --all -o wide", status)):
         assert "FAILING   election default/poller" in text
         assert "web-1" in text and "KeyError" in text and "\x1b" not in text
     for history in (await paste(cluster, text, "next"), await tenure(cluster, "explain poller")):
@@ -58,7 +58,7 @@ async def test_failing_election_says_when_it_recovers(cluster: Cluster) -> None:
     text = await tenure(cluster, "lease get poller")
     assert "They keep trying" in text and "another term" not in text
     await acquire(*await start_replica(cluster), "poller")
-    text = " ".join((await tenure(cluster, "status --all")).split())
+    text = " ".join((await tenure(cluster, "status --all -o wide")).split())
     assert "1 election without a stable leader" in text and "see whether the current term lasts" in text
     assert re.search(r"another term has lasted [\d.]+ m?s so far, and the problem clears when it reaches 60.0 s", text)
     assert "(inbox on web-1, pid 4711) error KeyError" in text
@@ -73,7 +73,7 @@ async def test_pause_of_election_omits_plain_leases(cluster: Cluster) -> None:
 @pytest.mark.parametrize("name", ["poller", "-ann's/$poller"])
 async def test_pasted_release_replaces_stalled_leader(cluster: Cluster, name: str) -> None:
     async with stalled_leader(cluster, name, "poller.py:12") as standby:
-        text = await tenure(cluster, "status --all", 1)
+        text = await tenure(cluster, "status --all -o wide", 1)
         assert "STALLED" in text and "web-1" in text and "poller.py:12" in text and "(pid 4711)" in text
         assert "STUCK" not in text
         await paste(cluster, text, "release")
@@ -82,7 +82,7 @@ async def test_pasted_release_replaces_stalled_leader(cluster: Cluster, name: st
 
 async def test_pasted_retirement_forgets_the_election(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     await abandon(cluster, "poller", monkeypatch)
-    text = await tenure(cluster, "status --all")
+    text = await tenure(cluster, "status --all -o wide")
     assert "NO LEADER election default/poller, owner mail" in text and text.count("tenure lease retire") == 1
     await paste(cluster, text, "retire")
     assert not (await get_lease(cluster.stubs(), "poller")).HasField("election")
@@ -93,14 +93,14 @@ async def test_stuck_replica_gets_a_working_command(cluster: Cluster, work: dict
     stubs, session = await start_replica(cluster)
     await apply(stubs, definition("digest"))
     await report_stall(stubs, session, detail="digest.py:7", **work)
-    text = await tenure(cluster, "status --all")
+    text = await tenure(cluster, "status --all -o wide")
     assert f"STUCK     replica {session} (inbox on web-1, pid 4711)" in text and "digest.py:7" in text
     await paste(cluster, text, "next")
 
 
 async def test_failing_replica_is_named_with_its_error(cluster: Cluster) -> None:
     await fail_on_one_replica(cluster, "disk full")
-    text = await tenure(cluster, "status")
+    text = await tenure(cluster, "status -o wide")
     assert "FAILING   replica" in text and "error   disk full" in text
     assert "disk full" in await paste(cluster, text, "next")
 

@@ -121,7 +121,7 @@ async def test_approvals_of_all_pages_are_listed(cluster: Cluster, monkeypatch: 
         assert [each.id for each in await client.list_approvals("b")] == ids[5:10]
     assert len(json.loads(await run(cluster, "explain c --json"))["approvals"]) == 5
     assert "pending approvals: default/a, default/b, default/c" in await run(cluster, "job export")
-    assert "and 11 more: tenure approval ls --all-tenants" in await run(cluster, "status --all")
+    assert "and 11 more: tenure approval ls --all-tenants" in await run(cluster, "status --all -o wide")
 
 
 async def test_approvals_cut_by_old_sidecar_are_counted(
@@ -168,7 +168,7 @@ async def test_budget_summaries_count_what_they_omit(cluster: Cluster, monkeypat
     assert "and 2 more, which are listed once these are settled" in await run(cluster, "budget show b")
     now = await overview(cluster)
     assert (len(now.budgets), now.budgets_total, len(now.shared_limits), now.shared_limits_total) == (1, 2, 1, 2)
-    assert "and 1 more to check: tenure budget ls" in await run(cluster, "status --all", 1)
+    assert "and 1 more to check: tenure budget ls" in await run(cluster, "status --all -o wide", 1)
 
 
 async def test_development_cluster_sees_all_jobs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -97,7 +97,7 @@ def parsed(done: subprocess.CompletedProcess[str]) -> Any:
 
 
 def test_status_and_health_report_readiness(run: Run) -> None:
-    assert "n1 of cluster cli, leader; ready" in run("status").stdout
+    assert "n1 of cluster cli, leader; ready" in run("status", "-o", "wide").stdout
     assert parsed(run("status", "--json"))["leader_id"] == "n1"
     for command in ("job ls", "session ls", "lease ls", "dedup ls", "job held", "job occurrences", "runs"):
         listed = run(*command.split(), "-A")
@@ -114,7 +114,10 @@ def test_an_upgrade_is_explained_and_finished(run: Run) -> None:
     told = parsed(run("cluster", "upgrade", "--json"))
     assert told["next_feature_level"] is None
     assert [(voter["node_id"], voter["feature_level"]) for voter in told["voters"]] == [("n1", LEVEL)]
-    assert f"feature level {LEVEL}" in run("status").stdout and "rollback  " in run("status").stdout
+    assert (
+        f"feature level {LEVEL}" in run("status", "-o", "wide").stdout
+        and "rollback  " in run("status", "-o", "wide").stdout
+    )
     assert run("cluster", "upgrade", "--finish").returncode == 2
     for _ in range(2):
         done = run("cluster", "upgrade", "--finish", "--reason", "all is well")
@@ -412,7 +415,7 @@ def test_status_all_lists_jobs_needing_attention(run: Run, tmp_path: Path) -> No
 
     def needed() -> bool:
         found = run("status", "--all")
-        return found.returncode == 1 and "UNSERVED  default/nightly, owner research" in found.stdout
+        return found.returncode == 1 and "No agent serves nightly." in found.stdout
 
     wait_until(needed)
     assert int(json.loads(run("status", "--all", "--json").stdout)["troubled_total"]) == 1

@@ -141,7 +141,7 @@ async def test_outage_is_named_and_one_command_repairs_it(folder):
         explained = await run(cluster, "tenure explain eve")
         assert named in explained and "(1 call got HTTP 502)" in explained and "Raise" not in explained
         assert named in (await last(cluster.stubs(), "eve")).error, "the client's error"
-        assert named in await run(cluster, "tenure status --all", status=1)
+        assert named in await run(cluster, "tenure status --all -o wide", status=1)
         stub = budget_pb2_grpc.BudgetServiceStub(cluster.stubs().channel)
         request = {"page_size": 2}
         first = await stub.ListUnsettledRuns(budget_pb2.ListUnsettledRunsRequest(**request), timeout=60)

@@ -52,7 +52,8 @@ READS = [name for name, role in ROLES.items() if role <= Role.VIEWER and name no
 ]
 REJECTIONS = {"NOT_FOUND", "PERMISSION_DENIED", "INVALID_ARGUMENT", "FAILED_PRECONDITION"}
 COMMANDS = """
-    status, status --all, job ls, job ls -A, job held, job export, runs, audit, switch ls --all, budget ls,
+    status, status --all, status -o wide, status --all -o wide,
+    job ls, job ls -A, job held, job export, runs, audit, switch ls --all, budget ls,
     budget show all, approval ls, session ls, lease ls, dedup ls, limit ls, tenant ls
 """
 JOB_COMMANDS = ("job show", "job history", "job occurrences")

@@ -1,4 +1,4 @@
-"""The first part of ``tenure status --all``: jobs that need attention, grouped by cause, with repair commands."""
+"""Part of ``tenure status --all -o wide``: jobs that need attention, grouped by cause, with repair commands."""
 
 from __future__ import annotations
 
@@ -16,10 +16,14 @@ from sidecar.text.redacted import HIDDEN
 REASON = "--reason 'the cause is fixed'"
 
 
+def list_groups(now: overview_pb2.GetOverviewResponse) -> list[overview_pb2.JobGroup]:
+    # A sidecar of release 0.2.0 or earlier sends no groups, so treat each of its jobs as a group of one.
+    return list(now.groups) or [overview_pb2.JobGroup(count=1, example=job) for job in now.troubled]
+
+
 def print_attention(now: overview_pb2.GetOverviewResponse, flags: str) -> None:
     """Print the jobs that need attention. ``flags`` are the connection flags that each printed command needs."""
-    # A sidecar of release 0.2.0 or earlier sends no groups, so treat each of its jobs as a group of one.
-    groups = now.groups or [overview_pb2.JobGroup(count=1, example=job) for job in now.troubled]
+    groups = list_groups(now)
     blocked = (
         overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE,
         overview_pb2.JOB_CAUSE_BUDGET_MISSING,
@@ -67,6 +71,8 @@ def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
         yield job.explanation
     else:
         yield f"example {display.quote(job.name)}: {job.explanation}"
+    if job.payload_excerpt:
+        yield f"work    {display.one_line(job.payload_excerpt)}"
     yield f"if not handled: {job.otherwise}"
     if job.runbook_url:
         yield f"runbook {job.runbook_url}"
@@ -95,7 +101,8 @@ def _investigation_command(group: overview_pb2.JobGroup) -> str:
     if cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED:
         scope_flag = "--fleet" if group.fleet_budget else tenant_flag
         return f"tenure budget show {display.quote(group.budget)} {scope_flag}"
-    return f"tenure explain {_name(job)}"
+    due = f" {times.rfc3339(job.due_wall_ms)}" if job.due_wall_ms else ""
+    return f"tenure explain {_name(job)}{due}"
 
 
 def _repair_commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
@@ -138,15 +145,21 @@ def _retry_group(group: overview_pb2.JobGroup) -> tuple[str, str]:
 
 def _retry_filter(group: overview_pb2.JobGroup) -> str:
     """Return the flags that select the occurrences for which the group needs attention."""
+    return f"--state {format_states(group)} --since {times.rfc3339(group.since_wall_ms)}"
+
+
+def format_states(group: overview_pb2.JobGroup) -> str:
     names = (job_pb2.OccurrenceState.Name(state).rpartition("_")[2].lower() for state in group.retry_states)
-    states = "held" if group.example.cause == overview_pb2.JOB_CAUSE_HELD else ",".join(names)
-    return f"--state {states} --since {times.rfc3339(group.since_wall_ms)}"
+    return "held" if group.example.cause == overview_pb2.JOB_CAUSE_HELD else ",".join(names)
+
+
+def format_pattern(group: overview_pb2.JobGroup) -> str:
+    """Return a pattern for the jobs with the group's name prefix. Wildcards in the prefix are escaped."""
+    return re.sub(r"[*?\[]", r"[\g<0>]", group.job_prefix) + "*"
 
 
 def _pattern(group: overview_pb2.JobGroup) -> str:
-    """Return a shell-quoted pattern for the jobs with the group's name prefix. Wildcards in the prefix are escaped."""
-    prefix = re.sub(r"[*?\[]", r"[\g<0>]", group.job_prefix)
-    return display.quote(f"{group.example.tenant}/{prefix}*")
+    return display.quote(f"{group.example.tenant}/{format_pattern(group)}")
 
 
 def _name(job: overview_pb2.JobSummary) -> str:

@@ -1,4 +1,4 @@
-"""``tenure status --all``: jobs that need attention, active switches, agents and nodes, as on the dashboard."""
+"""``tenure status --all``, and its wide form: each problem in full, switches, recent changes, agents and nodes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from sidecar.cli.budgets import print_budgets
 from sidecar.cli.cluster.attention import print_attention
 from sidecar.cli.cluster.replicas import print_sickness
 from sidecar.cli.cluster.totals import print_leases, print_totals
+from sidecar.cli.cluster.verdict import print_verdict
+from sidecar.cli.cluster.warnings import list_warnings
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.failures import REFUSED
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import audit_pb2, overview_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
@@ -19,7 +22,6 @@ RECENT_MAX = 10
 LOST_MAX = 3
 OBJECTS_MAX = 3
 ROWS_MAX = 10
-NEARLY_FULL = 0.8
 NODE_RUNBOOK = "docs/operate/on-call.md#a-node-is-down"
 
 
@@ -28,8 +30,10 @@ async def show_all(target: Target) -> None:
     now: overview_pb2.GetOverviewResponse = await calls.send(target, overview_pb2.GetOverviewRequest(), ready=False)
     if target.json:
         target.print(calls.as_dict(now))
-    else:
+    elif target.output is OutputFormat.WIDE:
         _print(target, now)
+    else:
+        print_verdict(target, now.status, now)
     is_alerting = any(each.election.alerting for each in now.troubled_elections)
     if now.troubled_total or is_alerting or not now.status.ready:
         raise SystemExit(REFUSED)
@@ -65,7 +69,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     print()
     headings = ("node", "state", "version", "clock", "write latency", "disk free", "memory", "started (UTC)")
     target.print_table(headings, map(_node_row, now.nodes))
-    _print_warnings(now)
+    output.lines(list_warnings(status, now))
     # On a short terminal, the first lines have scrolled away by now.
     if (now.troubled_total or now.troubled_elections or now.sick_replicas) and sys.stdout.isatty():
         print(f"\n{headline}; see above")
@@ -135,18 +139,6 @@ def _print_lost_agents(now: overview_pb2.GetOverviewResponse) -> None:
         via_node = f" with {agent.node_id}" if agent.node_id else ""
         name = display.one_line(f"{agent.tenant}/{agent.agent or '?'} on {agent.host or '?'}")
         output.line(f"lost      {name}{via_node} at {display.wall(agent.wall_ms)}: {how}")
-
-
-def _print_warnings(now: overview_pb2.GetOverviewResponse) -> None:
-    warnings = list(now.status.warnings)
-    for node in now.nodes:
-        warnings.extend(node.warnings)
-    for warning in dict.fromkeys(warnings):
-        output.line(f"WARNING   {warning}")
-    for limit in now.limits:
-        if limit.used > NEARLY_FULL * limit.of:
-            most = f", most of it by {limit.tenant}" if limit.tenant else ""
-            output.line(f"WARNING   the limit of {limit.limit} is {100 * limit.used // limit.of} % full{most}")
 
 
 def _print_unavailable_nodes(now: overview_pb2.GetOverviewResponse) -> None:

@@ -1,4 +1,4 @@
-"""The elections and the replicas that need attention, as both forms of ``tenure status`` print them."""
+"""The elections and the replicas that need attention, as ``tenure status -o wide`` prints them."""
 
 from __future__ import annotations
 
@@ -44,16 +44,17 @@ def _print_replica(target: Target, sick: election_pb2.SickReplica) -> None:
         ("cause", display.one_line(sick.explanation)),
         *evidence("detail", sick.stall.detail),
         *evidence("error", sick.error),
-        (
-            "action",
-            "restart that process, which may need SIGKILL"
-            if is_stuck
-            else "fix the error's cause, or stop that process",
-        ),
+        ("action", advise_on_replica(sick)),
         ("next", _investigation_command(target, sick)),
     ]
     headline = f"replica {format_replica(sick.replica)} of {sick.tenant}"
     _print_entry("stuck" if is_stuck else "failing", headline, sick.since_wall_ms, facts)
+
+
+def advise_on_replica(sick: election_pb2.SickReplica) -> str:
+    if sick.HasField("stall"):
+        return "restart that process, which may need SIGKILL"
+    return "fix the error's cause, or stop that process"
 
 
 def _investigation_command(target: Target, sick: election_pb2.SickReplica) -> str:

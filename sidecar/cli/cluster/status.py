@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
-from sidecar.cli.cluster.totals import show_totals
+from sidecar.cli.cluster.totals import ENTRIES_MAX, fetch_overview, show_totals
+from sidecar.cli.cluster.warnings import list_schedule_warnings
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -20,9 +21,6 @@ from sidecar.text.reasons import describe_event
 if TYPE_CHECKING:
     from tenure import Event
 
-# The delay between a due time and its Raft log entry is shown only above this value. A smaller delay is normal.
-SCHEDULE_LAG_SHOWN_MS = 2_000
-
 
 async def get_status(target: Target) -> cluster_pb2.GetStatusResponse:
     response: cluster_pb2.GetStatusResponse = await calls.send(target, cluster_pb2.GetStatusRequest(), ready=False)
@@ -36,12 +34,16 @@ async def status(
         bool,
         Option(
             "--all",
-            help="Show an overview of all tenants. Exit status 1 if a job, or an election with an owner, "
+            help="List more than three problems of a kind. Exit status 1 if a job, or an election with an owner, "
             "needs attention. 'No leader' counts only after five minutes, unless it follows failing terms.",
         ),
     ] = False,
 ) -> None:
-    """Show the sidecar's view of the cluster, and count what needs attention. Works without a quorum."""
+    """Show what needs attention, with a command for each problem. Works without a quorum.
+
+    With -o wide, show the node's Raft state, releases and leases. With --all -o wide, show each problem's details,
+    recent changes, agents and nodes.
+    """
     if everything:
         from sidecar.cli.cluster.overview import show_all
 
@@ -50,6 +52,11 @@ async def status(
     now = await get_status(target)
     if target.json:
         target.print(calls.as_dict(now))
+        return
+    if target.output is not OutputFormat.WIDE:
+        from sidecar.cli.cluster.verdict import print_verdict
+
+        print_verdict(target, now, await fetch_overview(target), ENTRIES_MAX)
         return
 
     _print_node_status(now)
@@ -109,14 +116,7 @@ def print_work(now: cluster_pb2.GetStatusResponse) -> None:
     output.line(f"jobs      {display.pluralize(now.jobs, 'job')}, {now.runs} running, {kept} kept")
     stopped = f"{now.switches} ACTIVE; see 'tenure switch ls'" if now.switches else "none active"
     output.line(f"switches  {stopped}; kill epoch {now.kill_epoch}")
-    if now.schedule_held_reason:
-        output.line(f"schedules HELD BACK: {now.schedule_held_reason}")
-    elif now.schedule_lag_ms > SCHEDULE_LAG_SHOWN_MS:
-        output.line(f"schedules {rounded_duration(now.schedule_lag_ms)} behind")
-    if now.cluster_tzdata_version and now.tzdata_version != now.cluster_tzdata_version:
-        output.line(
-            f"zones     this node has tzdata {now.tzdata_version}, the cluster uses {now.cluster_tzdata_version}"
-        )
+    output.lines(list_schedule_warnings(now))
 
 
 @calling

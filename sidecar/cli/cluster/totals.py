@@ -1,4 +1,4 @@
-"""The leases, and the totals of what needs a person, as both forms of ``tenure status`` print them."""
+"""The leases, and the totals of what needs a person, as ``tenure status -o wide`` prints them."""
 
 from __future__ import annotations
 
@@ -14,14 +14,23 @@ WAIT_S = 5.0
 ENTRIES_MAX = 3
 
 
-async def show_totals(target: Target) -> None:
-    """Fetch and print the totals. Failing to get them must not fail ``status``, whose exit status scripts rely on."""
+async def fetch_overview(target: Target) -> overview_pb2.GetOverviewResponse | None:
+    """Return the overview, or None. Failing to get it must not fail ``status``, whose exit status scripts rely on."""
     request = overview_pb2.GetOverviewRequest(page_size=1, omit_troubled=True)
     try:
-        now = await calls.send(replace(target, timeout=min(target.timeout, WAIT_S)), request, ready=False)
+        now: overview_pb2.GetOverviewResponse = await calls.send(
+            replace(target, timeout=min(target.timeout, WAIT_S)), request, ready=False
+        )
     except Exception as error:
         if failures.explain(error) is None:
             raise
+        return None
+    return now
+
+
+async def show_totals(target: Target) -> None:
+    now = await fetch_overview(target)
+    if now is None:
         output.line("attention not known; try 'tenure status --all'")
         return
     print_leases(target, now)
@@ -31,7 +40,7 @@ async def show_totals(target: Target) -> None:
         output.line(f"ATTENTION {display.pluralize(now.troubled_total, 'job')}")
     else:
         return  # Nothing needs attention, so there is no next step.
-    output.line(f"next      tenure status --all{target.connection_flags}")
+    output.line(f"next      tenure status --all -o wide{target.connection_flags}")
     print_sickness(target, now, ENTRIES_MAX)
 
 

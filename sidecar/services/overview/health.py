@@ -193,6 +193,12 @@ class HealthCheck:
             if wait.budget is not None and wait.question is None:  # It waits for a budget, and not for an approval.
                 shortage = self._machine.budgets.shortage(job.tenant, [wait.budget], wait.need)
                 return _describe_shortage(job, shortage, waiting)
+        elif waiting is not None and waiting.needed:
+            # A budget has stopped its last attempt. The core checks that need only once the occurrence has a slot.
+            budgets = self._machine.budgets
+            keys = (key for key in budgets.covering(job.tenant, job.spec.budget) if key not in waiting.may_exceed)
+            if problem := _describe_shortage(job, budgets.shortage(job.tenant, keys, waiting.needed), waiting):
+                return problem
         return _describe_shortage(job, self._predict_shortage(job), waiting=None)
 
     def _predict_shortage(self, job: Job) -> Shortage | None:
@@ -265,9 +271,11 @@ def _describe_shortage(job: Job, shortage: Shortage | None, waiting: Occurrence 
     """Return the problem for a budget that has too little left, or None if that needs no attention."""
     if shortage is None:
         return None
-    if not shortage.is_spent:
+    # On a nearly empty budget, runs start and then wait for each other's reservations until they are stopped.
+    was_stopped = waiting is not None and bool(waiting.needed)
+    if not shortage.is_spent and not was_stopped:
         return None  # Only the reservations of other runs are in the way, and those end by themselves.
-    if shortage.budget.spec.when_spent is WhenSpent.ASK:
+    if shortage.is_spent and shortage.budget.spec.when_spent is WhenSpent.ASK:
         return None  # The overview lists approvals separately.
     since_ms = 0 if waiting is None else waiting.due_ms
     return JobHealth(job, _LATE, JobCause.JOB_CAUSE_BUDGET_EXHAUSTED, waiting, since_ms, shortage.budget.name, shortage)

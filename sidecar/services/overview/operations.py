@@ -209,6 +209,7 @@ class Overviews(Resource):
         approvals_total = self._machine.count_approvals(tenants)
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
+        budget_views.add_shortages(budgets, (each.shortage for each in problems if each.shortage is not None))
         all_limits = self._machine.shared_limits(tenant=None)
         shared = [(row, running) for row, running in all_limits if row.tenant in (FLEET, *tenants)]
         approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
@@ -365,6 +366,8 @@ class Overviews(Resource):
             return "it does not run until the budget is created"
         if switch := self._machine.effective_switch(job.tenant, job.name):
             return f"it does not run again until switch {switch.switch} ends"
+        if health.shortage is not None and not health.shortage.is_spent:
+            return "it continues if other runs leave enough of what they have reserved"
         if health.shortage is not None and health.shortage.is_unconfirmed:
             end = utc(health.shortage.ends_wall_ms)
             return f"it can run again when the budget's unconfirmed cost is settled, or its window ends at {end}"

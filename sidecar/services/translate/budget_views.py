@@ -13,7 +13,7 @@ from functools import partial
 from tenure.v1 import budget_pb2, job_pb2
 
 from sidecar.core.extensions.budgets import overruns
-from sidecar.core.extensions.budgets.budgets import Budget, Spender
+from sidecar.core.extensions.budgets.budgets import Budget, Shortage, Spender
 from sidecar.core.extensions.budgets.run_caps import OPTIONS
 from sidecar.core.extensions.budgets.run_costs import RunCost
 from sidecar.core.extensions.budgets.specification import Cap
@@ -71,6 +71,17 @@ def hide_targets(found: Iterable[budget_pb2.Budget]) -> None:
     for budget in found:
         for spec in (budget.spec, *(each.spec for each in budget.revisions)):
             spec.ClearField("notify")
+
+
+def add_shortages(found: Iterable[budget_pb2.Budget], shortages: Iterable[Shortage]) -> None:
+    """Extend each ``shortfall`` to blocked work that is not in its budget's queue yet, so that a raise covers it."""
+    uses = {
+        (each.tenant, each.name, int(use.cap.unit), int(use.cap.window)): use for each in found for use in each.uses
+    }
+    for row, cap, need, reserved in shortages:
+        if use := uses.get((*row.key, cap.unit, cap.window)):
+            missing = row.account(cap).spent.of(cap.unit) + reserved.of(cap.unit) + need - row.most(cap)
+            use.shortfall = min(max(use.shortfall, missing), SUM_MAX)
 
 
 def _by_budget(runs: Iterable[RunCost]) -> dict[Key, list[RunCost]]:

@@ -181,11 +181,14 @@ export function raise(each, reload) {
   const of = { tenant: each.tenant, name: each.name }
   const money = each.uses.find(isMoney)
   const other = each.uses.find(use => !isMoney(use))
-  // A raise replaces the current one, so start from that. Add half of the cap, or the largest shortfall if that is more.
+  // A raise replaces the current one. Add headroom, because a call reserves more than it costs, and round up as the CLI does.
   function suggestRaise(use) {
-    const halfCap = Math.ceil(number(use.cap.amount) / 2)
-    const shortfalls = each.uses.filter(one => isMoney(one) === isMoney(use)).map(one => number(one.shortfall))
-    return number(use.raised) + Math.max(halfCap, ...shortfalls)
+    const uses = each.uses.filter(one => isMoney(one) === isMoney(use))
+    const lacking = uses.flatMap(one => [number(one.raised) + number(one.shortfall), number(one.spent) - number(one.overrun) - number(one.cap.amount)])
+    const halfCap = Math.floor(Math.min(...uses.map(one => number(one.cap.amount))) / 2)
+    const amount = Math.max(...lacking) + Math.max(isMoney(use) ? 1_000_000 : 200_000, halfCap)
+    const step = 10 ** (String(amount).length - 1)
+    return Math.ceil(amount / step) * step
   }
   function describeRaisedCap(use, values) {
     const added = number(enteredCost(values)[isMoney(use) ? 'usdMicros' : 'tokens'])

@@ -1,4 +1,4 @@
-"""``tenure status --all`` prints one entry for each cause, and its commands work when pasted."""
+"""``tenure status --all -o wide`` prints one entry for each cause, and its commands work when pasted."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ async def test_suggested_retry_command_affects_only_its_failure_group(tmp_path: 
         await fail_jobs(cluster, outage | mixed)
         await overview_with(cluster, failed=33)
         shell = Shell(cluster[0].address, "default")
-        status = await asyncio.to_thread(shell.paste, f"tenure status --all --address {shell.address}", status=1)
+        status = await asyncio.to_thread(
+            shell.paste, f"tenure status --all -o wide --address {shell.address}", status=1
+        )
         assert status.text.count("FAILING") == 3 and "FAILING   30 jobs of other, owner team" in status.text
         group, preview, single = re.findall(r"tenure job retry .*", status.text)
         assert "--dry-run" in preview
@@ -40,7 +42,9 @@ async def test_failed_triggers_stay_listed_after_a_success(tmp_path: Path) -> No
         await fail_triggers_then_succeed(cluster, "orders", [b"one", b"two", b"three"])
         await overview_with(cluster, failed=1)
         shell = Shell(cluster[0].address, "default")
-        status = await asyncio.to_thread(shell.paste, f"tenure status --all --address {shell.address}", status=1)
+        status = await asyncio.to_thread(
+            shell.paste, f"tenure status --all -o wide --address {shell.address}", status=1
+        )
         assert "3 triggers with payloads did not succeed in the last 24 hours" in status.text
         [repair] = re.findall(r"tenure job retry .*", status.text)
         await asyncio.to_thread(shell.paste, f"{repair} --yes")
@@ -55,7 +59,9 @@ async def test_commands_suggested_for_blocked_jobs_work(tmp_path: Path) -> None:
         shell = Shell(cluster[0].address, "other")
         await asyncio.to_thread(shell.tenure, "job retry 'digest-*' --yes --reason test")
         await overview_with(cluster, automatic_pause=2, budget_missing=1)
-        status = await asyncio.to_thread(shell.paste, f"tenure status --all --address {shell.address}", status=1)
+        status = await asyncio.to_thread(
+            shell.paste, f"tenure status --all -o wide --address {shell.address}", status=1
+        )
         assert status.text.count("BLOCKED") == 2
         resume, budgets = re.findall(r"tenure (?:resume|budget) .*", status.text)
         assert "digest-0001" in (await asyncio.to_thread(shell.paste, resume)).text
@@ -76,9 +82,9 @@ async def test_plain_status_counts_and_leads_to_each_doubt(tmp_path: Path) -> No
         for function in ("send", "send", ""):
             await hold(cluster, "orders", function)
         shell = Shell(cluster[0].address, "default")
-        plain = await asyncio.to_thread(shell.paste, f"tenure status --address {shell.address}")
+        plain = await asyncio.to_thread(shell.paste, f"tenure status -o wide --address {shell.address}")
         assert "ATTENTION 3 occurrences held for review\nATTENTION 1 occurrence failed\n" in plain.text
-        [command] = re.findall(r"tenure status --all.*", plain.text)
+        [command] = re.findall(r"tenure status --all -o wide.*", plain.text)
         status = await asyncio.to_thread(shell.paste, command, status=1)
         assert "FAILING   other/orders" in status.text
         named, unnamed = re.findall(r"tenure dedup resolve .*", status.text)

@@ -366,7 +366,7 @@ async def test_kill_waits_until_runs_have_stopped(run: Run, address: str) -> Non
     assert "Cancelled: a kill switch stopped it" in told
     assert "tenure switch show k" in told
     assert "KILLED by k" in ok(await asyncio.to_thread(run, "job", "ls", "--tenant", "acme"))
-    assert "1 ACTIVE" in ok(await asyncio.to_thread(run, "status"))
+    assert "1 ACTIVE" in ok(await asyncio.to_thread(run, "status", "-o", "wide"))
     assert "too expensive" in ok(await asyncio.to_thread(run, "resume", "acme/costly", "--reason", "paid"))
     shown = ok(await asyncio.to_thread(run, "switch", "ls", "--all"))
     assert "cleared" in shown

@@ -28,7 +28,7 @@ def test_commands_name_the_leader_and_standby(console: Console) -> None:
             assert f"holder   {leader.session_id} (inbox on web-1, pid {os.getpid()})" in text
             assert f"waiter   1. {standby.session_id} (inbox on web-1, pid {os.getpid()})" in text
         summary = f"poller: held by {leader.session_id} (inbox on web-1, pid {os.getpid()}); 1 waiting"
-        wait_until(lambda: summary in console.tenure("status").text)
+        wait_until(lambda: summary in console.tenure("status -o wide").text)
         assert {"web-1", str(os.getpid())} <= set(console.tenure("lease ls").text.split())
         assert "tenure lease get poller" in console.tenure("job show poller", status=1).text
         for command in ("kill", "kill --dry-run", "pause", "drain", "explain"):
@@ -68,7 +68,7 @@ def test_killed_leader_stays_visible_until_resume(console: Console) -> None:
         with pytest.raises(tenure.SwitchedOff):
             client.acquire("poller")
         assert "killed by switch" in console.tenure("lease ls").text
-        wait_until(lambda: "poller: killed by switch" in console.tenure("status").text)
+        wait_until(lambda: "poller: killed by switch" in console.tenure("status -o wide").text)
         text = console.tenure("explain poller").text
         assert "floods" in text
         assert f"lease {console.tenant}/poller is resumed" in console.paste(text.partition("to end it: ")[2]).text

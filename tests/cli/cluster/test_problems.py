@@ -1,0 +1,325 @@
+"""For each kind of problem on a busy job, the command that ``tenure status`` prints shows the problem or ends it."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import shlex
+from contextlib import AsyncExitStack, redirect_stdout
+
+import pytest
+from tenure.v1 import budget_pb2, budget_pb2_grpc, election_pb2, job_pb2, overview_pb2, switch_pb2
+
+from sidecar.cli.app import run
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.services.overview import health, operations
+from tests.cli.agent import Agent
+from tests.cli.shell import Output
+from tests.client.test_budgets_sidecar import set_budget
+from tests.services.api import DEADLINE_S, open_session
+from tests.services.cluster import running_cluster
+from tests.services.overview import sickness
+from tests.services.work import apply, assigned, definition, machine, set_switch, trigger, worker
+from tests.support.waiting import eventually
+
+GONE = None
+# Each method of Scene, with words of its sentence, words that its command prints, and the values that it covers.
+CASES = {
+    "in_doubt": ("is held for review: send is in doubt (timed out).", "to ann", "JOB_CAUSE_HELD ATTENTION_KIND_HELD"),
+    "changed_call": ("email may repeat an earlier call", "new", ""),
+    "held": ("held for review: it did not start", "starting deadline", ""),
+    "failed": ("1 occurrence of mail failed (no route).", "no route", "JOB_CAUSE_FAILED ATTENTION_KIND_FAILED"),
+    "failed_twice": ("2 occurrences of mail failed", "2 occurrences", ""),
+    "failed_jobs": ("2 occurrences of 2 jobs failed", "2 occurrences", ""),
+    "missed": ("missed: it did not start", "missed", "JOB_CAUSE_MISSED ATTENTION_KIND_MISSED"),
+    "paused_itself": ("Repeated failures have paused mail", GONE, "JOB_CAUSE_AUTOMATIC_PAUSE"),
+    "no_budget": ("Budget lab does not exist", "there is no budget lab", "JOB_CAUSE_BUDGET_MISSING"),
+    "lowered_cap": ("Budget lab blocks mail: it has $0 left", GONE, "JOB_CAUSE_BUDGET_EXHAUSTED"),
+    "idle_budget": ("lab is exhausted", GONE, "ATTENTION_KIND_BUDGETS"),
+    "nearly_empty": ("Budget lab blocks mail", GONE, ""),
+    "nearly_empty_with_slot": ("Budget lab blocks mail", GONE, ""),
+    "dear_next_run": ("Budget lab blocks mail", GONE, ""),
+    "no_worker": ("No agent serves mail.", "serves", "JOB_CAUSE_NO_WORKER ATTENTION_KIND_BLOCKED"),
+    "no_worker_ahead": ("No agent serves mail.", "no worker", ""),
+    "no_slot": ("No agent has a free slot for mail.", "slot", "JOB_CAUSE_NO_FREE_SLOT"),
+    "waiting": ("has waited for over a minute", "overlap", "JOB_CAUSE_WAITING"),
+    "overdue": ("mail is overdue", "should have succeeded", "JOB_CAUSE_OVERDUE"),
+    "approval": ("a run of mail is rejected unless", "ann", "ATTENTION_KIND_APPROVALS"),
+    "approvals": ("2 approvals are pending", "ann", ""),
+    "failing_terms": ("3 terms in a row", "KeyError", "ELECTION_PROBLEM_FAILING ATTENTION_KIND_ELECTIONS"),
+    "no_leader": ("it has no leader", "tenure lease retire", "ELECTION_PROBLEM_NO_LEADER"),
+    "stalled": ("its leader is stalled", GONE, "ELECTION_PROBLEM_STALLED"),
+    "failing_replica": ("keeps failing", "disk full", "ATTENTION_KIND_REPLICAS"),
+    "stuck_handler": ("is stuck", "is stuck", ""),
+    "stuck_loop": ("is stuck", "mail.py:7", ""),
+    "stuck_standby": ("is stuck", "mail.py:7", ""),
+    "lost_node": ("is unreachable, which leaves 2 of 3", "NO", "ATTENTION_KIND_NODES"),
+    "pause": ("mail is paused (a move).", "a move", "SWITCH_MODE_PAUSE SWITCH_SCOPE_JOB"),
+    "drain": ("Tenant other is draining", "a move", "SWITCH_MODE_DRAIN SWITCH_SCOPE_TENANT"),
+    "kill": ("The fleet is killed", "a move", "SWITCH_MODE_KILL SWITCH_SCOPE_FLEET"),
+    "many_switches": ("4 switches", "a move", ""),
+}
+PARALLEL = {"overlap_policy": "OVERLAP_POLICY_ALLOW", "concurrent_max": 8}
+YEARLY = {"interval": {"every_ms": 365 * 86_400_000}}
+EACH_SECOND = {"interval": {"every_ms": 1_000}}
+
+
+async def paste(command: str) -> Output:
+    with redirect_stdout(io.StringIO()) as text:
+        status = await asyncio.to_thread(run, shlex.split(command)[1:])
+    return Output(status, text.getvalue())
+
+
+class Scene:
+    """The job "mail" has succeeded before each problem. It succeeds afterwards too, if the problem lets it run."""
+
+    def __init__(self, cluster, agent, patch, cleanup):
+        self.cluster, self.agent, self.patch, self.cleanup = cluster, agent, patch, cleanup
+        self.stubs = cluster.stubs(cluster.leader(), local=True)
+
+    async def define(self, name="mail", **spec):
+        await apply(self.stubs, definition(name, **spec), actor="ann")
+
+    async def queue(self, name="mail", to="ann"):
+        await trigger(self.stubs, name, payload=f'{{"to": "{to}"}}'.encode())
+
+    async def start(self, name="mail", to="ann"):
+        await self.queue(name, to)
+        return await self.agent.claim(name)
+
+    async def succeed(self):
+        await self.agent.complete(await self.start(to="bob"))
+
+    async def serve(self, slots=1):
+        return await self.cleanup.enter_async_context(worker(self.stubs, ["mail"], slots, ttl_ms=600_000))
+
+    async def extend(self, started, **amounts):
+        holder = {"session_id": self.agent.session, "run_id": started.run_id, "token": started.token}
+        request = budget_pb2.ExtendShareRequest(tenant="default", **holder, **amounts)
+        return await budget_pb2_grpc.BudgetServiceStub(self.stubs.channel).ExtendShare(request, timeout=DEADLINE_S)
+
+    async def advice(self, words):
+        """Wait for the entry with these words, and return its only command."""
+        found = []
+
+        async def is_listed():
+            entries = (await paste("tenure status")).text.split("\n\n")
+            found[:] = [each for each in entries if words in each.partition("\n")[0]]
+            return bool(found)
+
+        await eventually(is_listed, what=words)
+        assert len(found[0].splitlines()) <= 3 and found[0].count("$") <= 2
+        assert len(found[0].splitlines()[-1]) <= 80
+        [command] = Output(0, found[0]).commands
+        return command
+
+    async def in_doubt(self):
+        started = await self.start()
+        await self.agent.doubt(started, "send", "to ann", "timed out")
+        await self.agent.fail(started, "timed out", retryable=True)
+        await self.succeed()
+
+    async def changed_call(self):
+        started = await self.start()
+        await self.agent.change_path(started)
+        await self.agent.complete(started)
+        await self.succeed()
+
+    async def held(self):
+        await self.define(starting_deadline_ms=1_000)
+        await self.queue()
+        await self.advice("held for review")
+        await self.define()
+        await self.succeed()
+
+    async def failed(self, name="mail"):
+        await self.agent.fail(await self.start(name), "no route", retryable=False)
+        await self.succeed()
+
+    async def failed_twice(self):
+        await self.failed()
+        await self.failed()
+
+    async def failed_jobs(self):
+        await self.define("mail-eu")
+        await self.failed("mail-eu")
+        await self.failed()
+
+    async def missed(self):
+        await self.define(schedule=EACH_SECOND, starting_deadline_ms=1_000)
+
+    async def paused_itself(self):
+        await self.define(pause_after_failures=1)
+        started = await self.start()
+        await self.queue()
+        await self.agent.fail(started, "no route", retryable=False)
+
+    async def no_budget(self):
+        await self.define(budget="lab")
+
+    async def budget(self, micros):
+        await set_budget(self.stubs, "lab", micros, "USD_MICROS")
+        await self.define(budget="lab", estimated_cost_micros=6_000, **PARALLEL)
+
+    async def idle_budget(self):
+        await self.budget(1_000_000)
+        await self.extend(await self.start(), spent={"usd_micros": 167_675})
+        await self.budget(10_000)
+
+    async def lowered_cap(self):
+        await self.idle_budget()
+        await self.queue()
+        claim = job_pb2.ClaimRunRequest(tenant="default", session_id=self.agent.session, jobs=["mail"])
+        assert not (await self.stubs.job.ClaimRun(claim, timeout=DEADLINE_S)).HasField("run")
+
+    async def nearly_empty(self):
+        await self.budget(105_000)
+        first, _ = await self.start(), await self.start()
+        assert (await self.extend(first, needed={"usd_micros": 100_000})).held_by_others
+        await self.agent.fail(first, "budget", retryable=True, not_now=True, spent={}, needed={"usd_micros": 100_000})
+
+    async def nearly_empty_with_slot(self):
+        await self.nearly_empty()
+        await self.serve()
+        await eventually(lambda: machine(self.cluster).count_budget_waiters(("default", "lab")))
+
+    async def dear_next_run(self):
+        await self.budget(1_000_000)
+        await self.define(budget="lab", estimated_cost_micros=30_000_000, schedule=YEARLY)
+
+    async def no_worker(self):
+        await self.queue()
+
+    async def no_worker_ahead(self):
+        await self.define(schedule=YEARLY)
+
+    async def waiting(self, slots=2):
+        self.patch.setattr(health, "LATE_MS", 0)
+        await self.queue()
+        await assigned(await self.serve(slots))
+        await self.queue()
+
+    async def no_slot(self):
+        await self.define(**PARALLEL)
+        await self.waiting(slots=1)
+
+    async def overdue(self):
+        await self.serve()
+        await self.define(schedule=EACH_SECOND, expected_within_ms=1_000)
+
+    async def approval(self):
+        await self.define(approval={"required": "APPROVAL_REQUIRED_ALWAYS"}, **PARALLEL)
+        await self.queue()
+
+    async def approvals(self):
+        await self.approval()
+        await self.queue()
+
+    async def failing_terms(self):
+        await sickness.fail_terms(self.cluster, "poller", "KeyError")
+
+    async def no_leader(self):
+        await sickness.abandon(self.cluster, "poller", self.patch)
+
+    async def stalled(self):
+        await self.cleanup.enter_async_context(sickness.stalled_leader(self.cluster, "poller", "poller.py:12"))
+
+    async def failing_replica(self):
+        await sickness.fail_on_one_replica(self.cluster, "disk full")
+        await self.agent.complete(await self.start("sync-d"))
+
+    async def stuck_loop(self, **work):
+        await sickness.report_stall(*await sickness.start_replica(self.cluster), detail="mail.py:7", **work)
+        await self.succeed()
+
+    async def stuck_handler(self):
+        await self.stuck_loop(job="mail")
+
+    async def stuck_standby(self):
+        await self.stuck_loop(lease="poller")
+
+    async def lost_node(self):
+        await self.cluster.follower().stop()
+
+    async def switch(self, scope, mode, **where):
+        await set_switch(self.cluster.stubs(), f"SWITCH_SCOPE_{scope}", f"SWITCH_MODE_{mode}", reason="a move", **where)
+
+    async def pause(self):
+        await self.switch("JOB", "PAUSE", tenant="default", job="mail")
+
+    async def drain(self):
+        await self.switch("TENANT", "DRAIN", tenant="other")
+
+    async def kill(self):
+        await self.switch("FLEET", "KILL")
+
+    async def many_switches(self):
+        for name in "abcd":
+            await self.define(name, tenant="other")
+            await self.switch("JOB", "PAUSE", tenant="other", job=name)
+
+
+@pytest.fixture
+async def scene(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(operations, "SCAN_INTERVAL_S", 0)
+    monkeypatch.setattr(operations, "SCAN_PAUSE_FACTOR", 0)
+    size = 3 if "lost_node" in request.node.name else 1
+    async with running_cluster(tmp_path, size) as cluster, AsyncExitStack() as cleanup:
+        await eventually(lambda: machine(cluster).level == LEVEL)
+        monkeypatch.setenv("TENURE_ADDRESS", cluster.leader().address)
+        stubs = cluster.stubs(cluster.leader(), local=True)
+        agent = Agent(stubs.job, await open_session(stubs, ttl_ms=600_000), "default", stubs.dedup)
+        scene = Scene(cluster, agent, monkeypatch, cleanup)
+        await scene.define()
+        await scene.succeed()
+        yield scene
+
+
+def test_every_kind_of_problem_has_a_case():
+    enums = (overview_pb2.JobCause, overview_pb2.AttentionKind, election_pb2.ElectionProblem)
+    enums += (switch_pb2.SwitchMode, switch_pb2.SwitchScope)
+    kinds = {name for enum in enums for name, number in enum.items() if number}
+    assert kinds == {name for _, _, names in CASES.values() for name in names.split()}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("case", CASES)
+async def test_advice_shows_or_ends_the_problem(scene, case):
+    words, shown, _ = CASES[case]
+    await getattr(scene, case)()
+    command = await scene.advice(words)
+    print("@@", case, (await paste("tenure status")).text)  # DEBUG
+    result = await paste(command)
+    print(result.text[:900])  # DEBUG
+    assert result.status == 0 or command.startswith("tenure status --all")
+    if shown is GONE:
+        assert words not in (await paste("tenure status --all")).text
+    else:
+        assert shown in result.text
+
+
+async def test_suggested_raise_covers_what_a_call_reserves(scene):
+    await scene.lowered_cap()
+    command = await scene.advice("Budget lab")
+    assert "--usd 2 " in command
+    await paste(command)
+    assert not (await scene.extend(await scene.agent.claim("mail"), needed={"usd_micros": 100_000})).refused_by
+
+
+@pytest.mark.parametrize(("command", "status"), [("tenure status", 0), ("tenure status --all", 1)])
+async def test_verdict_comes_first(scene, command, status):
+    assert await paste(command) == Output(0, "Nothing needs attention. n1 is ready: 1 node, 1 agent, 1 job.\n")
+    await scene.failed()
+    found = await paste(command)
+    verdict, _, _, work, _ = found.text.splitlines()
+    assert (found.status, verdict, work) == (status, "1 problem needs attention.", "  For to=ann")
+
+
+async def test_many_failures_hide_no_other_kind(scene):
+    for name in ("a", "b", "c", "d"):
+        await scene.define(name)
+        await scene.agent.fail(await scene.start(name), "z" * (ord(name) - 96), retryable=False)
+    await scene.no_budget()
+    text = (await paste("tenure status")).text
+    assert text.startswith("5 problems") and "Budget lab" in text and "and 1 more: tenure status --all" in text
+    assert (await paste("tenure status --all")).text.count(" failed ") == 4
