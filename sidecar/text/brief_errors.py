@@ -20,4 +20,5 @@ _URL = re.compile(r"""\b\w+://(?:[^\s/]*@)?([^\s/?#'"]*)[^\s'"]*""")
 def brief_error(error: str) -> str:
     """Return the start of an error as one line, without advice, and with only the host of each URL."""
     line = " ".join(without_command(error[:_SCAN_MAX]).split())
+    line = re.sub(r"^interrupted \((.*?)\)?$", r"\1", line)  # A client wraps the error of an effect in doubt.
     return shorten(_URL.sub(r"\1", _REFERRAL.sub("", line) or line).rstrip(" .,;:"), LENGTH_MAX)

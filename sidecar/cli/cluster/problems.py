@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ from sidecar.text.brief_errors import brief_error
 from sidecar.text.redacted import HIDDEN
 
 SWITCHES_MAX = 3
+_SESSION = re.compile(r" \(session [\w-]+\)")
 _STOPPED = {"pause": "paused", "drain": "draining", "kill": "killed"}
 
 
@@ -87,7 +89,9 @@ class Problems:
         for full_name in self._total(overview_pb2.ATTENTION_KIND_BUDGETS).names:
             tenant, _, name = full_name.rpartition("/")
             if (tenant, name) not in named:
-                yield Entry(f"Budget {full_name} is exhausted.", self._budget_command(tenant, name))
+                yield Entry(
+                    f"Budget {full_name.removeprefix('default/')} is exhausted.", self._budget_command(tenant, name)
+                )
 
     def _budget_command(self, tenant: str, name: str) -> str:
         budget = next((each for each in self._now.budgets if (each.tenant, each.name) == (tenant, name)), None)
@@ -100,25 +104,27 @@ class Problems:
     def _election(self, lease: lease_pb2.Lease) -> Entry:
         facts = dict(describe_problem(self._target, lease))
         evidence = _cite(facts.get("error") or facts.get("detail", ""))
-        cause = facts["cause"].partition("; another term")[0]
+        cause = _SESSION.sub("", facts["cause"]).partition("; another term")[0]
         history = format_command(self._target, "get", lease.tenant, lease.name)
         # Retiring would only silence the alarm, so it is left to 'lease get'.
         command = facts.get("release", history)
         name = self._name(lease.tenant, lease.name)
-        return Entry(f"Election {name}: {cause}{evidence}.", command, _as_sentence(facts["action"]))
+        return Entry(
+            f"In election {name}, {cause.replace('it has no', 'there is no', 1)}{evidence}.",
+            command,
+            _as_sentence(facts["action"]),
+        )
 
     def _replica(self, sick: election_pb2.SickReplica) -> Entry:
         pid = f" (pid {sick.replica.pid})" if sick.replica.pid else ""
-        sentence = f"Replica {sick.explanation}{_cite(sick.error or sick.stall.detail)}."
-        job = sick.job or sick.stall.job
-        # No other command shows a stall outside a job.
-        command = f"explain {self._name(sick.tenant, job)}" if job else "status --all -o wide"
-        return Entry(sentence, f"tenure {command}{self._flags}", _as_sentence(advise_on_replica(sick) + pid))
+        sentence = f"Replica {_SESSION.sub(pid, sick.explanation)}{_cite(sick.error or sick.stall.detail)}."
+        # 'explain' would start with the job's latest occurrence, which another replica may have finished.
+        return Entry(sentence, f"tenure status --all -o wide{self._flags}", _as_sentence(advise_on_replica(sick)))
 
     def _group(self, group: overview_pb2.JobGroup) -> Entry:
         job = group.example
         work = ": ".join(filter(None, (job.name if group.count > 1 else "", job.payload_excerpt)))
-        note = f"Such as {work}" if work and group.occurrences != 1 else work and f"For {work}"
+        note = f"{'For' if group.occurrences == 1 else 'Such as'} {work}" if work else ""
         if job.cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED:
             command = self._budget_command(*_budget_of(group))
         else:

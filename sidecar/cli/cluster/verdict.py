@@ -35,7 +35,7 @@ def print_verdict(
     elif total:
         output.line(f"{display.pluralize(total, 'problem')} {'needs' if total == 1 else 'need'} attention.")
     elif status.ready and (switches or warnings):
-        output.line(f"{node} is ready, but {'work is switched off' if switches else 'has warnings'}: {_count(now)}.")
+        output.line(f"{node} is ready, but {'some work is switched off' if switches else 'there are warnings'}.")
     elif status.ready:
         output.line(f"Nothing needs attention. {node} is ready: {_count(now)}.")
 

@@ -13,9 +13,8 @@ SCHEDULE_LAG_SHOWN_MS = 2_000
 
 
 def list_warnings(status: cluster_pb2.GetStatusResponse, now: overview_pb2.GetOverviewResponse) -> Iterator[str]:
-    # The overview is cached, so ``status`` has the more recent warnings of its own node.
-    of_peers = (each for node in now.nodes if node.node_id != status.node_id for each in node.warnings)
-    for warning in dict.fromkeys((*status.warnings, *of_peers)):
+    of_nodes = (each for node in now.nodes for each in node.warnings)
+    for warning in dict.fromkeys((*status.warnings, *of_nodes)):
         yield f"WARNING   {warning}"
     for limit in now.limits:
         if limit.used > NEARLY_FULL * limit.of:

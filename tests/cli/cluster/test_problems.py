@@ -14,6 +14,7 @@ from sidecar.cli.app import run
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.overview import health, operations
 from tests.cli.agent import Agent
+from tests.cli.agent import agent as polling_agent
 from tests.cli.shell import Output
 from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import DEADLINE_S, open_session
@@ -27,10 +28,10 @@ GONE = None
 CASES = {
     "in_doubt": ("is held for review: send is in doubt (timed out).", "to ann", "JOB_CAUSE_HELD ATTENTION_KIND_HELD"),
     "changed_call": ("email may repeat an earlier call", "new", ""),
-    "held": ("held for review: it did not start", "starting deadline", ""),
+    "held": ("held for review: its replica was lost", "to=ann", ""),
     "failed": ("1 occurrence of mail failed (no route).", "no route", "JOB_CAUSE_FAILED ATTENTION_KIND_FAILED"),
-    "failed_twice": ("2 occurrences of mail failed", "2 occurrences", ""),
-    "failed_jobs": ("2 occurrences of 2 jobs failed", "2 occurrences", ""),
+    "failed_twice": ("2 occurrences of mail failed", "2  failed: no route", ""),
+    "failed_jobs": ("2 occurrences of 2 jobs failed", "2  failed: no route", ""),
     "missed": ("missed: it did not start", "missed", "JOB_CAUSE_MISSED ATTENTION_KIND_MISSED"),
     "paused_itself": ("Repeated failures have paused mail", GONE, "JOB_CAUSE_AUTOMATIC_PAUSE"),
     "no_budget": ("Budget lab does not exist", "there is no budget lab", "JOB_CAUSE_BUDGET_MISSING"),
@@ -40,14 +41,14 @@ CASES = {
     "nearly_empty_with_slot": ("Budget lab blocks mail", GONE, ""),
     "dear_next_run": ("Budget lab blocks mail", GONE, ""),
     "no_worker": ("No agent serves mail.", "serves", "JOB_CAUSE_NO_WORKER ATTENTION_KIND_BLOCKED"),
-    "no_worker_ahead": ("No agent serves mail.", "no worker", ""),
+    "no_worker_ahead": ("No agent serves mail.", "serves it", ""),
     "no_slot": ("No agent has a free slot for mail.", "slot", "JOB_CAUSE_NO_FREE_SLOT"),
-    "waiting": ("has waited for over a minute", "overlap", "JOB_CAUSE_WAITING"),
+    "waiting": ("has waited for over a minute", "waits for the occurrence", "JOB_CAUSE_WAITING"),
     "overdue": ("mail is overdue", "should have succeeded", "JOB_CAUSE_OVERDUE"),
     "approval": ("a run of mail is rejected unless", "ann", "ATTENTION_KIND_APPROVALS"),
     "approvals": ("2 approvals are pending", "ann", ""),
     "failing_terms": ("3 terms in a row", "KeyError", "ELECTION_PROBLEM_FAILING ATTENTION_KIND_ELECTIONS"),
-    "no_leader": ("it has no leader", "tenure lease retire", "ELECTION_PROBLEM_NO_LEADER"),
+    "no_leader": ("there is no leader", "tenure lease retire", "ELECTION_PROBLEM_NO_LEADER"),
     "stalled": ("its leader is stalled", GONE, "ELECTION_PROBLEM_STALLED"),
     "failing_replica": ("keeps failing", "disk full", "ATTENTION_KIND_REPLICAS"),
     "stuck_handler": ("is stuck", "is stuck", ""),
@@ -75,7 +76,7 @@ class Scene:
 
     def __init__(self, cluster, agent, patch, cleanup):
         self.cluster, self.agent, self.patch, self.cleanup = cluster, agent, patch, cleanup
-        self.stubs = cluster.stubs(cluster.leader(), local=True)
+        self.stubs = cluster.stubs(cluster.leader, local=True)
 
     async def define(self, name="mail", **spec):
         await apply(self.stubs, definition(name, **spec), actor="ann")
@@ -126,10 +127,10 @@ class Scene:
         await self.succeed()
 
     async def held(self):
-        await self.define(starting_deadline_ms=1_000)
+        await self.define(delivery="DELIVERY_AT_MOST_ONCE")
         await self.queue()
-        await self.advice("held for review")
-        await self.define()
+        async with polling_agent(self.cluster.leader.address) as lost:
+            await lost.claim("mail")
         await self.succeed()
 
     async def failed(self, name="mail"):
@@ -176,7 +177,9 @@ class Scene:
         await self.budget(105_000)
         first, _ = await self.start(), await self.start()
         assert (await self.extend(first, needed={"usd_micros": 100_000})).held_by_others
-        await self.agent.fail(first, "budget", retryable=True, not_now=True, spent={}, needed={"usd_micros": 100_000})
+        await self.agent.fail(
+            first, "budget", retryable=True, not_now=True, retry_after_ms=1, spent={}, needed={"usd_micros": 100_000}
+        )
 
     async def nearly_empty_with_slot(self):
         await self.nearly_empty()
@@ -239,7 +242,7 @@ class Scene:
         await self.stuck_loop(lease="poller")
 
     async def lost_node(self):
-        await self.cluster.follower().stop()
+        await self.cluster.follower.stop()
 
     async def switch(self, scope, mode, **where):
         await set_switch(self.cluster.stubs(), f"SWITCH_SCOPE_{scope}", f"SWITCH_MODE_{mode}", reason="a move", **where)
@@ -266,8 +269,8 @@ async def scene(request, tmp_path, monkeypatch):
     size = 3 if "lost_node" in request.node.name else 1
     async with running_cluster(tmp_path, size) as cluster, AsyncExitStack() as cleanup:
         await eventually(lambda: machine(cluster).level == LEVEL)
-        monkeypatch.setenv("TENURE_ADDRESS", cluster.leader().address)
-        stubs = cluster.stubs(cluster.leader(), local=True)
+        monkeypatch.setenv("TENURE_ADDRESS", cluster.leader.address)
+        stubs = cluster.stubs(cluster.leader, local=True)
         agent = Agent(stubs.job, await open_session(stubs, ttl_ms=600_000), "default", stubs.dedup)
         scene = Scene(cluster, agent, monkeypatch, cleanup)
         await scene.define()
@@ -288,9 +291,7 @@ async def test_advice_shows_or_ends_the_problem(scene, case):
     words, shown, _ = CASES[case]
     await getattr(scene, case)()
     command = await scene.advice(words)
-    print("@@", case, (await paste("tenure status")).text)  # DEBUG
     result = await paste(command)
-    print(result.text[:900])  # DEBUG
     assert result.status == 0 or command.startswith("tenure status --all")
     if shown is GONE:
         assert words not in (await paste("tenure status --all")).text
