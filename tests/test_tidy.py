@@ -116,7 +116,9 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.text.display",
             "sidecar.text.durations",
             "sidecar.text.elections",
+            "sidecar.text.money",
             "sidecar.text.reasons",
+            "sidecar.text.sentences",
             "sidecar.stream_quotas",
             "sidecar.text.redacted",
             "sidecar.observability",
@@ -136,7 +138,9 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.duties",
             "sidecar.text.certificates",
             "sidecar.text.elections",
+            "sidecar.text.money",
             "sidecar.text.reasons",
+            "sidecar.text.sentences",
         ),
     ),
     (
@@ -181,7 +185,10 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.web.health",
         ),
     ),
-    ("sidecar.text", ("sidecar.text", "sidecar.core.jobs.reasons", "tenure._base.escaping")),
+    (
+        "sidecar.text",
+        ("sidecar.text", "sidecar.core.jobs.reasons", "sidecar.core.kernel.costs", "tenure._base.escaping"),
+    ),
     (
         "sidecar.story",
         ("tenure.v1", "sidecar.core.jobs.reasons", "sidecar.core.kernel.field_bounds", "sidecar.story", "sidecar.text"),

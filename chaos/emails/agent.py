@@ -86,7 +86,7 @@ class Newsletter:
             try:
                 self._serve(customer)
             except tenure.RecordUnknown:
-                log.warning("the email to %s needs review", customer)
+                log.warning("the email to %s is in doubt", customer)
             except OSError as error:  # the base class of the errors of urllib and smtplib
                 log.warning("%s failed: %r", customer, error)
                 failures += 1

@@ -21,7 +21,7 @@ groups:
         annotations:
           summary: "{{ $labels.job_name }} of {{ $labels.owner }} did not run when it was due"
           next: >-
-            tenure explain '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}'
+            tenure job occurrences '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --state missed
           repair: >-
             tenure job retry '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --reason 'the cause is fixed'
           page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
@@ -35,7 +35,7 @@ groups:
         annotations:
           summary: "{{ $labels.job_name }} of {{ $labels.owner }} has failed, retries included"
           next: >-
-            tenure explain '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}'
+            tenure job occurrences '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --state failed
           repair: >-
             tenure job retry '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --reason 'the cause is fixed'
           page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
@@ -86,7 +86,7 @@ groups:
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.owner }} must say whether {{ $value }} due times of {{ $labels.job_name }} were done"
+          summary: "{{ $labels.job_name }} of {{ $labels.owner }} has occurrences held for review: {{ $value }}"
           next: "tenure job held --tenant {{ $labels.tenant }}"
           page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobHeld"
@@ -137,7 +137,7 @@ groups:
           or max by (tenant, budget, owner) (increase(tenure_budget_skipped_total[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "due times wait or are skipped because budget {{ $labels.budget }} has no room"
+          summary: "jobs are blocked because budget {{ $labels.budget }} is exhausted"
           next: "tenure budget ls{{ with $labels.tenant }} --tenant {{ . }}{{ end }}"
           page: "http://127.0.0.1:8322/#/budgets"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureBudgetSpent"
@@ -171,7 +171,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "limit {{ $labels.limit }} is held most of the time"
+          summary: "limit {{ $labels.limit }} is backing off most of the time"
           next: "tenure limit ls{{ with $labels.tenant }} --tenant {{ . }}{{ end }}"
           page: "http://127.0.0.1:8322/#/budgets"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureSharedLimitHeld"

@@ -22,7 +22,7 @@ tests:
               {tenant: t, job_name: invoice, owner: billing, runbook_url: "https://r.example/i", severity: critical}
             exp_annotations:
               summary: invoice of billing did not run when it was due
-              next: tenure explain 't/invoice'
+              next: tenure job occurrences 't/invoice' --state missed
               repair: tenure job retry 't/invoice' --reason 'the cause is fixed'
               page: "http://127.0.0.1:8322/#/job/t/invoice"
               runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobMissed"
@@ -42,7 +42,7 @@ tests:
           - exp_labels: {tenant: t, job_name: ann's $bill, owner: billing, runbook_url: "https://r.example/i", severity: warning}
             exp_annotations:
               summary: ann's $bill of billing has failed, retries included
-              next: tenure explain 't/ann'"'"'s $bill'
+              next: tenure job occurrences 't/ann'"'"'s $bill' --state failed
               repair: tenure job retry 't/ann'"'"'s $bill' --reason 'the cause is fixed'
               page: "http://127.0.0.1:8322/#/job/t/ann's $bill"
               runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobFailed"

@@ -36,6 +36,14 @@ JOB = Group(
             ),
         }
     },
+    synonyms={
+        "run": ("trigger",),
+        "start": ("trigger",),
+        "rerun": ("retry",),
+        "create": ("apply",),
+        "review": ("held",),
+        "settle": ("held", "resolve"),
+    },
 )
 SWITCH = Group(
     "Inspect and clear switches (pauses, drains and kills).",
@@ -61,7 +69,7 @@ LEASE = Group(
     },
 )
 DEDUP = Group(
-    "Inspect idempotency records, and settle unknown outcomes.",
+    "Inspect idempotency records, and settle effects in doubt.",
     {
         "": {
             "ls": "sidecar.cli.records:list_",
@@ -159,27 +167,28 @@ DEV = ProgramGroup(
 
 SHORT_HELP = """\
 Usage: tenure COMMAND [ARGS]...
-
 Elect leaders and schedule jobs across an agent's replicas.
 
-Everyday commands:
-  dev        Run a local cluster.
-  status     Show the cluster's health, and what needs attention.
-  dashboard  Print a link to the dashboard.
+Run:
+  dev        Start a local cluster.
+  config     Set up production hosts.
+  serve      Start a sidecar.
   lock       Run a command on one replica at a time.
-  lease      Show who leads and who waits.
-  job        List, define, trigger and retry jobs.
-  explain    Show why a job failed or did not run, and what to do.
-  runs       List the current runs.
-  pause      Start no new runs of a job, a tenant or the fleet.
-  kill       Also stop the current runs or a leader, and cancel queued work.
-  resume     End a pause or a kill.
+Inspect:
+  status     Show what needs attention.
+  explain    Show what happened to a job, and what to do.
+  lease      Show who leads.
+  dashboard  Print the dashboard's link.
+Act:
+  job        List, define, trigger, retry and settle work.
   approval   Approve or reject waiting work.
-  budget     Show and raise spending caps.
-  serve      Run a sidecar.
+  budget     Show or raise spending caps.
+  pause, kill, resume   Stop new runs, stop all runs, or start again.
+Maintain:
+  cluster    Change members, or finish an upgrade.
+  backup     Save or restore the cluster's state.
 
-'tenure COMMAND --help' describes a command.
-'tenure help --all' lists all commands, shared options and exit statuses."""
+Start with 'tenure dev'. Each command has --help. 'tenure help --all' has more."""
 
 
 class Root(Group):
@@ -268,6 +277,15 @@ app = Root(
     },
     function="sidecar.cli.about:tenure",
     aliases={"page": "dashboard"},  # its name in release 0.2.0
+    synonyms={
+        "run": ("job trigger", "lock", "runs"),
+        "start": ("dev", "serve"),
+        "stop": ("pause", "kill"),
+        "setup": ("config init",),
+        "logs": ("explain",),
+        "review": ("job held",),
+        "settle": ("job held", "job resolve", "dedup resolve"),
+    },
 )
 
 

@@ -15,6 +15,7 @@ from sidecar.cli.terminal.options import Actor, AllTenants, Reason
 from sidecar.cli.terminal.stubs import approval_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.money import round_quoted
 
 Approval = Annotated[str, Argument("APPROVAL", help="ID or TENANT/ID, from 'tenure approval ls'.")]
 
@@ -38,7 +39,7 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
 def print_approvals(target: Target, approvals: Sequence[approval_pb2.Approval], *, everywhere: bool) -> None:
     rows = (
         (display.qualified_name(each, each.approval_id, everywhere=everywhere), each.job, format_utc(each.due_wall_ms),
-         format_utc(each.deadline_wall_ms), display.enum(each, "otherwise"), each.explanation)
+         format_utc(each.deadline_wall_ms), display.enum(each, "otherwise"), round_quoted(each.explanation))
         for each in approvals
     )  # fmt: skip
     target.table(("approval", "job", "due (UTC)", "decide by (UTC)", "otherwise", "why"), ("due (UTC)",)).print(rows)
@@ -55,7 +56,7 @@ async def show(target: Target, approval: Approval) -> None:
         target.print(calls.as_dict(found))
         return
     output.line(f"{label('approval')}{name} of {found.tenant}/{found.job}, due {format_utc(found.due_wall_ms)} UTC")
-    output.line(f"{label('why')}{display.one_line(found.explanation)}")
+    output.line(f"{label('why')}{display.one_line(round_quoted(found.explanation))}")
     output.line(f"{label('deadline')}{format_utc(found.deadline_wall_ms)} UTC, then {display.enum(found, 'otherwise')}")
     output.lines(fact_lines(found, target.connection_flags))
 

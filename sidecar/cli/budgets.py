@@ -34,10 +34,11 @@ from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.jobs.reasons import ADVICE
-from sidecar.core.kernel.costs import Causes, Cost, Unit, format_amount, format_change
+from sidecar.core.kernel.costs import Causes, Cost, Unit, format_change
 from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.money import format_amount
 
 # A run starts with its mean cost, but each model call reserves its worst case, which is often far more.
 HEADROOM_MIN = {Unit.USD_MICROS: 1_000_000, Unit.TOKENS: 200_000}

@@ -37,8 +37,8 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
     ]
     none = "there are no limits" if everywhere else f"tenant {target.tenant} has no limits"
     empty = f"{none}: 'tenure limit set --help' shows how to create one"
-    headings = ("limit", "scope", "runs", "starts/min", "requests/min", "tokens/min", "held")
-    calls.print_list(target, response.limits, headings, rows, empty=empty, extra=("held",))
+    headings = ("limit", "scope", "runs", "starts/min", "requests/min", "tokens/min", "backing off")
+    calls.print_list(target, response.limits, headings, rows, empty=empty, extra=("backing off",))
 
 
 def _format_holds(limit: limit_pb2.Limit) -> str:
@@ -131,10 +131,12 @@ async def hold(
     elif not time:
         output.line(f"limit {name} is open again")
     elif response.held_for_ms > request.for_ms:
-        output.line(f"limit {name} is held for {rounded_duration(response.held_for_ms)}: a longer hold was in place")
+        output.line(
+            f"limit {name} is backing off for {rounded_duration(response.held_for_ms)}: a longer hold was in place"
+        )
     else:
         at_least = "" if response.held_for_ms else "at least "  # older sidecars do not report the remaining time
-        output.line(f"limit {name} is held for {at_least}{rounded_duration(request.for_ms)}")
+        output.line(f"limit {name} is backing off for {at_least}{rounded_duration(request.for_ms)}")
 
 
 # ---- limits in job files

@@ -99,7 +99,7 @@ def _print_state(target: Target, name: str, state: str, reason: str) -> None:
     if target.json:
         target.print({"limit": name, "state": state, "reason": reason})
     else:
-        output.line(f"limit {name} is {state}: {reason}")
+        output.line(f"limit {name} is {state.replace('held', 'backing off')}: {reason}")
     print(end="", flush=True)
 
 

@@ -59,7 +59,10 @@ async def list_(
     state: Annotated[
         State | None,
         Option(
-            "--state", metavar="STATE", parser=OneOf(State), help=f"Only records in this state: {', '.join(State)}."
+            "--state",
+            metavar="STATE",
+            parser=OneOf(State),
+            help=f"Only records in this state: {', '.join(State)}. 'unknown' selects those in doubt.",
         ),
     ] = None,
     limit: Limit = 0,
@@ -82,10 +85,14 @@ async def list_(
 
 def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) -> list[object]:
     key = display.qualified_name(record, record.key, everywhere=everywhere)
-    row: list[object] = [key, display.enum(record, "state"), record.attempt, record.owner_session_id or "-"]
+    row: list[object] = [key, _format_state(record), record.attempt, record.owner_session_id or "-"]
     if effects:
         row += [record.job or "-", _describe(record) or "-"]
     return [*row, record.payload_excerpt or "-", record.error or "-"]
+
+
+def _format_state(record: dedup_pb2.Record) -> str:
+    return "in doubt" if record.state == dedup_pb2.RECORD_STATE_UNKNOWN else display.enum(record, "state")
 
 
 def _describe(record: dedup_pb2.Record) -> str:
@@ -102,7 +109,7 @@ async def get(target: Target, key: Key) -> None:
         target.print(calls.as_dict(response))
         return
     record = response.record
-    output.line(f"record   {record.key}: {display.enum(record, 'state')}, attempt {record.attempt}")
+    output.line(f"record   {record.key}: {_format_state(record)}, attempt {record.attempt}")
     if record.job:
         output.line(f"job      {record.tenant}/{record.job}, due {format_utc(record.due_wall_ms)}")
     if record.payload_excerpt:
@@ -110,7 +117,8 @@ async def get(target: Target, key: Key) -> None:
     if record.name:
         output.line(f"effect   {_describe(record)}")
     if record.owner_session_id:
-        output.line(f"owner    {record.owner_session_id} (when it is lost: {display.enum(record, 'owner_loss')})")
+        after_loss = display.enum(record, "owner_loss").replace("unknown", "in doubt")
+        output.line(f"owner    {record.owner_session_id} (when it is lost: {after_loss})")
     if record.HasField("fence"):
         output.line(f"fence    {record.fence.lease_name}, token {record.fence.token}")
     if record.error:
@@ -263,7 +271,7 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
         target.print(document)
         return
 
-    output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {display.enum(response.record, 'state')}")
+    output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {_format_state(response.record)}")
     is_still_restored = occurrence is not None and occurrence.restored
     if meaning := _explain_answer(request, as_, before, response.record, is_still_restored=is_still_restored):
         output.line(meaning)
@@ -365,16 +373,16 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
         again = f"{subject} continued and tried the effect again. That attempt is in doubt too:"
         return [again, review.explain_command(occurrence, flags)]
     if facts.is_only_path_held(occurrence.progress):
-        return [f"{subject} needs review, because {LEFT_PATH}:", review.explain_command(occurrence, flags)]
+        return [f"{subject} is held for review, because {LEFT_PATH}:", review.explain_command(occurrence, flags)]
     if left := facts.count_doubts(occurrence.progress):
-        held = "stays held, and " if occurrence.held else ""
+        held = "stays held for review, and " if occurrence.held else ""
         doubts = f"{subject} {held}still has {display.pluralize(left, 'effect')} in doubt:"
         return [doubts, review.explain_command(occurrence, flags)]
 
     # Nothing is in doubt any more.
     advice = review.advice_lines(review.diagnose(occurrence, job), occurrence, job, flags)
     if occurrence.held:
-        return [f"{subject} stays held ({in_words(occurrence.reason)}).", *advice]
+        return [f"{subject} stays held for review ({in_words(occurrence.reason)}).", *advice]
     is_unfinished = occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED
     if is_unfinished and job.switch_id:
         return [f"{subject} continues once switch {job.switch_id} allows it."]

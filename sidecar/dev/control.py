@@ -251,7 +251,8 @@ def describe_job(job: job_pb2.Job, seen: Observed) -> dict[str, Any]:
         "switch": job.switch_id,
         "mode": SwitchMode.Name(job.switch_mode).removeprefix("SWITCH_MODE_").lower() if job.switch_id else "",
         "last": [
-            {"due_ms": each.due_wall_ms, "outcome": state_of(each), "reason": each.reason, "attempt": each.attempt}
+            {"due_ms": each.due_wall_ms, "outcome": state_of(each), "reason": each.reason, "attempt": each.attempt,
+             "held": each.held}
             for each in job.recent
         ],
         "totals": {

@@ -264,6 +264,8 @@ def last_cell(last: list[dict[str, Any]], columns: int) -> Text:
     text = Text()
     for each in last:
         word, style = LAST.get(each["outcome"], (each["outcome"], "yellow"))
+        if each.get("held"):
+            word = "held for review" if columns >= len("held for review") else "held"
         if len(text) + len(word) > columns:
             break
         text.append(f"{word} ", style=style)

@@ -15,7 +15,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.SHADOW: "the job is in shadow mode: it would have been assigned to a worker",
     Why.RECORD_COMPLETED: "its dedup record shows that the effect has already completed",
     Why.RECORD_FAILED: "its dedup record shows that the effect failed permanently",
-    Why.RECORD_UNKNOWN: "its dedup record shows that the outcome of the effect is unknown",
+    Why.RECORD_UNKNOWN: "its dedup record shows that the effect is in doubt",
     Why.STARTING_DEADLINE: "it did not start within its starting deadline",
     Why.DEFERRED: "its handler deferred it",
     Why.OVER_BUDGET: "its budget was exhausted",

@@ -53,11 +53,18 @@ def test_help_fits_one_screen_and_leads_to_all_commands(capsys: Out) -> None:
     assert run(["--help"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) < 24 and max(map(len, lines)) <= 80 and "tenure help --all" in lines[-1]
-    everyday = {line.split()[0] for line in lines if line.startswith("  ")}
-    assert len(everyday) == 14 and {"lock", "lease"} < everyday < set(app.sources)
+    everyday = {name for line in lines if line.startswith("  ") for name in line.split("  ")[1].split(", ")}
+    assert [line for line in lines if line.endswith(":")] == ["Run:", "Inspect:", "Act:", "Maintain:"]
+    assert len(everyday) == 16 and {"lock", "lease", "config", "backup"} < everyday < set(app.sources)
     assert run(["help", "--all"]) == 0
     listed = {line.split()[0] for line in capsys.readouterr().out.splitlines() if line.startswith("  ")}
     assert set(app.sources) <= listed
+
+
+def test_synonyms_suggest_existing_commands() -> None:
+    for path, group in (((), app), (("job",), ALL["job",])):
+        suggested = {(*path, *each.split()) for names in group._synonyms.values() for each in names}
+        assert suggested and suggested <= set(ALL) and set(group._synonyms).isdisjoint(group.sources)
 
 
 def test_dev_group_help_describes_its_own_options(capsys: Out) -> None:
@@ -101,6 +108,11 @@ def test_command_name_is_found_after_options() -> None:
     [
         (["jbo"], "'tenure' has no command 'jbo'; did you mean job?"),
         (["apply"], "'tenure' has no command 'apply'; did you mean job apply?"),
+        (["job", "run"], "did you mean trigger?"),
+        (["job", "list"], "did you mean ls?"),
+        (["job", "pause"], "did you mean tenure pause?"),
+        (["job", "rigger"], "did you mean trigger?"),
+        (["settle"], "did you mean job held or job resolve or dedup resolve?"),
         (["job", "show"], "missing argument 'JOB'"),
         (["job", "delete", "x"], "missing option '--reason'"),
         (["job", "delete"], "missing argument 'JOB', option '--reason'"),
@@ -110,7 +122,8 @@ def test_command_name_is_found_after_options() -> None:
 )
 def test_usage_error_is_printed_as_text_and_json(arguments: list[str], said: str, capsys: Out) -> None:
     assert run(arguments) == 2
-    assert said in capsys.readouterr().err
+    text = capsys.readouterr().err
+    assert said in text and "definite" not in text
     if "-o" not in arguments:
         assert run([*arguments, "--json"]) == 2
         error = json.loads(capsys.readouterr().err)["error"]

@@ -333,7 +333,7 @@ def test_hold_alert_outlasts_successes_and_hides_no_failure():
 def test_settled_hold_resolves_at_once_and_next_one_pages():
     world = Notifying(5, on_failure=PAGER)
     world.created = world.end(error="no", hold=True)
-    assert pages_and_open(world) == (1, 1) and "needs review" in pager(world).pages[0]
+    assert pages_and_open(world) == (1, 1) and "held for review" in pager(world).pages[0]
     world.settle("send")
     assert pages_and_open(world) == (1, 0)
     world.session = world.join(follows_paths=True)

@@ -110,4 +110,4 @@ async def test_delivered_message_has_the_advice(tmp_path):
             agent = await polling_agent(running)
             await agent.fail(await agent.claim("j"), "KeyError", retryable=False)
             await eventually(lambda: receiver.chat, 60)
-            assert receiver.chat[0].endswith("\nWhat to do: Fix the cause, then retry. Actions: Retry.")
+            assert "\nWhat to do: Fix the cause, then retry. Actions: Retry.\nDetails: tenure " in receiver.chat[0]

@@ -10,6 +10,8 @@ from typing import Any
 ROUTING_KEY = "0123456789abcdef" * 2
 # Text that a chat would turn into a link, a mention or an emoji by itself.
 AUTOMATIC = re.compile(r"\w://|mailto:\w|\w\.[a-z]{2,}|[@#]\w|:[a-z_]+:|\d+\.\d+\.\d+\.\d+")
+# A command in a code span, which chats show literally.
+COMMAND = re.compile(r"(?<=: )`(tenure [\w ./:,'+=-]+)`")
 
 
 def read_slack(body: bytes) -> tuple[str, list[str]]:
@@ -17,10 +19,11 @@ def read_slack(body: bytes) -> tuple[str, list[str]]:
     text = json.loads(body)["text"]
     assert 0 < len(text) <= 4_000
     link = r"<(https?://[^<>|\s]+)\|[\w ()]+>"
-    plain = re.sub(link, "", text)
+    shown = re.sub(link, "", text)
+    plain = COMMAND.sub("", shown)
     assert not re.search(r"[<>*~`]|&(?!amp;|lt;|gt;)|\b_|_\b|\]\(", plain), plain
     assert not AUTOMATIC.search(plain), plain
-    return plain, re.findall(link, text)
+    return COMMAND.sub(r"\1", shown), re.findall(link, text)
 
 
 def read_discord(body: bytes) -> tuple[str, list[str]]:
@@ -29,10 +32,11 @@ def read_discord(body: bytes) -> tuple[str, list[str]]:
     assert 0 < len(content.encode("utf-16-le")) // 2 <= 2_000
     assert (message["allowed_mentions"], message["flags"]) == ({"parse": []}, 4)
     link = r"(?<!\\)\[[\w ()]+\]\(<(https?://[^<>()\s]+)>\)"
-    plain = re.sub(link, "", content)
+    shown = re.sub(link, "", content)
+    plain = COMMAND.sub("", shown)
     assert not re.search(r"[\\*_~`|<>\[\]]|^[#>-]", re.sub(r"\\.", "", plain), re.MULTILINE), plain
     assert not AUTOMATIC.search(plain), plain
-    return re.sub(r"\\(.)", r"\1", plain), re.findall(link, content)
+    return re.sub(r"\\(.)", r"\1", COMMAND.sub(r"\1", shown)), re.findall(link, content)
 
 
 def read_teams(body: bytes) -> tuple[str, list[str]]:

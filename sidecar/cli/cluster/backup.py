@@ -235,7 +235,7 @@ def describe_restored(machine: Machine) -> list[str]:
     else:
         lines = ["All jobs are paused until you resume the fleet."]
     if not any(held.values()):
-        return [*lines, "No occurrences need review.", *resume]
+        return [*lines, "No occurrences are held for review.", *resume]
 
     lines += [
         f"Held for review: {display.pluralize(sum(held.values()), 'occurrence')}. Work that was running or queued may "

@@ -30,7 +30,7 @@ from sidecar.cli.terminal.job_helpers import (
     format_zoned_time,
 )
 from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf, OutputFormat, Reason, ToRevision
-from sidecar.cli.terminal.stubs import Channel, job_pb2, limit_pb2
+from sidecar.cli.terminal.stubs import Channel, access_pb2, job_pb2, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display, sentences
@@ -91,6 +91,8 @@ async def apply(
         job_changes_budget = any(job.HasField("before") and job.before.budget != job.after.budget for job in done.jobs)
         if (changes or job_changes_budget) and not dry_run:
             await budget_changes.warn_of_unconfirmed_runs(target, channel)
+        is_read_by_person = not (dry_run or target.json or output is OutputFormat.MARKDOWN)
+        note = await advise_protecting(target, channel, done.jobs) if is_read_by_person else ""
 
     drop_unset_limits(done.jobs, wanted_limits)
     drop_missing_budgets(done.jobs, changes)
@@ -112,6 +114,27 @@ async def apply(
         budget_lines = [line for change in changes for line in change.lines(dry_run=dry_run)]
         budget_lines += [f"warning: {each}" for each in warnings]
         print_applied(done.jobs, dry_run, [*budget_lines, *(line for _, line in limit_changes)])
+        if note:
+            print(end="", flush=True)  # In a log of both streams, the note follows the result.
+            target.print_notice(note)
+
+
+async def advise_protecting(target: Target, channel: Channel, jobs: Sequence[job_pb2.AppliedJob]) -> str:
+    """Return one line for an operator who has created or changed jobs that agents can change, or else ""."""
+    import grpc
+
+    exposed = [job for job in jobs if job.change != job_pb2.JOB_CHANGE_UNCHANGED and not job.after.protected]
+    if not exposed:
+        return ""
+    try:
+        caller = await calls.send(target, access_pb2.CheckAccessRequest(), channel)
+    except (CliError, grpc.RpcError):  # The jobs are applied, so this lookup must not fail the command.
+        return ""
+    if caller.role < access_pb2.ACCESS_ROLE_OPERATOR:
+        return ""
+    which = exposed[0].name if len(exposed) == 1 else f"{len(exposed)} of these jobs"
+    where = "it" if len(exposed) == 1 else "each"
+    return f"note: agents can change or delete {which}; to prevent that, add 'protected: true' to {where}"
 
 
 def hide_secrets(jobs: Sequence[job_pb2.AppliedJob]) -> None:

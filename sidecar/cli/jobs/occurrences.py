@@ -34,6 +34,7 @@ from sidecar.cli.trigger_keys import TriggerKey
 from sidecar.files import times
 from sidecar.story import facts
 from sidecar.text import display, sentences
+from sidecar.text.money import round_quoted
 
 POLL_S = 0.25
 
@@ -77,7 +78,9 @@ async def trigger(
     wait: Annotated[
         bool,
         Option(
-            "--wait", help="Wait for its outcome. Exit status: 0 succeeded, 1 another outcome, 3 unknown or not ended."
+            "--wait",
+            help="Wait for its outcome. Exit status: 0 succeeded, 1 another outcome, "
+            "3 held for review or no known outcome.",
         ),
     ] = False,
     wait_max: Annotated[float, duration("--wait-max", help="Maximum time to wait.")] = 3_600,
@@ -150,7 +153,7 @@ async def wait_for_outcome(
         if has_ended(occurrence) or time.monotonic() > until:
             return occurrence, why
         state = f"{display.enum(occurrence, 'state')}, attempt {occurrence.attempt}"
-        why_waiting = "" if occurrence.run_id else why
+        why_waiting = "" if occurrence.run_id else round_quoted(why)
         # Print a notice only if more than the digits changed. The explanation contains a countdown, which would
         # otherwise cause a notice on every poll.
         gist = state + re.sub(r"\d+", "", sentences.clauses(why_waiting)[0])
@@ -179,9 +182,9 @@ def report_triggered(
             output.line("  this key was used before, so nothing new was started")
         # Omit the explanation while a run is active, or if it only repeats the state.
         if why and not occurrence.run_id and why != display.enum(occurrence, "state"):
-            output.line(f"  {why}")
+            output.line(f"  {round_quoted(why)}")
         if occurrence.error:
-            output.line(f"  error: {occurrence.error}")
+            output.line(f"  error: {round_quoted(occurrence.error)}")
         if occurrence.result:
             output.line(f"  result: {display.content(occurrence.result)}")
         output.line(f"  {review.explain_command(occurrence, target.connection_flags)}")
@@ -413,7 +416,7 @@ async def resolve(
     error: Annotated[str, Option("--error", help="The error, for --as failed.")] = "",
     yes: Annotated[bool, Option("--yes", help="Do not ask before the occurrence continues.")] = False,
 ) -> None:
-    """Settle an occurrence whose outcome is unknown, after you have checked what happened."""
+    """Settle an occurrence that is held for review, or that ended without a known outcome. Check it first."""
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
         # Unlike GetJob, explain_at also works for a deleted job, which can still have held occurrences.

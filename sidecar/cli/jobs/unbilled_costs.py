@@ -17,7 +17,8 @@ from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.extensions.budgets import unconfirmed
-from sidecar.core.kernel.costs import Unit, format_amount
+from sidecar.core.kernel.costs import Unit
+from sidecar.text.money import format_amount
 
 
 @dataclass(frozen=True)

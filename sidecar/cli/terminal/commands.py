@@ -28,6 +28,8 @@ SUMMARY_MAX = 200
 # The help text of a --reason option that is required except in a dry run. Click treats such an option as optional, so
 # the command must check it. The error about missing parameters finds such options by this text and lists them too.
 REQUIRED_UNLESS_DRY_RUN = "Required except with --dry-run."
+# Other tools' words for the commands that many groups have.
+COMMON_SYNONYMS = {"list": "ls", "get": "show", "show": "get", "rm": "delete", "remove": "delete", "settle": "resolve"}
 
 
 class Option:
@@ -279,15 +281,23 @@ class Group(click.Group):
 
     ``function`` names the callback ("module:function") that handles the group's own options and runs when no subcommand
     is given. ``aliases`` maps old command names to current ones. An alias works, but help and completion omit it.
+    ``synonyms`` maps words that are no commands to the commands to suggest.
     """
 
     def __init__(
-        self, help: str, table: Table, *, function: str = "", aliases: Mapping[str, str] | None = None
+        self,
+        help: str,
+        table: Table,
+        *,
+        function: str = "",
+        aliases: Mapping[str, str] | None = None,
+        synonyms: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         super().__init__(help=help, no_args_is_help=not function, invoke_without_command=bool(function))
         self._table = table
         self._function = function
         self._aliases = aliases or {}
+        self._synonyms = synonyms or {}
         self.sources = {name: source for section in table.values() for name, source in section.items()}
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
@@ -317,20 +327,34 @@ class Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Look up a subcommand. For an unknown one, suggest the groups that have it, or else similar names."""
+        """Look up a subcommand. For an unknown one, suggest what the user may have meant."""
         typed = args[0]
         found = self.get_command(ctx, typed)
         # Click parses resiliently during shell completion, which must not fail.
         if found is None and not ctx.resilient_parsing:
-            import difflib
-
-            groups = [name for name, each in self.sources.items() if typed in getattr(each, "sources", ())]
-            near = [f"{group} {typed}" for group in groups]
-            if not near:
-                near = difflib.get_close_matches(typed, self.sources, n=2)
+            near = self._suggest(ctx, typed)
             hint = f"; did you mean {' or '.join(near)}?" if near else ""
             raise click.UsageError(f"'{ctx.command_path}' has no command {typed!r}{hint}", ctx)
         return typed, found, args[1:]
+
+    def _suggest(self, ctx: click.Context, typed: str) -> Sequence[str]:
+        """Return commands with the same meaning, or else with that name elsewhere, or else with a similar spelling."""
+        import difflib
+
+        if typed in self._synonyms:
+            return self._synonyms[typed]
+        if COMMON_SYNONYMS.get(typed) in self.sources:
+            return [COMMON_SYNONYMS[typed]]
+        if groups := [name for name, each in self.sources.items() if typed in getattr(each, "sources", ())]:
+            return [f"{group} {typed}" for group in groups]
+        root = ctx.find_root()
+        # The top-level commands act on jobs, so they are no substitute within another group.
+        if ctx.info_name == "job" and typed in getattr(root.command, "sources", ()):
+            return [f"{root.info_name} {typed}"]
+        # With another first letter, only a very close word is a typing error: "run" is not a mistyped "prune".
+        same_start = [name for name in self.sources if name[0] == typed[:1]]
+        near = difflib.get_close_matches(typed, same_start, n=2)
+        return near or difflib.get_close_matches(typed, self.sources, n=2, cutoff=0.8)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, section in self._table.items():

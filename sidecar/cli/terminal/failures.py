@@ -25,7 +25,6 @@ INTERRUPTED = 130
 
 MEANING = {
     REFUSED: "definite: the request was rejected",
-    USAGE: "definite: nothing was tried",
     UNKNOWN: "indefinite: the request may have been applied; check the current state before you retry",
     UNREACHABLE: "definite: the request was not applied, because no sidecar, leader or quorum could be reached",
 }
@@ -42,7 +41,7 @@ NEXT_STEPS = {
     "JOB_REVISION_MISMATCH": "review the latest change, then apply again. To see who made it:\ntenure job history JOB",
     "NOT_ALLOWED": "'tenure auth whoami' shows your role. Operators use operator.sock in the data directory",
     "OCCURRENCE_NOT_FOUND": "to list the retained occurrences:\ntenure job occurrences JOB",
-    "OCCURRENCE_NOT_HELD": "'tenure job held' lists the occurrences that need review",
+    "OCCURRENCE_NOT_HELD": "'tenure job held' lists the occurrences that are held for review",
     "RUN_NOT_FOUND": "'tenure runs' lists the current runs",
     "SWITCHED_OFF": "'tenure switch ls' shows what is stopped and why",
     "SWITCH_NOT_FOUND": "'tenure switch ls --all' lists active and recently ended switches",
@@ -99,7 +98,7 @@ class CliError(Exception):
     def as_text(self) -> str:
         lines = [f"tenure: {self.message}" + (f" [{self.reason}]" if self.reason else "")]
         lines += format_facts(self.message, self.facts)
-        if self.status in MEANING:  # Only the exit statuses that all commands share have a standard explanation.
+        if self.status in MEANING:  # A usage error needs no verdict, and a command's own status has none.
             lines.append(f"  {MEANING[self.status]}")
         if self.retry_delay_ms:
             lines.append(f"  trying again may help after {self.retry_delay_ms} ms")

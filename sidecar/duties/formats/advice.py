@@ -3,23 +3,59 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+import shlex
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from sidecar.core.extensions.budgets import unconfirmed
-from sidecar.core.extensions.notifications.notifications import Notification
+from sidecar.core.extensions.notifications.notifications import NO_LEADER, Notification
+from sidecar.core.jobs.reasons import ADVICE
 from sidecar.duties.formats.decisions import decision_lines
+from sidecar.duties.formats.escaping import is_plain, label_command
+from sidecar.scheduling import zones
 from sidecar.text.certificates import RENEW_COMMAND
+from sidecar.text.elections import retire_command
+
+# A message about more jobs than this lists their names, and not a line for each.
+DETAILED_MAX = 3
 
 
 def command_lines(rows: Sequence[Notification], escape: Callable[[str], str], code: str = "`") -> list[str]:
     """Return the escaped lines with commands to paste. ``code`` is the format's mark for literal text."""
-    lines = decision_lines(rows, escape, code)
-    certificates = [row for row in rows if row.is_certificate]
-    if certificates and not certificates[-1].is_ending:
-        advice = "What to do: Renew the certificates in the CA's directory, then copy the new files to each node:"
-        lines.append(f"{escape(advice)} {RENEW_COMMAND}")
-    return lines
+    return [*decision_lines(rows, escape, code), *remedy_lines(rows, escape, code)]
+
+
+def remedy_lines(rows: Sequence[Notification], escape: Callable[[str], str], code: str) -> list[str]:
+    """Return the escaped lines with a command that shows or ends a problem. They must never be shortened."""
+    return [label_command(label, command, escape, code) for label, command in _remedies(rows)]
+
+
+def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
+    latest = list({row.subject: row for row in rows}.values())
+    if any(row.is_certificate and not row.is_ending for row in latest):
+        yield (
+            "What to do: Renew the certificates in the CA's directory, then copy the new files to each node: ",
+            RENEW_COMMAND,
+        )
+    if command := _settle_command(latest):
+        yield ADVICE, command
+    if len(latest) > DETAILED_MAX:
+        return
+
+    for row in latest:
+        if row.what == NO_LEADER:
+            name = row.election if is_plain(row.election) else "NAME"
+            yield "What to do: Start a replica. If the election is no longer needed: ", retire_command(row.tenant, name)
+    # On a busy job, a recovery follows at once, although the failed occurrence stays failed.
+    diagnosed = {row.subject: row for row, found in zip(rows, _read(rows, "diagnosis"), strict=True) if found}
+    for row in diagnosed.values():
+        yield "Details: ", _explain_command(row)
+
+
+def _explain_command(row: Notification) -> str:
+    job = shlex.quote(f"{row.tenant}/{row.job if is_plain(row.job) else 'JOB'}")
+    end_of_options = "-- " if row.tenant.startswith("-") else ""
+    return f"tenure explain {end_of_options}{job} {zones.iso(row.due_ms, 'UTC')}"
 
 
 def describe_advice(rows: Iterable[Notification]) -> str:
@@ -33,15 +69,15 @@ def describe_advice(rows: Iterable[Notification]) -> str:
     return f"What to do: {first['advice']}{actions}"
 
 
-def advise_settling(rows: Iterable[Notification]) -> str:
-    """Return advice on settling the rows' unconfirmed costs, or "" if there are none. Put it last in its line."""
+def _settle_command(rows: Iterable[Notification]) -> str:
+    """Return the command that settles the rows' unconfirmed costs, or "" if there are none."""
     found = list(filter(None, _read(rows, "unconfirmed")))
     if not found:
         return ""
     tenants = {each["tenant"] for each in found}
     causes = unconfirmed.combine(cause for each in found for cause in each["causes"].items())
     sole_tenant = next(iter(tenants)) if len(tenants) == 1 else ""
-    return f" {unconfirmed.advise(sole_tenant, causes)}"
+    return unconfirmed.settle_command(sole_tenant, causes)
 
 
 def _read(rows: Iterable[Notification], fact: str) -> list[Any]:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from sidecar.core.extensions.notifications.notifications import NEEDS_APPROVAL, Notification
 from sidecar.core.extensions.notifications.receivers import PAGERS, receiver_of
 from sidecar.duties.approval_links import UNTRUSTED, why_no_link
+from sidecar.duties.formats.escaping import label_command
 
 
 def command(verb: str, tenant: str, name: str) -> str:
@@ -17,20 +18,11 @@ def command(verb: str, tenant: str, name: str) -> str:
 
 
 def decision_lines(rows: Sequence[Notification], escape: Callable[[str], str], code: str = "`") -> list[str]:
-    """Return the escaped lines for the last request among ``rows``, if there is one.
-
-    Escaping would break a command, so one that needs it is put between the format's ``code`` marks instead. Commands
-    hold only a tenant's name, an id and a plain job name, none of which can end such a span.
-    """
+    """Return the escaped lines for the last request among ``rows``, if there is one."""
     row = next((each for each in reversed(rows) if each.what == NEEDS_APPROVAL), None)
     if row is None:
         return []
-    lines = []
-    for label, text in _steps(row):
-        if escape(text) != text:
-            text = code + text + code
-        lines.append(escape(label) + text)
-    return lines
+    return [label_command(label, text, escape, code) for label, text in _steps(row)]
 
 
 def _steps(row: Notification) -> Iterator[tuple[str, str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 ZERO_WIDTH_SPACE = "\u200b"
 # Chats link bare domains, addresses and URLs, and expand @name, #channel and :emoji:. None of them has an escape
@@ -25,3 +26,16 @@ def escape_slack(text: str) -> str:
 
 def escape_markdown(text: str) -> str:
     return _MARKDOWN.sub(r"\\\g<0>", break_links(text))
+
+
+def label_command(label: str, command: str, escape: Callable[[str], str], code: str) -> str:
+    """Return an escaped line that ends with a command. The command may contain only names that are ``is_plain``.
+
+    Escaping would break a command, so one that needs it is put between the format's ``code`` marks instead.
+    """
+    return escape(label) + (command if escape(command) == command else code + command + code)
+
+
+def is_plain(name: str) -> bool:
+    """Return whether a name is short, and cannot end a code span, mention anybody or hold a URL."""
+    return "://" not in name and re.fullmatch(r"[\w.-]{1,128}|[\w/: -]{1,128}", name) is not None

@@ -17,22 +17,22 @@ from sidecar.core.extensions.approvals.actions import NOTIFIED_MAX
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification, Subject
 from sidecar.core.jobs.reasons import Why, parse, without_advice
-from sidecar.duties.formats.advice import advise_settling, command_lines, describe_advice
-from sidecar.text.elections import advise_retiring
+from sidecar.duties.formats.advice import DETAILED_MAX, describe_advice, remedy_lines
+from sidecar.duties.formats.decisions import decision_lines
+from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
+from sidecar.text.sentences import without_command
 
 TEST = "test"
 NAME_MAX = 150
 CAUSE_MAX = 300
 ARGUMENTS_MAX = 600
 ADVICE_MAX = 600
-# A message about more jobs than this lists their names, and not a line for each.
-DETAILED_MAX = 3
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The phrase for one subject, and for several.
 _PHRASES = {
     kinds.FAILED: ("failed", "failed"),
-    kinds.NEEDS_REVIEW: ("needs review", "need review"),
+    kinds.NEEDS_REVIEW: ("has an occurrence held for review", "have occurrences held for review"),
     kinds.MISSED: ("missed a run", "missed a run"),
     kinds.LATE: ("is late", "are late"),
     kinds.HELD: ("is blocked", "are blocked"),
@@ -75,8 +75,8 @@ def cause_of(row: Notification) -> str:
         return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
     if row.what == kinds.RECOVERED and not row.election:
         return ""
-    reason = without_advice(row.reason)
-    error = without_advice(row.error)
+    reason = round_quoted(without_advice(row.reason))
+    error = round_quoted(without_command(without_advice(row.error)))
     if row.event in (kinds.FAILED, kinds.MISSED):
         reason = in_words(reason)
     if row.what == kinds.HELD:
@@ -118,13 +118,11 @@ def headline(rows: Sequence[Notification]) -> str:
         line += f". The cause was: {latest_cause}."
     if last.owner:
         line += f" Owner: {shorten(last.owner, NAME_MAX)}."
-    return line + _time(last.wall_ms) + advise_settling([last])
+    return line + _time(last.wall_ms)
 
 
 def advice_lines(rows: Sequence[Notification]) -> list[str]:
     advice = describe_advice(rows)
-    if len(rows) == 1 and rows[0].what == kinds.NO_LEADER:
-        advice = f"What to do: Start a replica of the election or, {advise_retiring(rows[0].tenant, rows[0].election)}."
     return [shorten(advice, ADVICE_MAX)] if advice else []
 
 
@@ -166,8 +164,9 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
     The first line is complete by itself. The lines with commands stay whole, and the others get equal parts of
     the remaining space, as far as they need it. ``code`` is the format's mark for literal text.
     """
-    decision = command_lines(rows, escape, code)
-    most -= sum(length(line) + 1 for line in decision)
+    decision = decision_lines(rows, escape, code)
+    remedies = remedy_lines(rows, escape, code)
+    most -= sum(length(line) + 1 for line in (*decision, *remedies))
 
     subjects = by_subject(rows)
     if len(subjects) <= DETAILED_MAX:
@@ -180,7 +179,7 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
         lines = _summarize(subjects)
 
     _fit_lines(lines, escape, most)
-    return [lines[0], *decision, *lines[1:]]
+    return [lines[0], *decision, *lines[1:], *remedies]
 
 
 def _fit_lines(lines: list[str], escape: Callable[[str], str], most: int) -> None:
@@ -228,7 +227,7 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     latest = [each[-1] for each in subjects]
     first_line = "; ".join(counts) + "."
     first_line += _most_common("Cause", causes, most=1) + _most_common("Owner", owners, most=5)
-    first_line += _time(max(row.wall_ms for row in latest)) + advise_settling(latest)
+    first_line += _time(max(row.wall_ms for row in latest))
     lists = (f"{count}: {', '.join(names)}" for count, names in zip(counts, outcomes.values(), strict=True))
     return [first_line, *lists, *advice_lines(latest)]
 

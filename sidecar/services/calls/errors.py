@@ -142,7 +142,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.JOBS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit on the number of jobs, or on the total size of their stored revisions, is reached.", retry_ms=5_000),
     Reason.JOB_BEHIND: _row(Code.UNAVAILABLE, "The scheduler has not yet processed all due times of the job's current schedule, and a change would lose them. The sidecar retries until the deadline, and you can retry after that.", retry_ms=100),
     Reason.OCCURRENCE_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such occurrence: the job was not due then, or the occurrence is no longer in its history. `tenure explain JOB TIME` shows which."),
-    Reason.OCCURRENCE_NOT_HELD: _row(Code.FAILED_PRECONDITION, "Only an occurrence with an unknown outcome can be resolved, and only at the specified attempt."),
+    Reason.OCCURRENCE_NOT_HELD: _row(Code.FAILED_PRECONDITION, "Only an occurrence that is held for review, or that ended without a known outcome, can be resolved, and only at the specified attempt."),
     Reason.OCCURRENCES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of occurrences is reached. History expires by age; shorten the history of some jobs.", retry_ms=5_000),
     Reason.RUN_NOT_FOUND: _row(Code.NOT_FOUND, "The run never existed, or was ended by a timeout, a switch, the loss of its session or an earlier report. Discard the work."),
     Reason.RUN_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token does not match the run, or the run belongs to another session. Discard the work."),

@@ -19,9 +19,9 @@ def explain_claim(claim: Rejected, effect: str) -> ApiError:
     facts = dict(claim.facts)
     due = zones.iso(int(facts["due_wall_ms"]), "UTC")
     job = shlex.quote(f"{facts['tenant']}/{facts['job']}")
-    advice = f"`tenure explain {job}` shows the job's occurrences"
+    advice = f"`tenure explain {job} {due}` shows that occurrence"
     if facts["cause"] == "doubt":
-        advice = f"Its record is {facts['key']}. `tenure explain {job}` shows how to settle it"
+        advice = f"Its record is {facts['key']}. `tenure explain {job} {due}` shows how to settle it"
     elif facts["key"]:  # A record stores a reviewer's rejection of the effect.
         advice = (
             f"To lift the rejection, run `tenure dedup resolve {facts['key']} --attempt 1 "

@@ -293,7 +293,7 @@ async def test_suggested_commands_resolve_effects_and_continue_occurrence(run: R
         assert "email (bob)" in await printed("dedup", "ls", "--tenant", "acme", "--state", "unknown")
         assert advised(await printed("dedup", "get", ann, "--tenant", "acme"), "tenure dedup") == commands[:3]
 
-        assert "stays held, and still has 1 effect in doubt" in await printed(*commands[0])
+        assert "stays held for review, and still has 1 effect in doubt" in await printed(*commands[0])
         assert (await printed(*commands[4])).endswith(" continues.\n")
         second = await worker.claim("mail")
         assert second.idempotency_key == first.idempotency_key

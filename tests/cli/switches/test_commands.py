@@ -140,7 +140,7 @@ def test_a_restored_cluster_stays_stopped_and_keeps_its_queue(
             resumed = console.paste(f"{restored.command('resume')} {address}")
             assert "1 queued occurrence continues" in resumed.text
         else:  # the kill cancelled the trigger before the backup, so nothing is held
-            assert "It stays killed" in restored.text and "No occurrences need review" in restored.text
+            assert "It stays killed" in restored.text and "No occurrences are held for review" in restored.text
             resumed = console.paste(f"{restored.command('resume')} {address}")
             console.paste(f"{resumed.command('job retry')} --yes")
         assert work_off(console, 1) == [b"order-7"]

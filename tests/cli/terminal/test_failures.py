@@ -107,7 +107,7 @@ def test_only_duration_fields_are_shown_with_units(field: str, expected: str) ->
     facts = {"field": field, "value": "7200000", "allowed": "1000 to 3600000"}
     failure = explain(errors.InvalidArgument(f"{field} is 7200000; allowed: 1000 to 3600000", facts=facts))
     assert failure is not None
-    assert failure.as_text().splitlines()[:-1] == [f"tenure: {expected}"]
+    assert failure.as_text().splitlines() == [f"tenure: {expected}"]
     assert failure.facts == facts
 
 

@@ -174,3 +174,21 @@ def test_resolution_is_repeated_with_an_end_after_its_start():
     first, _ = json.loads(ending.body)
     (second,) = json.loads(ending.follow_up)
     assert first["startsAt"] < second["endsAt"] == "2027-01-15T07:45:00.000Z" < first["endsAt"]
+
+
+@pytest.mark.parametrize("chat", CHATS)
+def test_command_keeps_a_plain_name_and_omits_markup(chat):
+    def last_line(**fields):
+        return CHATS[chat](render([told(chat, **fields)], SENDER).body)[0].splitlines()[-1]
+
+    facts = b'{"diagnosis": {"advice": ""}}'
+    assert "tenure explain 't/_my job' 2027-01-15T08:00:00" in last_line(job="_my job", facts=facts)
+    assert "tenure explain t/JOB " in last_line(job=MARKUP, facts=facts)
+    assert "tenure lease retire NAME " in last_line(what=kinds.NO_LEADER, election=MARKUP)
+
+
+def test_money_is_rounded_only_in_tenures_own_text():
+    reason = "budget: b has $0.012345 left of $1, this run needs about $0.175675"
+    event = json.loads(render([told(what=kinds.HELD, reason=reason, error="fee $0.123456")], SENDER).body)
+    assert "has $0.0123 left of $1, this run needs about $0.176: fee $0.123456" in event["text"]
+    assert event["data"]["reason"] == reason

@@ -74,7 +74,7 @@ export class Skipped extends TenureError {}
 export class OccurrenceFailed extends TenureError {}
 /** A kill switch, an operator, the overlap policy or the deletion of its job has cancelled the occurrence. */
 export class OccurrenceCancelled extends TenureError {}
-/** The occurrence may have done its work. With the reason `HELD`, it needs review and can then continue. */
+/** The occurrence may have done its work. With the reason `HELD`, it is held for review and can then continue. */
 export class OccurrenceUnknown extends TenureError {}
 /** The wait ended without an outcome. The occurrence is not affected, and you can wait again. */
 export class ResultTimeout extends TenureError {}

@@ -14,7 +14,7 @@ export interface RetryOptions extends ErrorOptions {
 export interface NotNowOptions extends RetryOptions {
   /** A shared limit to hold on all replicas for the same time, or null to hold none. */
   limit?: string | null;
-  /** States that this attempt has had no effect yet. Without it, an at-most-once job is held for an operator. */
+  /** States that this attempt has had no effect yet. Without it, an at-most-once occurrence is held for review. */
   nothingDone?: boolean;
 }
 

@@ -419,7 +419,7 @@ function holdHalfDone(record: Record, handOver: Stop): Hold {
 }
 
 function holdAbandoned(record: Record): Hold {
-  const problem = `the last try of ${show(record)} has an unknown outcome`;
+  const problem = `the last try of ${show(record)} is in doubt`;
   return { action: "hold", why: `${problem}, and the handler has returned without calling it again`, about: record };
 }
 

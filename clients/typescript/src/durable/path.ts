@@ -225,7 +225,7 @@ async function listEffects(context: RunContext): Promise<Record[]> {
 }
 
 export function holdError(text: string): RecordUnknown {
-  return new RecordUnknown(`${text}. \`tenure explain\` shows how to settle that`, { reason: "RECORD_UNKNOWN" });
+  return new RecordUnknown(`${text}. \`tenure job held\` shows how to settle that`, { reason: "RECORD_UNKNOWN" });
 }
 
 /** Adds `change` to the number of calls with each id. An id without calls is removed, so `has` means "any". */

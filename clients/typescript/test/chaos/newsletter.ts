@@ -23,7 +23,7 @@ agent.job("newsletter", async (run: Run) => {
     try {
       await serve(customer);
     } catch (error) {
-      if (error instanceof RecordUnknown) console.warn(`the email to ${customer} needs review`);
+      if (error instanceof RecordUnknown) console.warn(`the email to ${customer} is in doubt`);
       else if (error instanceof TenureError) throw error;
       else {
         console.warn(`${customer} failed: ${error}`);

@@ -330,7 +330,7 @@ class OccurrenceCancelled(TenureError):
 
 
 class OccurrenceUnknown(TenureError):
-    """The occurrence may have done its work. With the reason ``HELD``, it needs review and can then continue."""
+    """The occurrence may have done its work. With the reason ``HELD``, it is held for review and can then continue."""
 
 
 class ResultTimeout(TenureError, TimeoutError):

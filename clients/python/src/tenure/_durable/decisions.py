@@ -456,7 +456,7 @@ def _hold_half_done(record: Record, hand_over: StoppedCall) -> Decision:
 
 
 def _hold_abandoned(record: Record) -> Decision:
-    problem = f"the last try of {show(record)} has an unknown outcome"
+    problem = f"the last try of {show(record)} is in doubt"
     return Decision(Action.HOLD, f"{problem}, and the handler has returned without calling it again", record)
 
 

@@ -504,7 +504,7 @@ class Effect:
         """Return the error with a message that says how to settle the hold or the doubt."""
         if admission.hold:
             job = shlex.quote(f"{self._state.message.tenant}/{self._state.message.job}")
-            message = f"{admission.hold}. `tenure explain {job}` shows how to settle that"
+            message = f"{admission.hold}. `tenure job held {job}` shows how to settle that"
             return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
         resolve = (
             f"tenure dedup resolve {shlex.quote(admission.key)} --attempt {error.facts.get('attempt', '1')} "

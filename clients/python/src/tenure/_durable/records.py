@@ -28,7 +28,7 @@ async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> err
         begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)
         await driver.io(run.connection.io_thread, lambda: begin(admission=admission))
     job = shlex.quote(f"{run.message.tenant}/{run.job}")
-    message = f"{why}. `tenure explain {job}` shows how to settle that"
+    message = f"{why}. `tenure job held {job}` shows how to settle that"
     return run.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
 
 

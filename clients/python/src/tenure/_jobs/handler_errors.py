@@ -68,7 +68,7 @@ class NotNow(Retry):
     provider's error holds a limit: the one among the job's ``limits`` that is named after that provider.
 
     An ``at_most_once`` job starts again only with ``nothing_done=True``, which states that this attempt has had no
-    effect yet. Otherwise the occurrence is held for an operator.
+    effect yet. Otherwise the occurrence is held for review.
     """
 
     __module__ = "tenure.run"

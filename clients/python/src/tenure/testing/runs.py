@@ -99,7 +99,7 @@ class Ended:
     * ``not_now``: the run was deferred. A real cluster would start it again later without counting an attempt.
     * ``stopped``: the run was killed and has ended.
     * ``crashed``: the run ended in a simulated crash.
-    * ``held``: the run needs review, because an effect is in doubt, the attempt left the recorded path, or an
+    * ``held``: it is held for review, because an effect is in doubt, the attempt left the recorded path, or an
       at-most-once run was interrupted.
     """
 

@@ -77,7 +77,7 @@ export interface RunHandlerOptions<Payload = unknown> extends Crashes {
 
 /** The outcome of the last attempt. */
 export interface HandlerResult {
-  /** After "retrying", "deferred" and "crashed", the cluster would try again. "held" needs an operator's review. */
+  /** After "retrying", "deferred" and "crashed", the cluster would try again. "held" means held for review. */
   state: "succeeded" | "failed" | "retrying" | "deferred" | "crashed" | "held";
   /** The result as it is stored. */
   result: unknown;

@@ -25,7 +25,7 @@ export interface Occurrence {
   readonly ended: Date | undefined;
   /** The number of consecutive missed due times that this entry stands for. */
   readonly count: number;
-  /** True if the occurrence waits for a review. */
+  /** True if the occurrence is held for review. */
   readonly held: boolean;
   readonly cost: { usd: number; tokens: number };
   readonly approvalId: string;
@@ -63,7 +63,7 @@ export interface OccurrenceFilter {
   state?: OccurrenceState | readonly OccurrenceState[];
   /** Selects the occurrences that ended since a time, or within a duration such as "2h". */
   since?: Date | Duration;
-  /** Selects the occurrences that wait for a review. */
+  /** Selects the occurrences that are held for review. */
   heldOnly?: boolean;
   signal?: AbortSignal;
 }

@@ -446,7 +446,7 @@ class OccurrenceInfo:
     count: int
     """The number of consecutive missed due times that this entry stands for."""
     held: bool
-    """True if the occurrence needs review."""
+    """True if the occurrence is held for review."""
     cost: Cost = NOTHING
     """The total cost of the finished attempts."""
     approval_id: str = ""
