@@ -8,12 +8,14 @@ from itertools import groupby, islice
 from tenure.v1 import audit_pb2
 
 from sidecar.core.extensions.access.audit import AuditEntry
+from sidecar.link_tokens import is_link_name
 from sidecar.services.audit import change_message
 
 CHANGES_MAX = 12
 MERGED_MAX = 100
 # More than one tenant's audit log can hold of triggers.
 SCAN_MAX = 12_000
+HOUSEKEEPING = ("SaveBackup", "TakeSnapshot", "TestHooks")
 _TRIGGERS = ("TriggerJob", "TriggerJobOnce")
 
 
@@ -33,5 +35,9 @@ def list_changes(entries: Iterable[AuditEntry], tenants: Container[str]) -> Iter
 
 
 def _is_routine(row: AuditEntry) -> bool:
-    """Return whether the row is an ordinary trigger. One that overrode a pause has a detail."""
-    return row.call in _TRIGGERS and not row.detail
+    """Return whether the row cannot explain a problem. The audit log still lists it."""
+    if row.call == "CreateToken":
+        return all(map(is_link_name, row.objects))
+    if row.call in _TRIGGERS:
+        return not row.detail  # A trigger that overrode a pause has a detail.
+    return row.call in HOUSEKEEPING

@@ -10,25 +10,26 @@ import { duration, renderTime } from './units.js'
 const HOUR = 3_600_000
 const fullName = job => `${job.tenant}/${job.name}`
 
-// Return the buttons that suit the job's condition. `subject` completes their accessible names.
+// Return the buttons that repair the job's condition, best first. `subject` completes their accessible names.
 // `forAll` is an optional button, such as "Retry all…", that replaces Retry and Settle.
-export function jobActions(job, reload, subject = fullName(job), forAll = null) {
+export function jobRepairs(job, reload, subject = fullName(job), forAll = null) {
   if (!canAct()) return []
   const condition = job.condition.replace('JOB_CONDITION_', '')
   const action = (text, onclick) => button(text, onclick, subject)
   const automaticPause = { tenant: job.tenant, job: job.name, switchId: job.switchId, scope: 'SWITCH_SCOPE_JOB', mode: 'SWITCH_MODE_PAUSE' }
   return [
+    job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume…', () => resume(automaticPause, reload)),
     forAll,
     !forAll && job.canRetry && action('Retry…', () => retry(job, job, reload)),
     !forAll && condition === 'HELD' && action('Settle…', () => location.assign(occurrenceUrl({ ...job, job: job.name }))),
     // A range of missed due times cannot be retried, and neither can anything below feature level 3.
     condition === 'MISSED' && !job.canRetry && action('Backfill…', () => backfill(job, reload)),
     condition === 'FAILING' && Number(job.revision) > 1 && action('Roll back…', () => rollBack(job, 0, reload)),
-    job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume…', () => resume(automaticPause, reload)),
-    // A deleted job, whose holds remain, has no revision.
-    !job.switchId && job.revision && action('Stop…', () => stop(job, reload)),
   ].filter(Boolean)
 }
+
+// A deleted job, whose holds remain, has no revision.
+export const stopButton = (job, reload, subject = fullName(job)) => canAct() && !job.switchId && job.revision && button('Stop…', () => stop(job, reload), subject)
 
 // From feature level 3 on, triggered, backfilled, retried and one-shot work stays queued through a pause or a drain.
 const keepsAcceptedWork = status => (status.featureLevel?.level ?? 0) >= 3

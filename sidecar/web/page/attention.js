@@ -1,10 +1,11 @@
 // The list of what needs a person: nodes, budgets, elections, replicas, and one row for each cause among the jobs.
 
-import { jobActions, retireElection, releaseLease } from './actions.js'
+import { jobRepairs, releaseLease, retireElection, stopButton } from './actions.js'
 import { call, canAct } from './api.js'
 import { describeUsage, raise } from './budgets.js'
 import { button, confirmAction } from './dialog.js'
-import { condition, h, jobLink, leaseLink, link, occurrenceUrl, pluralize, problemOf, problemState, replica, section, state } from './dom.js'
+import { capitalize, condition, h, jobLink, leaseLink, link, pluralize, problemOf, problemState, replica, section, state } from './dom.js'
+import { workLink } from './occurrence/list.js'
 import { settleGroup } from './occurrence/selection.js'
 import { withoutHidden } from './reasons.js'
 import { describeRejections, listMembers, retryGroup, sendAll } from './retry.js'
@@ -49,16 +50,25 @@ export function attentionList({ attention = [], groups = [], groupsTotal, nodes 
 }
 
 const soft = (...text) => h('div', { class: 'soft' }, text)
-const row = ({ key, kind = '', status, subject, diagnosis, actions }) => h('li', { class: `need ${kind}`, 'data-key': key },
-  h('div', null, status), h('div', null, subject), h('div', null, diagnosis), h('div', { class: 'acts' }, actions))
+
+// Render a problem as one sentence, the work that it concerns, and one action. The rest is folded.
+// Without a `repair` button, the action is the `guide` to the on-call page.
+const row = ({ key, kind = '', status, sentence, work, repair, guide, details, others }) => h('li', { class: `problem ${kind}`, 'data-key': key },
+  status,
+  h('div', null, h('p', { class: 'sentence' }, sentence), work && h('p', { class: 'work' }, work)),
+  h('div', { class: 'primary' }, repair || guide),
+  h('details', null, h('summary', null, 'Details'), h('div', { class: 'more' }, details, h('div', { class: 'acts' }, others, repair && guide))))
+
+const since = wallMs => number(wallMs) > 0 && h('span', null, renderTime(wallMs))
 
 const nodeRow = (node, nodes) => row({
   key: `node ${node.nodeId}`,
-  status: state('failing', node.connected ? 'Not ready' : 'Unreachable'),
-  subject: [h('b', null, `Node ${node.nodeId}`), !node.connected && node.heardWallMs && soft('last report ', renderTime(node.heardWallMs))],
-  diagnosis: [h('p', null, node.connected ? node.notReadyReason : 'Check its machine and its network, and start its sidecar if it has stopped.'),
-    soft(`${nodes.filter(each => each.connected).length} of ${pluralize(nodes.length, 'node')} reachable. Jobs run as long as a majority is.`)],
-  actions: whatToDo('#/oncall/a-node-is-down'),
+  status: state('failing', 'Unavailable'),
+  sentence: `Node ${node.nodeId} is ${node.connected ? `not ready: ${node.notReadyReason}` : 'unreachable'}.`,
+  work: `${nodes.filter(each => each.connected).length} of ${pluralize(nodes.length, 'node')} reachable`,
+  guide: whatToDo('#/oncall/a-node-is-down'),
+  details: [!node.connected && h('p', null, 'Check its machine and its network, and start its sidecar if it has stopped.'),
+    soft('Jobs run as long as a majority is reachable.', node.heardWallMs && [' Its last report was ', renderTime(node.heardWallMs), '.'])],
 })
 
 const raiseButton = (budget, subject, reload) => canAct() && budget && button('Raise the budget…', () => raise(budget, reload), subject)
@@ -67,13 +77,15 @@ const budgetsLink = () => h('a', { href: '#/budgets' }, 'Budgets')
 const budgetRow = (name, budget, reload) => row({
   key: `budget ${name}`,
   status: state('late', 'Exhausted'),
-  subject: h('b', null, `Budget ${name}`),
-  diagnosis: budget && describeUsage(budget),
-  actions: [raiseButton(budget, name, reload), budgetsLink(), whatToDo(SECTIONS.BUDGET_EXHAUSTED)],
+  sentence: `The budget ${name} is exhausted.`,
+  repair: raiseButton(budget, name, reload),
+  guide: whatToDo(SECTIONS.BUDGET_EXHAUSTED),
+  details: budget && describeUsage(budget),
+  others: budgetsLink(),
 })
 
 const withCommand = text => text.split(/`(tenure .*)`$/).map((part, index) => index === 1 ? h('code', null, part) : part)
-const evidence = text => text && h('div', { class: 'wrong' }, text)
+const evidence = text => text && h('p', { class: 'error' }, text)
 
 // Return what to do about an election's problem, and the button for that if there is one.
 function adviseOnElection(lease, reload) {
@@ -89,17 +101,22 @@ function adviseOnElection(lease, reload) {
   return ['Start a replica, or retire the election.', button('Retire…', () => retireElection(lease, reload), subject)]
 }
 
+const ELECTION_PROBLEMS = { NO_LEADER: 'has no leader', STALLED: 'has a stalled leader', FAILING: 'has leaders that keep failing' }
+
 export function electionRow(lease, reload) {
   const { spec = {}, stall, terms = [], failedTerms, explanation, problemSinceWallMs } = lease.election
   const [advice, action] = adviseOnElection(lease, reload)
   const failed = failedTerms && !stall && withoutHidden(terms.find(term => /FAILED|STALLED|NOT_STARTED/.test(term.end)))
   return row({
     key: `election ${lease.tenant}/${lease.name}`,
-    status: [problemState(lease), soft(renderTime(problemSinceWallMs, ''))],
-    subject: ['Election ', leaseLink(lease), soft(spec.owner ? `owner ${spec.owner}` : 'no owner')],
-    diagnosis: [h('p', null, withCommand(explanation)), failed && h('div', null, 'Last failure: ', replica(failed.replica)),
+    status: problemState(lease),
+    sentence: ['The election ', leaseLink(lease), ` ${ELECTION_PROBLEMS[problemOf(lease)]}.`],
+    work: [h('span', null, spec.owner ? `owner ${spec.owner}` : 'no owner'), since(problemSinceWallMs)],
+    repair: canAct() && action,
+    guide: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
+    details: [h('p', null, withCommand(capitalize(explanation))), failed && h('div', null, 'Last failure: ', replica(failed.replica)),
       evidence(stall ? withoutHidden(stall).detail : failed?.error), soft(advice)],
-    actions: [canAct() && action, h('p', { class: 'links' }, whatToDo('#/oncall/a-leader-or-a-replica-is-sick'), link(spec.runbookUrl, 'Election runbook'))],
+    others: link(spec.runbookUrl, 'Election runbook'),
   })
 }
 
@@ -109,52 +126,57 @@ function replicaRow(sick) {
   const work = stall?.lease ? leaseLink({ tenant, name: stall.lease }) : job && jobLink({ tenant, name: job })
   return row({
     key: `replica ${sick.replica.sessionId} ${sick.handler ?? stall?.lease ?? job}`,
-    status: [stall ? state('late', 'Stuck') : state('failing', 'Failing'), soft(renderTime(sick.sinceWallMs, ''))],
-    subject: ['Replica ', replica(sick.replica), h('div', null, work ?? `of ${tenant}`)],
-    diagnosis: [h('p', { class: 'verbatim' }, sick.explanation), evidence(error ?? withoutHidden(stall)?.detail),
+    status: stall ? state('late', 'Stuck') : state('failing', 'Failing'),
+    sentence: `Replica ${sick.replica.agent || sick.replica.sessionId} on ${sick.replica.host || 'an unknown host'} ${stall ? 'is stuck' : 'keeps failing'}.`,
+    work: [work ?? h('span', null, tenant), since(sick.sinceWallMs)],
+    guide: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
+    details: [h('p', null, sick.explanation), h('p', null, replica(sick.replica)), evidence(error ?? withoutHidden(stall)?.detail),
       soft(stall ? 'Restart that process, which may need SIGKILL.' : "Fix the error's cause, or stop that process.")],
-    actions: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
   })
 }
 
-// Render the row for the jobs that share one cause. A group of one job gets that job's own buttons.
+// Return the buttons that repair a group, best first. A group of one job gets that job's own buttons.
+function groupRepairs(group, subject, reload) {
+  if (!canAct()) return []
+  const job = group.example
+  const action = (text, onclick) => button(text, onclick, subject)
+  const isMany = group.count > 1 || group.occurrences > 1 || job.failedTriggers > 0
+  const forAll = group.doubt
+    ? action('Review and settle…', () => settleGroup(group, reload))
+    : group.retryState && action('Retry all…', () => retryGroup(group, reload))
+  if (number(group.count) === 1) return jobRepairs(job, reload, subject, isMany && forAll)
+  return [job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload)), forAll]
+}
+
+// Render the row for the jobs that share one cause.
 function groupRow(group, index, budget, showJobs, reload) {
   const job = group.example
   const count = Number(group.count)
   const jobs = count > 1 ? `${pluralize(count, 'job')} of ${job.tenant}` : `${job.tenant}/${job.name}`
-  const more = count - group.names.length
   const subject = `${jobs}, cause ${index + 1}`
-  const action = (text, onclick) => button(text, onclick, subject)
-  const isMany = count > 1 || group.occurrences > 1 || job.failedTriggers > 0
-  const repairAll = group.doubt
-    ? action('Review and settle…', () => settleGroup(group, reload))
-    : group.retryState && action('Retry all…', () => retryGroup(group, reload))
-  const forAll = canAct() && isMany && repairAll
-  const resumeAll = canAct() && job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload))
+  const [repair, ...alternatives] = [raiseButton(budget, subject, reload), ...groupRepairs(group, subject, reload)].filter(Boolean)
+  const andMore = more => more > 0 && ` and ${more.toLocaleString('en')} more`
   const { exampleError } = withoutHidden(group)
   // The job's explanation is about one occurrence, so omit it where it would bury an error that many have in common.
   const hasSharedError = exampleError && group.occurrences > 1
-  const explains = !group.doubt && !hasSharedError
-  const jobNames = h('span', { class: 'soft' }, ': ', group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`)
-  const owners = group.owners > 1 ? `${group.owners} owners` : job.owner && `owner ${job.owner}`
-  const buttons = count > 1 ? [forAll, resumeAll, action('Show jobs', () => showJobs(group))] : jobActions(job, reload, subject, forAll)
+  const owners = group.owners > 1 ? `${group.owners} owners` : job.owner && `Owner: ${job.owner}`
   return row({
     key: group.groupId,
     kind: count > 1 ? 'group' : '',
-    status: [condition(job), soft(renderTime(group.sinceWallMs, ''))],
-    subject: [group.occurrences > 1 && h('div', null, h('b', null, pluralize(number(group.occurrences), 'occurrence'))),
-      count > 1 ? [jobs, jobNames] : jobLink(job),
-      soft(owners)],
-    diagnosis: [(count > 1 || group.doubt || group.budget) && h('p', null, h('b', null, group.summary)),
-      exampleError && h('div', { class: 'wrong' }, group.occurrences > 1 && h('span', { class: 'soft' }, 'Such as '), exampleError),
-      h('p', null, count > 1 && ['For example, ', jobLink(job), ': '], explains && [renderTimes(job.explanation), '. '], storyLink(job)),
-      budget && describeUsage(budget), soft('If no one acts: ', renderTimes(job.otherwise), '.')],
-    actions: [raiseButton(budget, subject, reload), buttons,
-      h('p', { class: 'links' }, group.budget && budgetsLink(), runbookLink(job), link(job.runbookUrl, 'Job runbook'))],
+    status: condition(job),
+    sentence: renderTimes(group.sentence || capitalize(group.summary)),
+    work: [job.dueWallMs && h('span', null, workLink({ ...job, job: job.name }), andMore(group.occurrences - 1)),
+      count > 1 ? h('span', null, jobs) : jobLink(job), since(group.sinceWallMs)],
+    repair,
+    guide: runbookLink(job),
+    details: [count > 1 && h('p', null, 'Jobs: ', jobLink(job), group.names.slice(1).map(name => [', ', jobLink({ ...job, name })]), andMore(count - group.names.length)),
+      evidence(exampleError),
+      !group.doubt && !hasSharedError && job.explanation && h('p', null, renderTimes(count > 1 ? `${job.name}: ${job.explanation}` : capitalize(job.explanation)), '.'),
+      budget && describeUsage(budget), soft('If no one acts: ', renderTimes(job.otherwise), '. ', owners && `${owners}.`)],
+    others: [alternatives, count > 1 ? button('Show jobs', () => showJobs(group), subject) : stopButton(job, reload, subject),
+      group.budget && budgetsLink(), link(job.runbookUrl, 'Job runbook')],
   })
 }
-
-const storyLink = job => job.dueWallMs && h('a', { href: occurrenceUrl({ ...job, job: job.name }) }, 'What happened', h('span', { class: 'hidden' }, ` to ${job.name}`))
 
 function resumeGroup(group, reload) {
   let jobs = []

@@ -155,7 +155,7 @@ function budget(each, reload) {
       number(each.skippedTotal) > 0 && h('p', null, `${pluralize(number(each.skippedTotal), 'occurrence')} skipped so far.`),
       number(each.raisedUntilWallMs) > 0 && h('p', null, `${each.raisedBy} raised it: `, h('q', null, each.raisedReason), '. The raise ends ', renderTime(each.raisedUntilWallMs), '.'),
       spenders.length > 0 && h('details', null, h('summary', null, 'Top spenders'), h('ul', null, spenders.map(spenderRow)))),
-    h('div', null, actionButton('Raise…', fullName(each), () => raise(each, reload))))
+    h('div', { class: isSpent(each) && 'primary' }, actionButton('Raise…', fullName(each), () => raise(each, reload))))
 }
 
 // Render a shared limit. An operator's hold is always shown, and another hold only if it lasts longer.
@@ -166,7 +166,7 @@ function limit(each, reload) {
   const uses = Object.entries(each.bounds ?? {}).map(([name, most]) => h('div', null, `${count(each.used?.[name])} of ${count(most)} ${BOUNDS[name]}`,
     bar(number(each.used?.[name]) >= 0.9 * most ? 'late' : 'soft', number(most), each.used?.[name])))
   return h('li', { class: 'limit' }, h('b', null, fullName(each)), h('div', { class: 'uses' }, uses),
-    held > 0 && [h('div', { class: 'acts' }, state('late', `On hold for ${duration(held)}`), actionButton('Reopen…', fullName(each), () => reopen(each, reload))),
+    held > 0 && [h('div', { class: 'acts' }, state('late', `Backing off for ${duration(held)}`), actionButton('Reopen…', fullName(each), () => reopen(each, reload))),
       operatorMs > 0 && describeHold(operatorMs, operatorHold.identity, operatorHold.actor, operatorHold.reason),
       held > operatorMs && describeHold(held, each.heldIdentity, each.heldBy, each.heldReason)])
 }

@@ -1,9 +1,9 @@
-// The overview's sections on agents and on the health of the nodes.
+// The overview's line on the cluster, and the tables of nodes and agents that it unfolds.
 
 import { transferLeadership } from './actions.js'
 import { canAct } from './api.js'
 import { button } from './dialog.js'
-import { h, state, table } from './dom.js'
+import { h, pluralize, state, table } from './dom.js'
 import { duration, now as clock, renderTime } from './units.js'
 
 // Count the lost agents by which a tenant is below its peak. One that stopped gracefully, as in a deploy, is not lost.
@@ -58,8 +58,28 @@ const NODE_ROWS = {
   'Certificate expires': node => node.certificateEndsWallMs ? renderTime(node.certificateEndsWallMs) : 'none',
 }
 
+const USAGE_HIGH = 0.8
+const hasReported = node => node.connected && node.heardWallMs
+
+// Return one line, which names every value that the folded tables highlight.
+export function summarizeCluster({ nodes = [], limits: [fullest] = [], teams: all = [], status }) {
+  function concernsOf(node) {
+    if (!node.connected) return [`${node.nodeId} is unreachable`]
+    if (node.notReadyReason) return [`${node.nodeId} is not ready`]
+    const values = hasReported(node) ? Object.entries(NODE_ROWS).map(([name, format]) => [name, format(node)]) : []
+    return values.filter(([, value]) => value?.matches?.('.failing')).map(([name, value]) => `${node.nodeId} ${name.toLowerCase()} ${value.textContent}`)
+  }
+  const concerns = nodes.flatMap(concernsOf)
+  if (ratio(fullest?.used ?? 0, fullest?.of) > USAGE_HIGH) concerns.push(`close to its limit of ${fullest.limit.replaceAll('_', ' ')}`)
+  if (!status.ready || [status, ...nodes].some(each => each.warnings)) concerns.push('see the warning above')
+  const agents = all.reduce((sum, team) => sum + Number(team.agents ?? 0), 0)
+  return [concerns.length ? state('late', `Cluster: ${concerns.join(', ')}`) : state('fine', 'Cluster healthy'),
+    h('span', { class: 'soft' }, ` ${pluralize(nodes.length, 'node')}, ${pluralize(agents, 'agent')}`)]
+}
+
+export const events = ({ notes = [] }) => h('ul', { class: 'events' }, notes.map(each => h('li', null, renderTime(each.wallMs), h('div', null, each.text))))
+
 export function cluster({ nodes = [], limits = [], status }, reload) {
-  const hasReported = node => node.connected && node.heardWallMs
   const rows = Object.entries(NODE_ROWS).map(([name, format]) => {
     const cells = nodes.map(node => name === 'Role' || hasReported(node) ? format(node) : '–')
     return [name, ...cells]
@@ -70,7 +90,7 @@ export function cluster({ nodes = [], limits = [], status }, reload) {
   const full = fullest && `Fullest limit: ${fullest.limit.replaceAll('_', ' ')}, ${Math.round(100 * usage)} %${largestUser}.`
   return [
     table([[''], ...nodes.map(node => [node.nodeId])], rows, 'nodes'),
-    h('p', { class: usage > 0.8 ? 'warning' : 'soft' }, full),
+    h('p', { class: usage > USAGE_HIGH ? 'warning' : 'soft' }, full),
     canAct() && nodes.length > 1 && h('p', { class: 'pages' }, button('Transfer leadership…', () => transferLeadership(status.leaderId, reload))),
   ]
 }

@@ -58,6 +58,8 @@ export const $ = (selector, within = document) => within.querySelector(selector)
 
 export const pluralize = (number, noun) => `${number.toLocaleString('en')} ${noun}${number === 1 ? '' : 's'}`
 
+export const capitalize = text => text.charAt(0).toUpperCase() + text.slice(1)
+
 // Render a user-supplied URL. Only http and https URLs become links, and anything else is shown as text.
 export function link(address, text) {
   if (!/^https?:\/\//i.test(address)) return h('span', null, address)
@@ -113,7 +115,7 @@ const SHAPES = {
   held: 'M8 0l8 8-8 8-8-8zM7 4v5h2V4zM7 10v2h2v-2z',
   skipped: 'M3 7h10v2H3z',
   reused: 'M7 2L1 7l6 5V9c4 0 6 1 8 5 0-6-3-9-8-9z',
-  ran: 'M7 2h2v12H7z',
+  ran: 'M4 0h8v16H4z',
 }
 const OUTCOME_SHAPES = {
   SUCCEEDED: 'ran', FAILED: 'failing', SKIPPED: 'skipped', CANCELLED: 'skipped', MISSED: 'missed', UNKNOWN: 'held',
@@ -134,35 +136,42 @@ const PROBLEMS = { NO_LEADER: ['unserved', 'No leader'], STALLED: ['late', 'Stal
 export const problemOf = lease => lease.election?.problem?.replace('ELECTION_PROBLEM_', '')
 export const problemState = lease => problemOf(lease) && state(...PROBLEMS[problemOf(lease)])
 
+export const HELD = 'Held for review'
 const BLOCKING = /AUTOMATIC_PAUSE|BUDGET/
 
 export function condition(job) {
   if (BLOCKING.test(job.cause ?? '')) return state('late', 'Blocked')
   const name = word(job.condition, 'JOB_CONDITION_')
-  return state(name, name[0].toUpperCase() + name.slice(1))
+  if (name === 'fine' && job.caveat) return state('missed', capitalize(job.caveat))
+  return state(name, name === 'held' ? HELD : capitalize(name))
 }
 
 // Render an occurrence's state as an icon and a label. `text` replaces the label.
 export function outcome(row, text) {
   const name = row.state.replace('OCCURRENCE_STATE_', '')
+  if (row.held) return state('held', text ?? HELD)
   const shape = name === 'SUCCEEDED' ? 'fine' : OUTCOME_SHAPES[name]
-  const label = row.held ? 'Held' : name[0] + name.slice(1).toLowerCase()
-  return state(shape, text ?? label)
+  return state(row.effectsMerged ? 'missed' : shape, text ?? capitalize(name.toLowerCase()))
 }
 
 // Render recent outcomes as a row of icons, with a text equivalent for screen readers.
 export function recent({ recent: states = [], recentHeld = [] }) {
   const names = states.map(name => name.replace('OCCURRENCE_STATE_', ''))
-  const words = names.map((name, at) => recentHeld[at] ? 'held' : name).join(', ').toLowerCase()
+  const words = names.map((name, at) => recentHeld[at] ? HELD : name).join(', ').toLowerCase()
   const spoken = names.length ? `last ${names.length}: ${words}` : 'none yet'
-  return h('span', { class: 'recent' }, names.map(name => icon(OUTCOME_SHAPES[name])), h('span', { class: 'hidden' }, spoken))
+  return h('span', { class: 'recent' }, names.map((name, at) => icon(recentHeld[at] ? 'held' : OUTCOME_SHAPES[name])), h('span', { class: 'hidden' }, spoken))
 }
 
-// Names who did something. The unverified `actor` is quoted, so that it cannot pass for an authenticated identity.
-// "anybody" is the identity of all callers on a listener without authentication.
+// These identities are shared or generated, so they tell a reader only the kind of caller.
+const CALLERS = [[/^the operator socket$/, 'an operator'], [/^the agent socket$/, 'an agent'], [/^token (dev-page|page-[0-9a-f]{8})$/, 'a dashboard user']]
+
+// Name who did something. The unverified `actor` is quoted, so that it cannot pass for an authenticated identity.
+// "anybody" is the identity of all callers on a listener without authentication, and "the page" is the dashboard's actor.
 export function author(identity, actor) {
-  const names = []
-  if (identity && identity !== 'anybody') names.push(identity)
-  if (actor && actor !== identity) names.push(JSON.stringify(actor))
-  return names.join(' as ') || 'an unknown user'
+  const verified = identity !== 'anybody' && identity
+  const isRedundant = actor === identity || (verified && actor === 'the page')
+  const claimed = actor && !isRedundant && JSON.stringify(actor)
+  const [, kind] = CALLERS.find(([pattern]) => pattern.test(identity)) ?? []
+  if (kind) return claimed ? `${kind} (${claimed})` : kind
+  return [verified, claimed].filter(Boolean).join(' as ') || 'an unknown user'
 }

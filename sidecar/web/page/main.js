@@ -128,7 +128,7 @@ function updateActions() {
 const find = () => $('#search')?.focus()
 // Move the focus to the next (1) or the previous (-1) link to a job.
 function step(by) {
-  const links = [...document.querySelectorAll('main a.job')]
+  const links = [...document.querySelectorAll('main a.job')].filter(each => each.checkVisibility())
   const at = links.indexOf(document.activeElement)
   links[Math.max(0, Math.min(links.length - 1, at + by))]?.focus()
 }

@@ -1,11 +1,11 @@
-// The overview: jobs that need attention, active switches, recent changes, agents, cluster health, and all jobs.
+// The overview: what needs attention, then elections and jobs, then recent changes and the cluster.
 
-import { jobActions, resume } from './actions.js'
+import { resume, stopButton } from './actions.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
 import { attentionList } from './attention.js'
-import { changeList, collectChanges } from './changes.js'
-import { cluster, countMissingAgents, teams } from './cluster.js'
+import { changeList, timelineMarks } from './changes.js'
+import { cluster, countMissingAgents, events, summarizeCluster, teams } from './cluster.js'
 import { button } from './dialog.js'
 import { author, condition, h, jobLink, leaseLink, link, pluralize, recent, section, state, SWITCH_STATES, table } from './dom.js'
 import { leaseSection } from './lease/list.js'
@@ -48,23 +48,19 @@ export function show(now, reload) {
     await reload()
     document.querySelector('table.jobs')?.closest('section').scrollIntoView()
   }
-  const recentChanges = collectChanges(now)
-  const lately = timeline(now.teams ?? [], recentChanges.filter(each => each.mark))
+  const lately = timeline(now.teams ?? [], timelineMarks(now))
   return [
     h('h1', { tabindex: -1 }, title),
     summary(now, title),
     !total && !now.leases && h('p', { class: 'soft' }, 'Define a job in a file and run ', h('code', null, 'tenure job apply -f jobs.yaml'), '.'),
     attentionList(now, showJobs, reload),
     pending > 0 && approvals(now.approvals, pending, reload),
-    now.postponed?.length > 0 && deferredList(now.postponed, now.postponedTotal, reload),
     now.switches?.length > 0 && switchList(now.switches, now.switchesTotal, reload),
     now.leases && leaseSection(now, reload),
-    lately && section('Last three hours', h('span', { class: 'soft' }, 'all occurrences still in job histories'), lately),
-    h('div', { class: 'columns three' },
-      section('Recent changes', null, changeList(recentChanges)),
-      section('Agents', null, teams(now)),
-      section('Cluster', null, cluster(now, reload))),
     total > 0 && jobs(now, reload),
+    now.postponed?.length > 0 && deferredList(now.postponed, now.postponedTotal, reload),
+    h('div', { class: 'columns' }, now.changes && section('Recent changes', null, changeList(now.changes)), lately && section('Last three hours', null, lately)),
+    h('details', { class: 'card cluster' }, h('summary', null, summarizeCluster(now)), h('div', { class: 'columns' }, h('div', null, cluster(now, reload)), h('div', null, teams(now), events(now)))),
   ]
 }
 
@@ -72,7 +68,6 @@ export function show(now, reload) {
 function summary(now, title) {
   const totals = (now.attention ?? []).map(each => each.text).join(', ')
   const switches = Number(now.switchesTotal ?? 0)
-  const agents = (now.teams ?? []).reduce((sum, team) => sum + Number(team.agents ?? 0), 0)
   const missing = (now.teams ?? []).reduce((sum, team) => sum + countMissingAgents(team), 0)
   const warnings = new Set([...now.status.warnings ?? [], ...(now.nodes ?? []).flatMap(node => node.warnings ?? [])])
   return [
@@ -80,7 +75,7 @@ function summary(now, title) {
     h('p', { class: 'say' }, [
       totals && totals !== title && `${totals}. `,
       switches > 0 && `${switches.toLocaleString('en')} ${switches === 1 ? 'switch is' : 'switches are'} active. `,
-      `${pluralize(agents, 'agent')} connected. `, missing > 0 && h('b', null, `${pluralize(missing, 'agent')} recently lost.`)]),
+      missing > 0 && h('b', null, `${pluralize(missing, 'agent')} recently lost.`)]),
     [...warnings].map(text => h('p', { class: 'warning' }, text)),
   ]
 }
@@ -98,7 +93,7 @@ function deferredList(jobs, total, reload) {
     h('div', null, state('fine', 'Deferred')),
     h('div', null, jobLink(job), h('div', { class: 'soft' }, 'owner ', job.owner)),
     h('div', null, h('p', null, job.postponedBy), h('p', { class: 'soft' }, 'The next attempt starts ', renderTime(job.postponedUntilWallMs), '. A deferral does not count as an attempt.')),
-    h('div', { class: 'acts' }, !job.cause && jobActions(job, reload), link(job.runbookUrl, 'Job runbook'))))
+    h('div', { class: 'acts' }, !job.cause && stopButton(job, reload), link(job.runbookUrl, 'Job runbook'))))
   return section('Deferred', null, foldedList(rows, total))
 }
 
@@ -131,13 +126,13 @@ function jobs(now, reload) {
     type: 'button', 'aria-pressed': String(isChosen(conditions)), onclick: () => choose({ conditions, group: null }) }, name))
   const search = h('input', { id: 'search', type: 'search', placeholder: 'Find a job', 'aria-label': 'Find a job', value: filter.search,
     maxlength: 100, onchange: event => choose({ search: event.target.value }) })
-  const rows = (now.jobs ?? []).map(job => [condition(job), [jobLink(job), h('div', { class: 'soft small' }, job.owner)], job.scheduleText, recent(job),
+  const rows = (now.jobs ?? []).map(job => [condition(job), jobLink(job), job.scheduleText, recent(job),
     renderTime(job.lastSuccessWallMs, 'never'), job.switchId ? 'stopped' : renderTime(job.nextDueWallMs), job.workers ?? h('b', { class: 'unserved' }, 'none')])
-  return section('All jobs', h('div', { class: 'tools' }, filters, search),
+  return section('Jobs', h('div', { class: 'tools' }, filters, search),
     filter.group && h('p', { class: 'pages' }, `Only the jobs of ${filter.group.example.tenant} with this cause: ${filter.group.summary}.`),
-    table([['State'], ['Job'], ['Schedule', 'wide'], ['Recent', 'wide'], ['Last success', 'wide'], ['Next due'], ['Agents', 'wide']], rows, 'jobs'),
-    !rows.length && h('p', { class: 'soft' }, 'No matching jobs.'),
-    h('p', { class: 'pages' }, `${rows.length} of ${pluralize(Number(now.jobsTotal ?? 0), 'job')} `,
+    table([['State'], ['Job'], ['Schedule', 'wide'], ['Recent', 'wide'], ['Last success', 'wide'], ['Next due', 'wide'], ['Agents', 'wide']], rows, 'jobs'),
+    !rows.length && h('p', { class: 'soft pages' }, 'No matching jobs.'),
+    rows.length < now.jobsTotal && h('p', { class: 'pages' }, `${rows.length} of ${pluralize(Number(now.jobsTotal ?? 0), 'job')} `,
       filter.page && h('button', { type: 'button', onclick: () => choose({}) }, 'First page'),
       now.nextPageToken && h('button', { type: 'button', onclick: () => choose({ page: now.nextPageToken }) }, 'Next page')))
 }

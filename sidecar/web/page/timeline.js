@@ -6,6 +6,7 @@ import { now } from './units.js'
 // Ordered by severity. Each interval shows a single icon, for its worst outcome.
 const KINDS = { failed: 'failing', held: 'held', missed: 'missed', open: 'late', succeeded: 'ran', skipped: 'skipped' }
 const MARKS_MAX = 4
+const nameOf = kind => kind === 'held' ? 'held for review' : kind
 const minutes = ms => Math.round(ms / 60_000)
 // The API counts held occurrences among the failed ones.
 const separateHeld = ({ tenant, lately }) => ({ tenant, lately: { ...lately, failed: lately.failed.map((count, at) => count - (lately.held?.[at] ?? 0)) } })
@@ -44,7 +45,7 @@ export function timeline(teams, marks) {
       // Open occurrences are normal in the latest interval, so prefer any other outcome there.
       const worst = kinds.find(kind => kind !== 'open' || at < intervals - 1) ?? kinds[0]
       if (!worst) return null
-      const counts = kinds.map(kind => `${lately[kind][at]} ${kind}`).join(', ')
+      const counts = kinds.map(kind => `${lately[kind][at]} ${nameOf(kind)}`).join(', ')
       return place(h('span', { title: `Due ${describeInterval(lately, at)}: ${counts}` }, icon(KINDS[worst])), at, row)
     })]
   })
@@ -69,6 +70,6 @@ function screenReaderSummary({ tenant, lately }) {
   const totalOf = kind => (lately[kind] ?? []).reduce((sum, each) => sum + each, 0)
   const sums = Object.keys(KINDS).map(kind => [kind, totalOf(kind)]).filter(([, sum]) => sum)
   const last = Math.max((lately.failed ?? []).findLastIndex(Boolean), (lately.missed ?? []).findLastIndex(Boolean))
-  return h('li', null, `${tenant}: ${sums.map(([kind, sum]) => `${sum} ${kind}`).join(', ')}`,
+  return h('li', null, `${tenant}: ${sums.map(([kind, sum]) => `${sum} ${nameOf(kind)}`).join(', ')}`,
     `, in ${minutes(lately.everyMs * lately.succeeded.length)} minutes`, last >= 0 && `. The last failed or missed one was due ${describeInterval(lately, last)}.`)
 }

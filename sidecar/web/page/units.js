@@ -33,6 +33,7 @@ export function duration(ms) {
 // Like `duration`, but precise enough to compare calls.
 export const elapsed = ms => ms >= 1000 && ms < MINUTE ? `${(ms / 1000).toFixed(1)} s` : duration(ms)
 export const fullTime = ms => `${whole.format(ms)} ${zone}`
+export const dayAndTime = ms => `${ofDay.format(number(ms))} ${toSecond.format(number(ms))}`
 export const clockTime = ms => h('time', { class: 'soft', title: fullTime(number(ms)) }, toSecond.format(number(ms)))
 
 function formatTime(ms) {
@@ -77,13 +78,11 @@ export function toggleTimeFormat() {
 // The API encodes 64-bit integers as strings and omits fields that are zero.
 export const number = value => Number(value ?? 0)
 
-// Amounts below one cent keep two significant digits, so that they do not appear as $0.00.
-export function dollars(micros, digits = 2) {
+// Show three significant digits below a dollar, and cents from there on, as sidecar/text/money.py does.
+export function dollars(micros) {
   const usd = number(micros) / 1e6
-  const isTiny = usd > 0 && usd < 10 ** -digits
-  const options = { style: 'currency', currency: 'USD', minimumFractionDigits: usd < 1 ? digits : 2 }
-  if (isTiny) options.maximumSignificantDigits = 2
-  return usd.toLocaleString('en', options)
+  const text = usd.toLocaleString('en', { style: 'currency', currency: 'USD', ...usd < 1 && { maximumSignificantDigits: 3 } })
+  return text.replace(/\.\d$/, '$&0')
 }
 
 export const count = value => Math.round(number(value)).toLocaleString('en', number(value) >= 1e5 ? { notation: 'compact', maximumSignificantDigits: 3 } : {})

@@ -3,7 +3,7 @@
 import { killLease, resume, releaseLease } from '../actions.js'
 import { call, canAct } from '../api.js'
 import { button } from '../dialog.js'
-import { h, leaseLink, leaseUrl, problemState, replica, section, state, SWITCH_STATES } from '../dom.js'
+import { h, leaseLink, leaseUrl, pluralize, problemState, replica, section, state, SWITCH_STATES } from '../dom.js'
 
 let page = { prefix: '', token: '' }
 
@@ -19,23 +19,29 @@ export function show({ leases = [], nextPageToken }, reload, prefix = '') {
     maxlength: 100, onchange: event => location.assign(leaseUrl(event.target.value)) })
   return [
     h('div', { class: 'head' }, h('h1', { tabindex: -1 }, 'Leases'), search),
-    leases.length ? leaseList(leases, reload)
+    leases.length ? h('div', { class: 'card' }, leaseList(leases, reload))
       : h('p', { class: 'soft pages' }, 'No leases found. A lease is listed while an agent leads or waits, as with ', h('code', null, '@agent.leader'), ' or ', h('code', null, 'tenure lock'), '.'),
     h('p', { class: 'pages tools' }, page.token && button('First page', () => turnTo('')), nextPageToken && button('Next page', () => turnTo(nextPageToken))),
   ]
 }
 
 export const leaseSection = ({ leases, moreLeases }, reload) =>
-  section('Leaders and leases', h('a', { href: '#/leases' }, moreLeases ? 'More leases' : 'All leases'), leaseList(leases, reload))
+  section('Elections and leases', h('a', { href: '#/leases' }, moreLeases ? 'More leases' : 'All leases'), leaseList(leases, reload, true))
 
-export const leaseList = (leases, reload) => h('ul', null, leases.map(lease => leaseRow(lease, reload)))
+export const leaseList = (leases, reload, isFolded = false) => h('ul', null, leases.map(lease => leaseRow(lease, reload, isFolded)))
 
 const unlisted = (total, listed, what) => total > listed.length && h('p', { class: 'soft' }, `and ${(total - listed.length).toLocaleString('en')} more ${what}`)
 
-function leaseRow(lease, reload) {
+function summarize({ holders: [first], holderCount, waiterCount, capacity }) {
+  const who = capacity > 1 ? pluralize(holderCount, 'holder') : `${first.agent || 'An unnamed agent'} on ${first.host || 'an unknown host'} leads`
+  return `${who}, ${waiterCount ?? 'none'} waiting`
+}
+
+function leaseRow(lease, reload, isFolded) {
   const { holders = [], waiters = [] } = lease
   const subject = `${lease.tenant}/${lease.name}`
   const isActive = holders.some(each => !each.killedBy)
+  const hasSummary = isFolded && isActive
   const role = lease.capacity > 1 ? 'Holder' : 'Leader'
   const occupancy = isActive ? state('fine', 'Active') : state('late', 'Vacant')
   function releaseButton(holder) {
@@ -44,8 +50,9 @@ function leaseRow(lease, reload) {
   }
   return h('li', { class: 'need lease', 'data-key': subject },
     h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : problemState(lease) ?? occupancy),
-    h('div', null, leaseLink(lease), lease.election?.spec?.owner && h('div', { class: 'soft' }, 'owner ', lease.election.spec.owner)),
-    h('div', null,
+    h('div', null, leaseLink(lease), !isFolded && lease.election?.spec?.owner && h('div', { class: 'soft' }, 'owner ', lease.election.spec.owner)),
+    h(hasSummary ? 'details' : 'div', null,
+      hasSummary && h('summary', null, summarize(lease)),
       !isActive && h('p', null, lease.switchId ? `Nobody leads until switch ${lease.switchId} ends.` : 'Nobody leads.'),
       holders.map(each => h('p', null, `${each.killedBy ? 'Stopping' : role}: `, replica(each))),
       unlisted(lease.holderCount, holders, 'holding'),

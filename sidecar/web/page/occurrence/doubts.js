@@ -64,7 +64,7 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
 function describeContinuation({ occurrence, job }) {
   if (!occurrence) return ''
   if (doubtCount(occurrence)) return `The occurrence still has ${pluralize(doubtCount(occurrence), 'effect')} in doubt.`
-  if (pathHolds(occurrence)) return 'The occurrence needs review, because it cannot follow its recorded path.'
+  if (pathHolds(occurrence)) return 'The occurrence is held for review, because it cannot follow its recorded path.'
   if (occurrence.held) return 'The occurrence stays held. Use its Retry button to continue it.'
   if (Number(occurrence.endedWallMs)) return 'The occurrence has ended.'
   return `The occurrence continues${job?.switchId ? ` once switch ${job.switchId} allows it` : ''}.`

@@ -2,15 +2,15 @@
 
 import { call, canAct } from '../api.js'
 import { choice, field } from '../dialog.js'
-import { h, jobLink, occurrenceUrl, outcome, pluralize } from '../dom.js'
+import { h, HELD, jobLink, occurrenceUrl, outcome, pluralize } from '../dom.js'
 import { doubtCount } from './doubts.js'
 import { describeNotDone, withoutHidden } from '../reasons.js'
-import { cost, renderTime, unconfirmed } from '../units.js'
+import { cost, dayAndTime, renderTime, unconfirmed } from '../units.js'
 
 const PAGE_SIZE = 50
 // A filtered page can be short. This bounds the requests of one refresh.
 const REQUESTS_MAX = 20
-const STATES = ['Held', 'Failed', 'Missed', 'Unknown', 'Pending', 'Running', 'Retrying', 'Succeeded', 'Skipped', 'Cancelled']
+const STATES = ['Failed', 'Missed', 'Unknown', 'Pending', 'Running', 'Retrying', 'Succeeded', 'Skipped', 'Cancelled']
 
 export const listUrl = ({ job = '', state = '', key = '' }, page = '') => `#/occurrences/${[job, state, key, page].map(encodeURIComponent).join('/')}`.replace(/\/+$/, '')
 
@@ -47,14 +47,14 @@ export function show({ filter, page, rows, next, problem }) {
     `No occurrence matches${next ? ' so far' : ''}. A job keeps only its recent occurrences, so an older one may still have run.`]
   return [h('h1', { tabindex: -1 }, 'Occurrences'), filterForm(filter),
     problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && h('p', { class: 'pages' }, none),
-    rows.length > 0 && h('p', { class: 'soft' }, filter.key && h('b', null, `These have “${filter.key}” in their trigger key. `), 'Keys are stored as hashes, so they can be searched but not shown.'),
-    h('ol', { class: 'due across-jobs' }, rows.map(row => h('li', { 'data-key': occurrenceUrl(row) },
-      dueTime(row), outcome(row), h('div', null, jobLink({ tenant: row.tenant, name: row.job })), h('div', { class: 'story' }, summarize(row))))),
+    rows.length > 0 && filter.key && h('p', { class: 'soft' }, `These have “${filter.key}” in their trigger key.`),
+    rows.length > 0 && h('ol', { class: 'due across-jobs card' }, rows.map(row => h('li', { 'data-key': occurrenceUrl(row) },
+      outcome(row), summarize(row), h('div', null, jobLink({ tenant: row.tenant, name: row.job })), dueTime(row)))),
     h('p', { class: 'acts pages' }, page && h('a', { href: listUrl(filter) }, 'Newest'), next && h('a', { href: listUrl(filter, next) }, 'Older'))]
 }
 
 function filterForm({ job, state, key }) {
-  const states = choice('state', { '': 'Any', ...Object.fromEntries(STATES.map(name => [name.toLowerCase(), name])) })
+  const states = choice('state', { '': 'Any', held: HELD, ...Object.fromEntries(STATES.map(name => [name.toLowerCase(), name])) })
   states.value = state
   function onsubmit(event) {
     event.preventDefault()
@@ -67,9 +67,9 @@ function filterForm({ job, state, key }) {
 }
 
 export const nameOccurrence = row => `the occurrence due ${new Date(Number(row.dueWallMs)).toISOString()}${Number(row.sequence) ? `, sequence ${row.sequence}` : ''}`
-export const dueTime = row => h('div', null, renderTime(row.dueWallMs), row.count > 1 && h('div', { class: 'soft' }, `and ${row.count - 1} earlier`))
+export const dueTime = row => h('div', { class: 'when' }, renderTime(row.dueWallMs), row.count > 1 && h('div', { class: 'soft' }, `and ${row.count - 1} earlier`))
 
-// Return the link to an occurrence's page, and its totals.
+// Render which work an occurrence is, as the link to its page, and how it went.
 export function summarize(row) {
   const { steps = 0, effects = 0 } = row.progress ?? {}
   const totals = [
@@ -82,6 +82,11 @@ export function summarize(row) {
   ]
   // In other states the error is that of an earlier attempt, or of a hold, which the page explains better.
   const error = /_(FAILED|RETRYING)$/.test(row.state) && withoutHidden(row).error
-  return [h('a', { href: occurrenceUrl(row) }, error || describeNotDone(row) || 'What happened', h('span', { class: 'hidden' }, `: ${nameOccurrence(row)}`)),
-    h('div', { class: 'soft' }, totals.filter(Boolean).join(', '))]
+  const caveats = [describeNotDone(row), row.effectsMerged && 'identical effects merged'].filter(Boolean).join(', ')
+  return h('div', { class: 'story' }, workLink(row), caveats && h('b', { class: 'late' }, caveats),
+    h('span', { class: 'soft' }, totals.filter(Boolean).join(', ')), error && h('p', { class: 'brief', title: error }, error))
 }
+
+// An occurrence without a stored payload is known by its due time.
+export const workLink = row => h('a', { class: 'excerpt', href: occurrenceUrl(row) },
+  row.payloadExcerpt || `Due ${dayAndTime(row.dueWallMs)}`, h('span', { class: 'hidden' }, `: ${nameOccurrence(row)}`))

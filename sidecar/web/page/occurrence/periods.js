@@ -23,7 +23,7 @@ const sum = (items, of) => items.reduce((total, each) => total + number(of(each)
 export const sumCosts = items => ({ usdMicros: sum(items, each => each.cost?.usdMicros), tokens: sum(items, each => each.cost?.tokens) })
 const endOf = call => number(call.offsetMs) + number(call.durationMs)
 const figures = (ms, cost) => [h('span', { class: 'figure' }, elapsed(ms)),
-  h('span', { class: 'figure' }, number(cost?.tokens) > 0 && [count(cost.tokens), h('i', null, ' tokens')]), h('span', { class: 'figure' }, number(cost?.usdMicros) > 0 && dollars(cost.usdMicros, 4))]
+  h('span', { class: 'figure' }, number(cost?.tokens) > 0 && [count(cost.tokens), h('i', null, ' tokens')]), h('span', { class: 'figure' }, number(cost?.usdMicros) > 0 && dollars(cost.usdMicros))]
 
 function periodShape(period, isSuccess) {
   if (period.kind === 'PERIOD_KIND_WAIT') return 'late'

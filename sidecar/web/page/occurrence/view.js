@@ -55,12 +55,13 @@ export function show(data, reload, _, redraw) {
   const totals = {
     Attempts: `${row.attempt ?? 0}`,
     Duration: attempts.length ? elapsed(untilWallMs - attempts[0].startedWallMs) : '–',
-    Cost: spent('usdMicros') ? dollars(spent('usdMicros'), 4) : '–',
+    Cost: spent('usdMicros') ? dollars(spent('usdMicros')) : '–',
     Tokens: spent('tokens') ? count(spent('tokens')) : '–',
   }
   return h('div', { class: 'occurrence', 'data-key': location.hash }, path,
     h('div', { class: 'top' },
-      h('div', null, h('div', { class: 'title' }, h('h1', { tabindex: -1 }, of.job), outcome(row, story.status)), h('p', { class: 'soft' }, `Due ${fullTime(row.dueWallMs)}, `, renderTime(row.dueWallMs))),
+      h('div', null, h('div', { class: 'title' }, h('h1', { tabindex: -1 }, of.job), outcome(row, story.status)),
+        row.payloadExcerpt && h('p', { class: 'excerpt' }, row.payloadExcerpt), h('p', { class: 'soft' }, `Due ${fullTime(row.dueWallMs)}, `, renderTime(row.dueWallMs))),
       facts(totals)),
     h('p', { class: 'say' }, renderTimes(story.explanation)),
     row.inDoubt && h('p', { class: 'note' }, `${unconfirmed(row.inDoubt)}. It counts as spent until it is `, h('a', { href: '#/budgets' }, 'settled'), '.'),
