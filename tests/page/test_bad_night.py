@@ -16,6 +16,17 @@ from tests.support.bad_night import bad_night
 
 __all__ = ["browser"]
 
+WORDS_MAX = 350
+# Labels for screen readers are clipped to one pixel, and do not count.
+COUNT_WORDS = r"""main => {
+    const count = each => each.innerText.match(/\S+/g)?.length ?? 0
+    const clipped = [...main.querySelectorAll('*')].filter(each => getComputedStyle(each).clipPath !== 'none')
+    for (const each of clipped) each.hidden = true
+    const words = count(main)
+    for (const each of clipped) each.hidden = false
+    return words
+}"""
+
 
 async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
     async with bad_night(tmp_path, free_ports(1)[0]) as night:
@@ -31,14 +42,18 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         )
         await expect(rows).to_have_count(6)
         await expect(rows.filter(has_text="send_email")).to_contain_text("agent was lost")
-        await expect(rows.filter(has_text="refund")).to_contain_text("raised an error")
-        await expect(rows.filter(has_text="book_pickup")).to_contain_text("in another form")
-        await expect(rows).to_contain_text(["Node n3", "models is exhausted", "Held", "Held", "Held", "Failing"])
-        await expect(rows.locator(".wrong")).to_contain_text(["504", "CRM is closed"])
+        await expect(rows.filter(has_text="refund")).to_contain_text("refund is in doubt")
+        await expect(rows.filter(has_text="book_pickup")).to_contain_text("may repeat an earlier call")
+        await expect(rows).to_contain_text(["Node n3", "Budget models", "Held", "Held", "Held", "Failing"])
+        await expect(rows.locator(".sentence")).to_contain_text(["504", "CRM is closed"])
         await expect(page.locator(".timeline + ul")).to_contain_text("9 failed, 70 held")
         await expect(page.locator(".timeline + ul")).to_contain_text("was due between")
         await expect(page.locator("main")).not_to_contain_text("unknown")
         await assert_button_names_differ(page)
+        assert await page.locator("main").evaluate(COUNT_WORDS) <= WORDS_MAX
+        await expect(rows.get_by_role("button")).to_have_count(5)  # No button can start a node.
+        await expect(rows.locator(".excerpt")).to_contain_text(["order=48"] * 5)
+        assert (await page.locator("h2").all_inner_texts())[:2] == ["Needs attention", "Jobs"]
 
         for function, service, count, logged, others in (
             ("send_email", "mail", 25, "It happened", "It did not happen"),
@@ -46,6 +61,7 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
             ("book_pickup", "carrier", 15, "Same work", "New work"),
         ):
             await rows.filter(has_text=function).get_by_role("button", name="Review and settle…").click()
+            await expect(page.locator(".calls .excerpt")).to_contain_text([f"service={service}"] * count)
             await page.get_by_label("select by ids").fill((night.receiver.logs / f"{service}.log").read_text())
             await page.get_by_label("Answer for the selected").select_option(logged)
             await page.get_by_label("Answer for the others").select_option(others)
@@ -72,6 +88,6 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await page.get_by_label("Trigger key").fill("4821")
         await page.get_by_role("button", name="Find").click()
         await expect(page.locator(".across-jobs > li")).to_have_count(1)
-        await page.get_by_role("link", name="What happened").click()
+        await page.get_by_role("link", name="order=4821").click()
         emails = page.locator(".periods summary").filter(has_text="send_email")
         await expect(emails.locator(".state")).to_have_text(["in doubt", "in doubt", "done"])

@@ -97,13 +97,17 @@ async def open_dashboard(browser: Browser, server: DashboardServer, token: str =
     return page
 
 
+async def open_details(page: Page, problem: str) -> None:
+    await page.locator("li.problem", has_text=problem).locator("summary").press("Enter")
+
+
 async def test_jobs_that_need_attention_are_listed_and_markup_is_escaped(
     browser: Browser, server: DashboardServer
 ) -> None:
     page = await open_dashboard(browser, server, TOKEN)
     await expect(page.get_by_role("heading", level=1)).to_have_text("2 jobs need attention")
-    await expect(page.locator("li.need").first).to_contain_text(HOSTILE)
-    await expect(page.locator("li.need").nth(1)).to_contain_text("other/nobody")
+    await expect(page.locator("li.problem").first).to_contain_text(HOSTILE)
+    await expect(page.locator("li.problem").nth(1)).to_contain_text("other/nobody")
     assert "#token" not in page.url and not await page.locator("main img").count()
 
 
@@ -127,14 +131,15 @@ async def test_dashboard_is_read_only_without_token(
     await expect(page.get_by_role("heading", level=1)).to_have_text("1 job needs attention")
     await expect(page.locator("#who")).to_have_text("read only")
     await expect(page.locator("main")).to_contain_text("Stopped by a switch")
-    assert await page.locator("header button:visible, .need button").count() == 0
+    assert await page.locator("header button:visible, .need button, .problem button").count() == 0
 
 
 async def test_job_can_be_stopped_resumed_and_undone(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     page = await open_dashboard(browser, server, TOKEN)
-    await page.locator("li.need", has_text="default/broken").get_by_role("button", name="Stop…").click()
+    await open_details(page, "default/broken")
+    await page.get_by_role("button", name="Stop… default/broken").click()
     dialog = page.get_by_role("dialog")
     await expect(dialog).to_contain_text("0 active runs")
     await dialog.get_by_role("textbox").fill("it harms \u202e")
@@ -148,7 +153,7 @@ async def test_job_can_be_stopped_resumed_and_undone(
 
 async def test_rollback_works_by_keyboard_alone(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
     page = await open_dashboard(browser, server, TOKEN)
-    await expect(page.locator("li.need").first).to_be_visible()
+    await expect(page.locator("li.problem").first).to_be_visible()
     await page.keyboard.press("j")
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", level=1)).to_have_text("broken")
@@ -270,7 +275,7 @@ async def test_changed_path_can_be_resolved_either_way(
     await agent.reject(f"{run.idempotency_key}/sms")
     await agent.complete(run)
     await page.get_by_role("link", name="other/mail").click()
-    await expect(page.locator(".due a")).to_contain_text("1 effect not done")
+    await expect(page.locator(".due .story .late")).to_contain_text("1 effect not done")
 
 
 async def test_retrying_at_most_once_job_requires_confirmation(
@@ -350,7 +355,7 @@ async def test_forgotten_due_time_is_backfilled_only_if_confirmed(
 
 async def test_alert_links_to_its_runbook_section(browser: Browser, server: DashboardServer) -> None:
     page = await open_dashboard(browser, server)
-    await page.locator("li.need").get_by_role("link", name="What to do").click()
+    await page.locator("li.problem").get_by_role("link", name="What to do").click()
     await expect(page.locator("h2:focus")).to_have_text("Occurrences failed")
     await page.get_by_role("link", name="Add the result").click()
     await expect(page.locator("h2:focus")).to_have_text("Add a missing result")
@@ -375,6 +380,7 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     await stubs.limit.HoldLimit(shorter, timeout=DEADLINE_S)
     page = await open_dashboard(browser, server, TOKEN, 375)
     await expect(page.locator(".say")).to_contain_text("1 budget exhausted")
+    await open_details(page, "Budget lab")
     await page.locator(".attention").get_by_role("link", name="Budgets").click()
     await page.get_by_role("heading", name="Budget lab is exhausted").wait_for()
     await page.locator("li.limit", has_text=HOSTILE).wait_for()
@@ -383,9 +389,9 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     await page.get_by_role("button", name="Raise…").click()
     await page.get_by_label("Additional dollars").fill("2.5")
     await confirm(page, "Raise", "a launch")
-    await page.get_by_text("$0.00 of $12.50 today, $12.00 reserved").wait_for()
+    await page.get_by_text("$0 of $12.50 today, $12.00 reserved").wait_for()
     await page.get_by_role("button", name="End the raise").click()
-    await page.get_by_text("$0.00 of $10.00 today").wait_for()
+    await page.get_by_text("$0 of $10.00 today").wait_for()
     await page.get_by_role("button", name="Reopen…").click()
     await confirm(page, "Reopen", "it is back")
     assert cluster[0].runtime.proposer.machine.shared_limit("default", "model") is None

@@ -6,7 +6,7 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, server
+from tests.page.test_dashboard import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, open_details, server
 from tests.services.cluster import Cluster
 from tests.services.overview.sickness import abandon, fail_terms, stalled_leader
 
@@ -21,6 +21,7 @@ async def test_terms_show_errors_only_to_operators(
     page = await open_dashboard(browser, server, token, width)
     await page.locator(".attention").get_by_role("link", name="default/mail/poller").click()
     await expect(page.locator("li.term .state")).to_have_text(["Failed"] * 3)
+    await open_details(page, "keep failing")
     text = await page.locator("main").inner_text()
     assert text.count(f"KeyError: {HOSTILE}") == (4 if token else 0)
     assert f"owner {HOSTILE}" in text and "(a value)" not in text and not await page.locator("main img").count()

@@ -35,7 +35,7 @@ async def test_occurrences_are_found_by_key_job_and_state(browser, server, clust
     await page.get_by_role("link", name="Older").click()
     await expect(jobs).to_have_text(["other/ship-1", "other/ship-0", "other/mail", "default/broken"])
     assert await page.evaluate("document.documentElement.scrollWidth") <= 375
-    await find(state="Held")
+    await find(state="Held for review")
     await expect(jobs).to_have_text(["other/mail"])
     await find(state="Unknown")
     await expect(page.locator("main")).to_contain_text("No occurrence matches.")
@@ -51,7 +51,7 @@ async def test_occurrences_are_found_by_key_job_and_state(browser, server, clust
     await find(key=request.key)
     await page.reload()
     await expect(jobs).to_have_text(["other/ship-1"])
-    await page.get_by_role("link", name="What happened").click()
+    await page.get_by_role("link", name="1: the occurrence").click()
     assert page.url.endswith(f"/ship-1/{wanted.due_wall_ms}/{wanted.sequence}")
 
     viewer = await open_dashboard(browser, server)

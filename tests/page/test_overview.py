@@ -6,12 +6,15 @@ import pytest
 from playwright.async_api import Browser, Route, expect
 from tenure.v1 import switch_pb2
 
+from sidecar.core.kernel.costs import Unit
+from sidecar.text.money import format_amount
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import TOKEN, confirm, held_for_doubts, open_dashboard
+from tests.page.test_dashboard import HOSTILE, TOKEN, confirm, held_for_doubts, open_dashboard, open_details
 from tests.page.test_dashboard import browser as browser
 from tests.page.test_dashboard import cluster as cluster
 from tests.page.test_dashboard import server as server
 from tests.services.cluster import Cluster
+from tests.services.overview.outage import fail_triggers_then_succeed
 from tests.services.work import apply, clear_switch, definition, set_switch, trigger
 
 
@@ -46,10 +49,10 @@ async def test_incidents_link_to_their_occurrences(browser: Browser, server: Das
     await held_for_doubts(cluster, "ann")
     page = await open_dashboard(browser, server, TOKEN)
     for job, fact in (("broken", "onerror"), ("mail", "TimeoutError: ann")):
-        await page.get_by_role("link", name=f"What happened to {job}").click()
+        await page.locator(".problem", has_text=job).locator("a.excerpt").click()
         await expect(page.locator("main .occurrence")).to_contain_text(fact)
         await page.go_back()
-    await expect(page.get_by_role("link", name="What happened")).to_have_count(2)  # "nobody" has not been due
+    await expect(page.locator("a.excerpt")).to_have_count(2)  # "nobody" has not been due
 
 
 async def test_definition_is_in_plain_words(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
@@ -97,3 +100,59 @@ async def test_long_payload_leaves_approve_on_screen(
     await expect(page.locator(".approval")).to_contain_text("expires in")
     await page.locator(".approval").evaluate("row => row.scrollIntoView()")
     await expect(page.get_by_role("button", name="Approve…")).to_be_in_viewport(ratio=1)
+
+
+async def test_details_stay_open_when_a_problem_arrives(browser, server, cluster):
+    page = await open_dashboard(browser, server, TOKEN)
+    buttons = page.locator(".problem", has_text="broken").get_by_role("button")
+    await expect(buttons).to_have_text(["Retry…"])
+    await open_details(page, "broken")
+    await held_for_doubts(cluster, "ann")
+    await expect(page.locator(".problem")).to_have_count(3)
+    await expect(buttons).to_have_text(["Retry…", "Roll back…", "Stop…"])
+    await expect(page.locator("details[open] > summary")).to_be_focused()
+
+
+async def test_each_view_shows_the_excerpt_as_text(browser, server, cluster):
+    await fail_triggers_then_succeed(cluster, "orders", [HOSTILE.encode()])
+    page = await open_dashboard(browser, server, TOKEN)
+    excerpt = page.locator(".excerpt", has_text=HOSTILE)
+    await excerpt.click()
+    await expect(page.locator(".occurrence").locator(excerpt)).to_be_visible()
+    for link, view in (("other/orders", ".with-aside"), ("Occurrences", ".across-jobs")):
+        await page.get_by_role("link", name=link).click()
+        await expect(page.locator(view).locator(excerpt)).to_be_visible()
+
+
+async def test_cluster_line_names_each_unhealthy_value(browser, server):
+    page = await open_dashboard(browser, server)
+    await expect(page.locator(".cluster")).to_be_visible()
+    await expect(page.locator(".nodes")).to_be_hidden()
+    for fault, line in (
+        ({}, "Cluster healthy"),
+        ({"diskFreeBytes": 1e7}, "Cluster: n1 disk free 10 MB"),
+        ({"clockOffsetMs": 5_000}, "Cluster: n1 clock offset +5 s"),
+        ({"connected": False}, "Cluster: n1 is unreachable"),
+    ):
+        node = {"nodeId": "n1", "connected": True, "heardWallMs": 1, "diskFreeBytes": 1e9, "diskTotalBytes": 2e9}
+        summarize = "async now => (await import('./cluster.js')).summarizeCluster(now)[0].textContent"
+        assert await page.evaluate(summarize, {"nodes": [node | fault], "status": {"ready": True}}) == line
+
+
+async def test_changes_read_as_sentences(browser, server):
+    page = await open_dashboard(browser, server)
+    render = "async row => (await import('./changes.js')).changeList([row]).querySelector('li div').textContent"
+    for change, text in (
+        ({"call": "SetTenantHooks"}, "set the default webhooks for everything"),
+        ({"call": "NewerMethod", "objects": ["pay"]}, "made a change to pay"),
+        ({"objects": ["pay"], "detail": "approved a12: refund"}, "approved a call of refund in pay"),
+    ):
+        row = {"identity": "the operator socket", "actor": "ann"} | change
+        assert await page.evaluate(render, row) == f'An operator ("ann") {text}.'
+
+
+async def test_money_reads_as_in_the_cli(browser, server):
+    page = await open_dashboard(browser, server)
+    amounts = [0, 1, 5_833, 100_000, 175_675, 999_499, 999_600, 1_000_000, 12_345_678, 5_000_000_000]
+    shown = await page.evaluate("async all => all.map((await import('./units.js')).dollars)", amounts)
+    assert shown == [format_amount(Unit.USD_MICROS, each) for each in amounts]

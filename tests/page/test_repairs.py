@@ -11,7 +11,7 @@ from tenure.v1 import job_pb2, session_pb2
 from sidecar.core import commands
 from sidecar.services.calls import pages
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import TOKEN, browser, cluster, confirm, open_dashboard, server
+from tests.page.test_dashboard import TOKEN, browser, cluster, confirm, open_dashboard, open_details, server
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with, provider_errors
@@ -45,7 +45,7 @@ async def test_retry_is_offered_first_and_run_now_warns(
 ) -> None:
     failed = await last(cluster.stubs(), "broken")
     page = await open_dashboard(browser, server, TOKEN)
-    await expect(page.locator("li.need").first.get_by_role("button").first).to_have_text("Retry…")
+    await expect(page.locator("li.problem").first.get_by_role("button").first).to_have_text("Retry…")
     await page.get_by_role("link", name="default/broken").first.click()
     await expect(page.locator(".job-head button").first).to_have_text("Retry…")
     await assert_button_names_differ(page)
@@ -71,6 +71,7 @@ async def test_jobs_with_same_failure_share_one_row_and_retry_together(
     await expect(page.locator("li.group")).to_contain_text("40 jobs of other")
     assert await page.evaluate("document.documentElement.scrollWidth") <= 375
     await assert_button_names_differ(page)
+    await open_details(page, "40 jobs")
     await page.get_by_role("button", name="Show jobs").click()
     await expect(page.locator("table.jobs tbody tr")).to_have_count(40)
 
@@ -162,7 +163,7 @@ async def test_automatically_paused_jobs_are_resumed_together(
     await overview_with(cluster, automatic_pause=7, failed=1, no_worker=1)
     page = await open_dashboard(browser, server, TOKEN)
     await expect(page.locator("li.group")).to_contain_text("Blocked")
-    await expect(page.locator("summary")).to_have_text("2 more")
+    await expect(page.locator("[data-key='Stopped by a switch'] summary")).to_have_text("2 more")
     await assert_button_names_differ(page)
     await page.get_by_role("button", name="Resume all…").click()
     await confirm(page, "Resume all", "the provider is back")
@@ -197,7 +198,7 @@ async def test_job_view_reads_all_pages_of_runs_and_holds(
         await expect(page.get_by_text("Older occurrences are not shown")).to_be_visible()
         await expect(page.get_by_role("button", name="Run now…")).to_have_count(0)
         await page.get_by_role("link", name="List them all").click()
-        await expect(page.locator(".across-jobs .state")).to_have_text(["Running"] * 3 + ["Held"] * 3)
+        await expect(page.locator(".across-jobs .state")).to_have_text(["Running"] * 3 + ["Held for review"] * 3)
         await page.get_by_role("link", name="Overview").click()
         await page.get_by_role("button", name="Retry all… other/pay").click()
         await expect(page.get_by_label("Include 3 occurrences of at-most-once jobs")).to_be_visible()
