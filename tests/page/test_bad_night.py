@@ -88,6 +88,6 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await page.get_by_label("Trigger key").fill("4821")
         await page.get_by_role("button", name="Find").click()
         await expect(page.locator(".across-jobs > li")).to_have_count(1)
-        await page.get_by_role("link", name="order=4821").click()
+        await page.get_by_role("link", name="the occurrence due").click()
         emails = page.locator(".periods summary").filter(has_text="send_email")
         await expect(emails.locator(".state")).to_have_text(["in doubt", "in doubt", "done"])

@@ -389,9 +389,9 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     await page.get_by_role("button", name="Raise…").click()
     await page.get_by_label("Additional dollars").fill("2.5")
     await confirm(page, "Raise", "a launch")
-    await page.get_by_text("$0 of $12.50 today, $12.00 reserved").wait_for()
+    await page.get_by_text("$0 of $12.50 today, $12 reserved").wait_for()
     await page.get_by_role("button", name="End the raise").click()
-    await page.get_by_text("$0 of $10.00 today").wait_for()
+    await page.get_by_text("$0 of $10 today").wait_for()
     await page.get_by_role("button", name="Reopen…").click()
     await confirm(page, "Reopen", "it is back")
     assert cluster[0].runtime.proposer.machine.shared_limit("default", "model") is None
@@ -413,11 +413,11 @@ async def test_unconfirmed_cost_is_shown_with_its_cause(browser, server, cluster
     await eventually(lambda: cluster[0].runtime.proposer.machine.count_budget_waiters(("default", "lab")))
     page = await open_dashboard(browser, server, TOKEN, 375)
     named = "(5 calls got HTTP 500, cause not recorded)"
-    await expect(page.locator(".attention > li", has_text="Spent $9.00")).to_contain_text(named)
+    await expect(page.locator(".attention > li", has_text="Spent $9 ")).to_contain_text(named)
     for view in ("budgets", "job/default/dear", f"occurrence/default/dear/{run.due_ms}/{run.sequence}"):
         await page.goto(f"{page.url.partition('#')[0]}#/{view}")
         await expect(page.locator("h1")).to_contain_text("lab" if view == "budgets" else "dear")
-        await expect(page.locator("main")).to_contain_text(f"$9.00 is unconfirmed {named}")
+        await expect(page.locator("main")).to_contain_text(f"$9 is unconfirmed {named}")
         assert await page.evaluate("document.documentElement.scrollWidth") <= 375
     await expect(page.locator(".advice")).to_contain_text("tenure budget settle --not-billed --cause http_500")
 

@@ -140,7 +140,7 @@ function groupRepairs(group, subject, reload) {
   if (!canAct()) return []
   const job = group.example
   const action = (text, onclick) => button(text, onclick, subject)
-  const isMany = group.count > 1 || group.occurrences > 1 || job.failedTriggers > 0
+  const isMany = group.count > 1 || group.occurrences > 1
   const forAll = group.doubt
     ? action('Review and settle…', () => settleGroup(group, reload))
     : group.retryState && action('Retry all…', () => retryGroup(group, reload))

@@ -12,7 +12,6 @@ const SENTENCES = {
   BackfillJob: 'backfilled %',
   ChangeMember: 'changed the cluster’s members (%)',
   ClearSwitch: 'resumed %',
-  CloseSession: 'closed an agent’s session',
   CreateApprovalLink: 'created an approval link for %',
   CreateToken: 'created the access token %',
   DecideApproval: 'decided a request of %',

@@ -75,7 +75,7 @@ export const leaseLink = lease => h('a', { class: 'job', href: lease.election ? 
 
 // The session and the pid tell apart the replicas that share a name and a host.
 export const replica = each => [h('b', null, each.agent || 'an unnamed agent'), ` on ${each.host || 'an unknown host'} `,
-  h('span', { class: 'soft' }, `session ${each.sessionId}`, each.pid && `, pid ${each.pid}`, each.token && `, fencing token ${each.token}`, each.metadata && [', ', h('q', null, each.metadata)])]
+  h('span', { class: 'soft ids' }, `session ${each.sessionId}`, each.pid && `, pid ${each.pid}`, each.token && `, fencing token ${each.token}`, each.metadata && [', ', h('q', null, each.metadata)])]
 
 export const SWITCH_STATES = { KILL: 'Killed', PAUSE: 'Paused', DRAIN: 'Draining' }
 

@@ -140,8 +140,8 @@ function revisionList(job, revisions, reload) {
   const rows = revisions.map((revision, index) => {
     const previous = revisions[index + 1]
     const rollBackButton = canAct() && button(`Roll back to ${revision.revision}…`, () => rollBack(job, revision.revision, reload))
-    return h('li', null, h('b', null, revision.revision), ' ', renderTime(revision.wallMs), ` by ${author(revision.identity, revision.actor)} `,
-      revision.reason && h('q', null, revision.reason),
+    return h('li', null, h('b', null, `Revision ${revision.revision}`), ', ', renderTime(revision.wallMs), ` by ${author(revision.identity, revision.actor)}`,
+      revision.reason && [': ', h('q', null, revision.reason)],
       previous && h('div', { class: 'diff' }, differences(previous.spec, revision.spec)),
       h('div', null, index === 0 ? state('fine', 'Current') : rollBackButton))
   })

@@ -35,7 +35,7 @@ export function timeline(teams, marks) {
     const label = h('span', { class: `mark-text ${isBefore ? 'before' : ''}` }, mark.text)
     const row = index + 1
     return [isBefore ? place(label, 0, row, at) : place(label, at, row, intervals - at),
-      place(h('span', { class: 'mark' }), at, `${row} / span ${rows.length + firstTenantRow - index}`)]
+      place(h('span', { class: 'mark' }), at, `${row} / span ${rows.length + firstTenantRow - row}`)]
   })
   const cells = rows.map((team, index) => {
     const row = firstTenantRow + index

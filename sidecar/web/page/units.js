@@ -82,7 +82,7 @@ export const number = value => Number(value ?? 0)
 export function dollars(micros) {
   const usd = number(micros) / 1e6
   const text = usd.toLocaleString('en', { style: 'currency', currency: 'USD', ...usd < 1 && { maximumSignificantDigits: 3 } })
-  return text.replace(/\.\d$/, '$&0')
+  return text.replace(/\.\d$/, '$&0').replace(/\.00$/, '')
 }
 
 export const count = value => Math.round(number(value)).toLocaleString('en', number(value) >= 1e5 ? { notation: 'compact', maximumSignificantDigits: 3 } : {})

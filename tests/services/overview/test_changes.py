@@ -11,8 +11,11 @@ from tests.support.sidecars import ROOT
 
 
 def test_every_audited_method_has_a_sentence():
-    methods = [each for file in API for service in file.DESCRIPTOR.services_by_name.values() for each in service.methods]
+    methods = [
+        each for file in API for service in file.DESCRIPTOR.services_by_name.values() for each in service.methods
+    ]
     audited = {each.name for each in methods if "actor" in each.input_type.fields_by_name}
+    audited.add("ApplyFile")  # Its parts name the actor.
     source = (ROOT / "sidecar/web/page/changes.js").read_text()
     assert set(re.findall(r"^  (\w+): '[a-z]+ .+',$", source, re.MULTILINE)) == audited - set(HOUSEKEEPING)
 

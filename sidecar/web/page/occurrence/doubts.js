@@ -20,8 +20,10 @@ export function renderQuestion(row, question, showsNotes, reload) {
     h('p', null, h('b', null, text), !entry.wholePath && entry.detail && [' ', h('code', null, entry.detail)]),
     entry.standsFor && h('p', null, `Earlier call: ${describe(entry.standsFor)}`),
     showsNotes && h('p', { class: 'soft' }, notes.join(' ')), answers(row, question, reload),
-    showsNotes && question.remark && h('p', { class: 'soft' }, question.remark))
+    showsNotes && renderRemark(question))
 }
+
+export const renderRemark = ({ remark }) => remark && h('details', { class: 'remark' }, h('summary', null, 'How to avoid this'), h('p', { class: 'soft' }, remark))
 
 export const answers = (row, question, reload) => question.actions.filter(action => !action.blocked)
   .map(action => button(`${action.label}…`, () => confirmAnswer(row, action, reload, question), describe(question.entry)))

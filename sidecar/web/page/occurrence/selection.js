@@ -4,7 +4,7 @@
 import { call, listAll } from '../api.js'
 import { choice, confirmAction, field, showNotice } from '../dialog.js'
 import { describe, h, occurrenceUrl, pluralize } from '../dom.js'
-import { describeAction } from './doubts.js'
+import { describeAction, renderRemark } from './doubts.js'
 import { readPasted } from './pasted.js'
 import { describeRejections, listLaterEffects, sendAll } from '../retry.js'
 import { renderTime } from '../units.js'
@@ -36,7 +36,7 @@ export async function settleGroup({ example: { tenant }, doubt, question }, relo
       const warnings = await laterEffects
       previewed = calls.map(each => ({ ...each, action: answerFor(each) })).filter(each => each.action)
       if (!isUnderstood()) throw new Error('Correct or remove the pasted lines that were not understood. Or empty the field, and tick the calls by hand.')
-      if (!forSelected.value) return [...actions.map(action => [h('b', null, `${action.label}: `), action.text]), question.remark]
+      if (!forSelected.value) return [...actions.map(action => [h('b', null, `${action.label}: `), action.text]), renderRemark(question)]
       // Otherwise a paste that names no call would give all calls the answer for the others.
       if (!calls.some(each => each.box.checked)) throw new Error('Select at least one call.')
       const left = calls.length - previewed.length
@@ -78,7 +78,7 @@ function checklist(calls) {
     report.className = understood ? 'soft' : 'warning'
     report.textContent = [named.size && `The text names ${pluralize(named.size, 'call')}. What it says about their outcome is not read.`,
       unlisted.length && `Not in this list: ${quoteSome(unlisted)}.`,
-      unclear.length && `Not understood: ${quoteSome(unclear)}. Give ids as the list shows them, each of which only one call has.`].filter(Boolean).join(' ')
+      unclear.length && `Not understood: ${quoteSome(unclear)}. Give ids as the list shows them in bold, each of which only one call has.`].filter(Boolean).join(' ')
     // The preview must follow at once, and not when the click on Settle takes the focus away.
     target.dispatchEvent(new Event('change', { bubbles: true }))
   }
