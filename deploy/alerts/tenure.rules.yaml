@@ -86,7 +86,7 @@ groups:
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} has occurrences held for review: {{ $value }}"
+          summary: "{{ $labels.job_name }} of {{ $labels.owner }} has occurrences held for review or without a known outcome"
           next: "tenure job held --tenant {{ $labels.tenant }}"
           page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobHeld"

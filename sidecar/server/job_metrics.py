@@ -32,7 +32,7 @@ RUNS_MAX = 100_000
 
 # The help text of each gauge. ``JobSample`` has a field of the same name for its value.
 GAUGES = {
-    "unknown": "occurrences that are held for review",
+    "unknown": "occurrences held for review or without a known outcome",
     "last_success_timestamp_seconds": "time of the last successful occurrence; 0 if none",
     "next_due_timestamp_seconds": "next due time; 0 if none",
     "expected_by_timestamp_seconds": "time after which the job is late unless it has succeeded again; 0 if none",

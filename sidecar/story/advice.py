@@ -192,7 +192,8 @@ def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
     if occurrence.HasField("progress"):
         story.advice += " Finished steps and effects are not repeated."
     if story.HasField("last_input"):
-        story.advice += f" If the stored result of the last {story.last_input.name} is the cause, retry from that step."
+        step = story.last_input.name
+        story.advice += f" A retry reuses what the step {step} returned. If that was wrong, retry from that step."
         story.actions.append(actions.retry_from_step(occurrence, job, story.last_input))
 
 

@@ -53,7 +53,7 @@ def find_cause(story: Story, occurrence: Occurrence, job: Job, same_time: Sequen
 
 
 def why_held(occurrence: Occurrence) -> Cause.ValueType:
-    """Return why an occurrence needs review, apart from its effects in doubt."""
+    """Return why an occurrence is held for review, apart from its effects in doubt."""
     if occurrence.reason in _CONTINUABLE:
         return _CONTINUABLE[occurrence.reason]
     may_have_run = occurrence.restored or reasons.parse(occurrence.reason).why in (Why.RECORD_UNKNOWN, Why.REPEAT)

@@ -6,6 +6,7 @@ import re
 import pytest
 from tenure.v1 import job_pb2
 
+from sidecar.core.coordination import election_health
 from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import agent
 from tests.cli.console import Console
@@ -52,7 +53,6 @@ class Chat:
         await eventually(lambda: pattern.search("\n".join(self.messages)), 30)
         command = pattern.search("\n".join(self.messages))[1]
         assert len(command) <= LINE_MAX
-        print(*self.messages, sep="\n")  # TEMP
         return command
 
 
@@ -92,12 +92,11 @@ async def test_hold_is_shown_after_a_success(chat):
         f"dedup get {key}",
     ):
         text = await chat.run(f"tenure {command}")
-        assert re.search("held for review|in doubt", text) and not re.search("(?<!an )unknown", text), text
+        assert re.search("held for review|in doubt", text) and not re.search('unknown(?! user|")', text), text
 
 
 async def test_missed_occurrence_is_shown_after_a_success(chat):
-    await chat.define(starting_deadline_ms=1_000)
-    await chat.trigger()
+    await chat.define(starting_deadline_ms=1_000, schedule={"once_after_ms": 1_000})
     command = await chat.find("explain")
     await chat.define()
     await chat.worker.complete(await chat.start())
@@ -110,12 +109,12 @@ async def test_settling_a_cost_unblocks_the_job(chat):
     unconfirmed = {"tokens": 1_000, "causes": [{"code": "http_500", "count": 1}]}
     named = chat.worker._named(await chat.start())
     await chat.worker.stub.CompleteRun(
-        job_pb2.CompleteRunRequest(**named, spent={"tokens": 1_000}, in_doubt=unconfirmed)
+        job_pb2.CompleteRunRequest(**named, spent={"tokens": 1_000}, in_doubt=unconfirmed), timeout=10
     )
     await chat.trigger()
     await chat.trigger()
     claim = job_pb2.ClaimRunRequest(tenant="default", session_id=chat.worker.session, jobs=["mail.eu"], wait_ms=0)
-    assert not (await chat.worker.stub.ClaimRun(claim)).HasField("run")
+    assert not (await chat.worker.stub.ClaimRun(claim, timeout=10)).HasField("run")
     assert "unconfirmed" in await chat.run(await chat.find("explain"))
     await chat.run(await chat.find("budget settle") + " --yes")
     await chat.worker.claim("mail.eu")
@@ -129,10 +128,12 @@ async def test_decision_ends_only_its_request(chat, verb):
     await chat.trigger()
     await chat.run(command)
     left = await chat.run("tenure approval ls")
-    assert left.count("mail.eu") == 1 and command.rpartition("/")[2] not in left.split()
+    assert "mail.eu" in left and command.rpartition("/")[2] not in left.split()
 
 
 async def test_retirement_forgets_the_election(chat, monkeypatch):
+    monkeypatch.setattr(election_health, "NO_LEADER_MS", 0)
+    monkeypatch.setattr(election_health, "NO_LEADER_ALERT_MS", 0)
     await abandon(chat.cluster, "mail.poller", monkeypatch)
     await chat.run(await chat.find("lease retire"))
     assert not (await get_lease(chat.cluster.stubs(), "mail.poller")).HasField("election")

@@ -121,7 +121,7 @@ async def test_dropped_step_does_not_show_its_later_result(scene):
             await one.report(run, step)
             await one.fail(run, "not JSON", retryable=False)
             if again:
-                assert "the last ask is the cause" in (await scene.story()).advice
+                assert "reuses what the step ask returned" in (await scene.story()).advice
                 retry = job_pb2.RetryOccurrenceRequest(**scene.named, **BY, drop_from_step=step.key)
                 await scene.stubs.job.RetryOccurrence(retry, timeout=DEADLINE_S)
     story = await scene.story()

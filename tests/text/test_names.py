@@ -8,7 +8,7 @@ from tests.support.sidecars import ROOT
 
 OTHER_NAMES = re.compile(
     r"\b(needs?|awaits?|waits? for) (a )?review|\bheld for an? (operator|person)|\bunknown (occurrence|effect|record)"
-    r"|\b(occurrence|effect|record) is `?unknown|(?<!of the )\bjobs? (is|are) held|\bheld jobs?\b"
+    r"|\b(occurrence|effect|record) is `?unknown|(?<!of the )\bjobs? (is|are) held|(?<!job )\bheld jobs?\b"
 )
 PLACES = ("sidecar", "clients/python/src", "clients/typescript/src", "deploy", "docs", "proto")
 SUFFIXES = (".py", ".ts", ".js", ".html", ".md", ".yaml", ".json", ".proto")

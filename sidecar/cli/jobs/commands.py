@@ -415,7 +415,8 @@ def run_line(run: job_pb2.Run) -> str:
 def format_totals(job: job_pb2.Job) -> str:
     counts = {
         "succeeded": job.succeeded_total, "failed": job.failed_total, "skipped": job.skipped_total,
-        "missed": job.missed_total, "cancelled": job.cancelled_total, "unknown": job.unknown_total,
+        "missed": job.missed_total, "cancelled": job.cancelled_total,
+        "held for review or without a known outcome": job.unknown_total,
     }  # fmt: skip
     return ", ".join(f"{count} {word}" for word, count in counts.items() if count) or "nothing has ended yet"
 

@@ -377,7 +377,7 @@ def _occurrence_row(occurrence: job_pb2.Occurrence, *, everywhere: bool) -> tupl
         format_outcome(occurrence),
         occurrence.attempt or "-",
         format_utc(occurrence.ended_wall_ms) if occurrence.ended_wall_ms else "-",
-        sentences.without_command(occurrence.error) or "-",
+        round_quoted(sentences.without_command(occurrence.error)) or "-",
     )
 
 

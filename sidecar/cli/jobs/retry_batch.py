@@ -20,6 +20,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.story import cautions, facts
 from sidecar.text import display, sentences
+from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
 
 # The number of groups, and of single occurrences, that a preview shows without -o wide.
@@ -210,7 +211,7 @@ def _cause(occurrence: job_pb2.Occurrence) -> str:
     state = "held" if occurrence.held else display.enum(occurrence, "state")
     error = sentences.without_command(occurrence.error).partition("\n")[0]
     if error:
-        text = f"{state}: {error}"
+        text = f"{state}: {round_quoted(error)}"
     elif occurrence.reason:
         text = f"{state}: {in_words(occurrence.reason)}"
     else:

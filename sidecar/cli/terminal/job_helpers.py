@@ -104,6 +104,7 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     """Format an occurrence's state and reason, such as ``skipped (the job was paused)``."""
     from sidecar.core.jobs.reasons import split_not_done
     from sidecar.story import facts
+    from sidecar.text.money import round_quoted
     from sidecar.text.reasons import EFFECTS_MERGED, LEFT_PATH, in_words
 
     state = "held for review" if occurrence.held else display.enum(occurrence, "state")
@@ -120,7 +121,7 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone, merged)))
 
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""
-    reason = f" ({why})" if why else ""
+    reason = f" ({round_quoted(why)})" if why else ""
     return f"{count}{state}{reason}"
 
 

@@ -55,7 +55,8 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
 def _explain_command(row: Notification) -> str:
     job = shlex.quote(f"{row.tenant}/{row.job if is_plain(row.job) else 'JOB'}")
     end_of_options = "-- " if row.tenant.startswith("-") else ""
-    return f"tenure explain {end_of_options}{job} {zones.iso(row.due_ms, 'UTC')}"
+    due = zones.iso(row.due_ms, "UTC").replace("+00:00", "Z")
+    return f"tenure explain {end_of_options}{job} {due}"
 
 
 def describe_advice(rows: Iterable[Notification]) -> str:

@@ -358,7 +358,7 @@ class BeginRecordRequest(_message.Message):
     """The idempotency key: 1 to 512 bytes of UTF-8, not only whitespace.
 
     To link the record to a run of this session, start the key with the run's idempotency key, followed by "-" or "/".
-    The record then counts as an effect of the run's occurrence. While the outcome of such an effect is unknown, the
+    The record then counts as an effect of the run's occurrence. While such an effect is in doubt, the
     occurrence is held for review and does not finish.
     """
     session_id: _builtins.str

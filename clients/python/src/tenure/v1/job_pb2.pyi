@@ -1698,6 +1698,7 @@ class Occurrence(_message.Message):
     payload_excerpt: _builtins.str
     """One line that tells people which work this is, such as "order=4821, customer=ann". It is made from the trigger's own
     payload while that is stored, with credentials masked. Empty for viewers. Its form can change in any release.
+    Set by ListOccurrences, ExplainOccurrence, GetJob and GetStory.
     """
     effects_merged: _builtins.bool
     """True if the occurrence has succeeded, and its calls that are still kept include one with CALL_NOTICE_MERGED."""
@@ -3152,7 +3153,7 @@ class ListOccurrencesResponse(_message.Message):
     @_builtins.property
     def occurrences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Occurrence]:
         """Results and steps are omitted. With `held_only` or `doubt`, `progress.entries` has the first 200 effects in doubt.
-        A filtered page can be short or empty although another page follows.
+        A page can be short, and a filtered one empty, although another page follows.
         """
 
     @_builtins.property

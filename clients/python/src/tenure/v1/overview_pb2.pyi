@@ -49,7 +49,7 @@ class _JobConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_JobCondi
     JOB_CONDITION_FAILING: _JobCondition.ValueType  # 7
     """The last occurrence failed, including its retries, or a trigger did (see `JobSummary.failed_triggers`)."""
     JOB_CONDITION_HELD: _JobCondition.ValueType  # 8
-    """An occurrence has an unknown outcome and needs review."""
+    """An occurrence is held for review."""
 
 class JobCondition(_JobCondition, metaclass=_JobConditionEnumTypeWrapper): ...
 
@@ -67,7 +67,7 @@ JOB_CONDITION_MISSED: JobCondition.ValueType  # 6
 JOB_CONDITION_FAILING: JobCondition.ValueType  # 7
 """The last occurrence failed, including its retries, or a trigger did (see `JobSummary.failed_triggers`)."""
 JOB_CONDITION_HELD: JobCondition.ValueType  # 8
-"""An occurrence has an unknown outcome and needs review."""
+"""An occurrence is held for review."""
 Global___JobCondition: _TypeAlias = JobCondition  # noqa: Y015
 
 class _JobCause:

@@ -114,7 +114,7 @@ class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType
     CAUSE_AWAITS_SWITCH: _Cause.ValueType  # 10
     CAUSE_AWAITS_WORKER: _Cause.ValueType  # 11
     CAUSE_EFFECT_IN_DOUBT: _Cause.ValueType  # 12
-    """It needs review."""
+    """It is held for review."""
     CAUSE_CHANGED_CALL: _Cause.ValueType  # 13
     CAUSE_LEFT_PATH: _Cause.ValueType  # 14
     CAUSE_OUTCOME_UNKNOWN: _Cause.ValueType  # 15
@@ -154,7 +154,7 @@ CAUSE_AWAITS_COST: Cause.ValueType  # 9
 CAUSE_AWAITS_SWITCH: Cause.ValueType  # 10
 CAUSE_AWAITS_WORKER: Cause.ValueType  # 11
 CAUSE_EFFECT_IN_DOUBT: Cause.ValueType  # 12
-"""It needs review."""
+"""It is held for review."""
 CAUSE_CHANGED_CALL: Cause.ValueType  # 13
 CAUSE_LEFT_PATH: Cause.ValueType  # 14
 CAUSE_OUTCOME_UNKNOWN: Cause.ValueType  # 15

@@ -1105,7 +1105,7 @@ export enum JobCondition {
   FAILING = 7,
 
   /**
-   * An occurrence has an unknown outcome and needs review.
+   * An occurrence is held for review.
    *
    * @generated from enum value: JOB_CONDITION_HELD = 8;
    */

@@ -797,7 +797,7 @@ export enum Cause {
   AWAITS_WORKER = 11,
 
   /**
-   * It needs review.
+   * It is held for review.
    *
    * @generated from enum value: CAUSE_EFFECT_IN_DOUBT = 12;
    */
