@@ -113,6 +113,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.runtime",
             "sidecar.services",
             "sidecar.story",
+            "sidecar.text.brief_errors",
             "sidecar.text.display",
             "sidecar.text.durations",
             "sidecar.text.elections",
