@@ -123,7 +123,7 @@ class Operator:
 
     async def review(self) -> None:
         """Run ``explain`` once and follow its advice. If a command fails, a later call gets the same advice again."""
-        succeeded, output = await self._shell.run(f"tenure explain {JOB}")
+        succeeded, output = await self._shell.run(f"tenure explain {JOB} -o wide")
         if not succeeded:
             return
         self.explanation = output

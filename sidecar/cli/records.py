@@ -20,7 +20,7 @@ from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf
 from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.story import facts
-from sidecar.text import display
+from sidecar.text import display, short_keys
 from sidecar.text.reasons import LEFT_PATH, in_words
 
 Key = Annotated[str, Argument("KEY", help="The idempotency key.")]
@@ -103,7 +103,7 @@ def _describe(record: dedup_pb2.Record) -> str:
 @calling
 async def get(target: Target, key: Key) -> None:
     """Show an idempotency record and its result."""
-    request = dedup_pb2.GetRecordRequest(tenant=target.tenant, key=key)
+    request = dedup_pb2.GetRecordRequest(tenant=target.tenant, key=await _expand(target, key))
     response: dedup_pb2.GetRecordResponse = await calls.send(target, request)
     if target.json:
         target.print(calls.as_dict(response))
@@ -133,6 +133,21 @@ async def get(target: Target, key: Key) -> None:
         output.lines(await _question_lines(target, channel, record))
 
 
+async def _expand(target: Target, key: str) -> str:
+    """Return the whole key for a short one. Any other text is returned as it is."""
+    if start := short_keys.start_of(key):
+        # Few records are in doubt, so search those first.
+        for state in (dedup_pb2.RECORD_STATE_UNKNOWN, dedup_pb2.RECORD_STATE_UNSPECIFIED):
+            request = dedup_pb2.ListRecordsRequest(tenant=target.tenant, prefix=start, state=state)
+            records = await calls.fetch_all(target, request, "records")
+            found = [each.key for each in records if key in (each.key, short_keys.abbreviate(each.tenant, each.key))]
+            if len(found) > 1:
+                raise UsageError(f"{key} matches several records", todo="explain with -o wide prints the whole key")
+            if found:
+                return str(found[0])
+    return key
+
+
 async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Record) -> list[str]:
     """Return the question about a record in doubt, with the command for each answer."""
     import grpc
@@ -157,7 +172,9 @@ async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Re
 async def resolve(
     target: Target,
     actor: Actor,
-    key: Annotated[str | None, Argument("KEY", help="The idempotency key of one record.")] = None,
+    key: Annotated[
+        str | None, Argument("KEY", help="The idempotency key of one record, whole or as 'tenure explain' shortens it.")
+    ] = None,
     as_: Annotated[
         ResolveAs | None,
         Option(
@@ -251,7 +268,7 @@ def _require(values: dict[str, object]) -> None:
 
 async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, as_: ResolveAs, *, yes: bool) -> None:
     """Settle one record. Print what the answer means for the agent, and whether its occurrence continues."""
-    key = request.key
+    key = request.key = await _expand(target, request.key)
     result = request.result.decode()
     async with target.channel() as channel:
         # The response to a forget does not name the record's occurrence, so read the record first.

@@ -29,7 +29,7 @@ _UNFINISHED = {
     story_pb2.CAUSE_RUNNING: "Nothing needs to be done. Interrupt the run if it must stop.",
     story_pb2.CAUSE_QUEUED: "It continues by itself.",
     story_pb2.CAUSE_AWAITS_APPROVAL: "Approve or reject the request.",
-    story_pb2.CAUSE_AWAITS_BUDGET: "Raise the budget, or wait for a window that can hold the run.",
+    story_pb2.CAUSE_AWAITS_BUDGET: "Raise the budget, or wait for a new window.",
     story_pb2.CAUSE_AWAITS_COST: f"{_SETTLE} The occurrence then continues by itself.",
     story_pb2.CAUSE_AWAITS_SWITCH: "End the switch that stops the job.",
     story_pb2.CAUSE_AWAITS_WORKER: "No worker can run the job now. Start its agent.",
@@ -70,7 +70,9 @@ _WORK_LEFT = {
         "An effect was settled without a result, so the handler receives none. If that caused the error, add the "
         "result. Then retry."
     ),
-    story_pb2.CAUSE_EFFECTS_NOT_DONE: "If the work that was left undone is still wanted, fix the cause, then retry.",
+    story_pb2.CAUSE_EFFECTS_NOT_DONE: (
+        "A failed call may still have taken effect. If its work is missing and wanted, fix the cause, then retry."
+    ),
     story_pb2.CAUSE_NOT_FINISHED: "Retry it if its work is still wanted.",
 }
 SENTENCES = _FINISHED | _UNFINISHED | _IN_DOUBT | _HELD | _WORK_LEFT

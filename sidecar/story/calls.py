@@ -48,7 +48,7 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
     ``settled`` has the keys of the effects that an operator has resolved.
     """
     starts = [each.started_wall_ms for each in attempts]
-    reported = [{call.key: call for call in each.calls} for each in attempts]
+    reported = [_index_by_key(each.calls) for each in attempts]
     last_reported_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
     for each in attempts:
         # Calls are numbered from 1, so the last number is how many there were.
@@ -78,6 +78,15 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
 
     for attempt in attempts:
         _finish(attempt)
+
+
+def _index_by_key(calls: Sequence[Call]) -> dict[str, Call]:
+    """Return the call that each key's entry describes: the one that finished, or else the last.
+
+    A later call with the key of a finished one was merged or rejected, and keeps its own outcome.
+    """
+    finished = {call.key: call for call in calls if call.state == job_pb2.CALL_STATE_DONE}
+    return {call.key: call for call in calls} | finished
 
 
 def _stored_wall_ms(entry: ProgressEntry) -> int:

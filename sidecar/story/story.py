@@ -9,7 +9,7 @@ from tenure.v1.job_pb2 import Job, Occurrence
 
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import without_advice
-from sidecar.story import advice, calls, causes, effect_lists, facts, path_holds
+from sidecar.story import advice, calls, causes, effect_lists, facts, path_holds, tracebacks
 from sidecar.story.periods import list_periods
 from sidecar.text import display, sentences
 
@@ -68,6 +68,7 @@ def build_story(
     # ``last_input`` is the step that the advice offers to retry from.
     if story.HasField("last_input") and not can_drop(story.last_input.key):
         story.ClearField("last_input")
+    story.short_traceback = "\n".join(tracebacks.summarize_failure(story))
     return advice.advise(story, occurrence, job, same_time)
 
 
@@ -122,7 +123,7 @@ def _add_failed_call(
 def _describe_status(occurrence: Occurrence) -> str:
     state = display.enum(occurrence, "state")
     if not_done := facts.count_not_done(occurrence):
-        return f"{state} ({display.pluralize(not_done, 'effect')} not done)"
+        return f"{state} ({display.pluralize(not_done, 'effect')} not known to be done)"
     if occurrence.held:
         return "held for review"
     if occurrence.approval_id:

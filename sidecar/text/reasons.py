@@ -43,7 +43,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.NOT_RETRYABLE: "the error is not retryable",
     Why.NO_RETRIES: "the job does not retry failures",
     Why.RESULT_NOT_KEPT: "its result was not kept",
-    Why.EFFECTS_NOT_DONE: "its handler returned, but left effects undone",
+    Why.EFFECTS_NOT_DONE: "its handler returned, but some effects are not known to be done",
     Why.DESPITE_PAUSE: "a trigger despite a pause has one attempt",
     Why.AT_MOST_ONCE: "the job runs at most once",
     Why.ATTEMPTS_USED: "its attempts are used up",
@@ -78,7 +78,7 @@ def describe(reason: ParsedReason) -> str:
     if described := _describe_detail(reason.why, detail.rstrip("; ")):
         notes.append(described)
     if not_done:
-        notes.append(f"effects not done: {not_done}")
+        notes.append(f"effects not known to be done: {not_done}")
     return f"{text} ({'; '.join(notes)})" if notes else text
 
 

@@ -28,6 +28,27 @@ def without_code(text: str) -> str:
     return re.sub(r" \((RECORD|APPROVAL)_[A-Z]+\)(?=['\"]?$)", "", text, flags=re.MULTILINE)
 
 
+def without_repeats(explanation: str) -> str:
+    """Remove from an occurrence's explanation what its state, its error and its attempts show. Other text stays."""
+    error = r""" with (?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|an error)"""
+    for repeat in (
+        f"; the last attempt ended{error}",
+        f"(?:(?<= ended)|(?<= deferred it)){error}",
+        r"; it is held for review until (every \w+ is settled|an operator resolves it)",
+        r"; it stays queued, and is held for review if it has not started in \d+ d( \d+ h)?",
+        r", \d+ [a-z ]+ \(not counted\)",
+        r"; 0 of \d+ attempts are used up",
+        r"^(succeeded|failed|cancelled|skipped|missed|held( for review)?|it waits for the budget)([:;.] |$)",
+        r"^an effect is in doubt([;.] |$)",
+    ):
+        explanation = re.sub(repeat, "", explanation)
+    return explanation
+
+
+def without_retry_from_step(advice: str) -> str:
+    return re.sub(r"(?<=not repeated\.) If .*, retry from that step\.$", "", advice)
+
+
 def clauses(text: str) -> list[str]:
     """Split the description of a schedule, or the explanation of an occurrence. The main clause comes first."""
     return text.split("; ")

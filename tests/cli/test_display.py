@@ -29,7 +29,7 @@ def stories_of(response):
 
 
 def story(response: job_pb2.ExplainOccurrenceResponse) -> str:
-    return "\n".join(explain.explanation_lines(response, stories_of(response), "acme/bill", DUE))
+    return "\n".join(explain.explanation_lines(response, stories_of(response), "acme/bill", DUE, complete=True))
 
 
 def test_a_time_before_the_job_existed_is_not_shown_as_due():

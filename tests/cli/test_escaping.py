@@ -40,7 +40,8 @@ def test_model_text_cannot_forge_advice(capsys: pytest.CaptureFixture[str]) -> N
     call.name = call.detail = call.error = call.arguments = call.traceback = HOSTILE
     stories = [build_story(occurrence, job_pb2.Job(), [], 0, [(1, call)])]
     assert stories[0].failed_call == call
-    output.lines(explain.explanation_lines(told, stories, "t/j", 1_000))
+    for complete in (True, False):
+        output.lines(explain.explanation_lines(told, stories, "t/j", 1_000, complete=complete))
     output.print_table(("error",), [(HOSTILE,)])
     printed = capsys.readouterr().out
     assert "no stock\\x1b[2J\\r\\x9b31m\\u202e" in printed

@@ -275,7 +275,7 @@ async def test_changed_path_can_be_resolved_either_way(
     await agent.reject(f"{run.idempotency_key}/sms")
     await agent.complete(run)
     await page.get_by_role("link", name="other/mail").click()
-    await expect(page.locator(".due .story .late")).to_contain_text("1 effect not done")
+    await expect(page.locator(".due .story .late")).to_contain_text("1 effect not known to be done")
 
 
 async def test_retrying_at_most_once_job_requires_confirmation(

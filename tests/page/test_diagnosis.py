@@ -67,7 +67,7 @@ async def test_all_three_agree(scene, cluster, browser, server):
         actions = [each for each in offered(told.story) if not each.blocked]
         labels = [each.label for each in actions]
 
-        printed = " ".join((await scene.terminal.paste(f"explain {row.job} {row.due_wall_ms}")).out.split())
+        printed = " ".join((await scene.terminal.paste(f"explain {row.job} {row.due_wall_ms} -o wide")).out.split())
         for text in (told.story.advice, *(each.text.removesuffix(".") for each in actions)):
             assert text in printed, events
 

@@ -64,7 +64,7 @@ async def test_records_and_runs_report_the_path(stubs: Stubs, cluster: Cluster) 
     assert 0 < listed.ended_revision <= now.checkpoint_revision
     assert now.has_effects and now.has_path and now.restored
     await one.complete(run)
-    assert (await explain(stubs, "mail")).explanation.endswith("left effects undone (1)")
+    assert (await explain(stubs, "mail")).explanation.endswith("some effects are not known to be done (1)")
 
 
 async def test_steps_report_their_time_and_position(stubs: Stubs) -> None:

@@ -136,7 +136,7 @@ async def test_success_names_the_effect_that_was_not_done(scene):
         await one.reject(key := f"{run.idempotency_key}/email")
         await one.complete(run)
     story = await scene.story()
-    assert (story.status, story.failed_call.key) == ("Succeeded (1 effect not done)", key)
+    assert (story.status, story.failed_call.key) == ("Succeeded (1 effect not known to be done)", key)
     assert action(story) == "retry"
 
 

@@ -21,7 +21,7 @@ async def test_explain_lists_stored_calls_without_reports(sidecar, client, tmp_p
         await first.kill()
         second = await fleet.worker(client)
         assert (await second.report())["attempt"] == 2
-        status, told = await command(fleet.nodes, "explain", JOB)
+        status, told = await command(fleet.nodes, "explain", JOB, "-o", "wide")
     timeline = told[told.index("Attempt 1, ") :].splitlines()
     assert status == 0 and told.startswith(f"default/{JOB}: running"), told
     assert "Its replica was lost" in timeline[0], told

@@ -354,7 +354,7 @@ describe("lookups and notices", { concurrency: 4 }, () => {
       if (run.attempt === 1) throw await email("bob", 1).then(() => new Retry());
     });
     assert.equal((await ended()).state, "succeeded");
-    const page = await sidecar.cli("explain", name);
+    const page = await sidecar.cli("explain", name, "-o", "wide");
     for (const notice of [/charge.*10.*merged/, /email.*ann.*other arguments/, /email.*bob.*skipped/]) {
       assert.match(lines.join("\n"), notice);
       assert.match(page, notice);

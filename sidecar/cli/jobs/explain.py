@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from sidecar.cli import trigger_keys
 from sidecar.cli.approval_facts import fact_lines
-from sidecar.cli.jobs import later_effects, review
+from sidecar.cli.jobs import later_effects, review, summary
 from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
 from sidecar.cli.leases import show_lease
 from sidecar.cli.terminal import calls, job_helpers, lease_helpers, output, sidecar_clock
@@ -28,13 +28,13 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why, without_advice
 from sidecar.files import times
 from sidecar.story.cautions import loss_lines
-from sidecar.story.facts import count_doubts, is_held_turn
+from sidecar.story.facts import count_doubts, is_held_turn, is_resolved
 from sidecar.text import display, sentences
 
 # If a clock change skips the local time that the user asked for, the job is due at another time instead. This many due
 # times are fetched to find that time.
 PREVIEW_COUNT = 200
-OTHER_HELD_MAX = 5
+UNSETTLED_COUNTED_MAX = 100
 APPROVALS_SHOWN_MAX = 10  # for each occurrence
 # An occurrence that was skipped or missed for one of these reasons may only have lacked a worker.
 NO_WORKER_REASONS = (*OVERLAPPED, Why.STARTING_DEADLINE)
@@ -59,6 +59,8 @@ async def explain(
     key: trigger_keys.TriggerKey = None,
 ) -> None:
     """Explain an occurrence: who ran it, what happened and its outcome, or why it did not run and what to do.
+
+    With -o wide, show every attempt, call and action, and the whole traceback.
 
     For the name of a leader or another lease, show who holds it, who waits, and an election's problem and terms.
     """
@@ -92,14 +94,12 @@ async def explain(
             target.print(as_json(response, stories, flags) | pending)
             return
 
-        listed = job_pb2.ListOccurrencesResponse()
-        # Without TIME, the output ends with the job's held occurrences. For a job that no code defines any more,
-        # they decide whether to advise deleting it.
-        if not time or lacks_definer(response.job):
-            held = job_pb2.ListOccurrencesRequest(tenant=tenant, job=name, held_only=True, page_size=OTHER_HELD_MAX)
-            listed = await calls.send(target, held, channel)
-        complete = target.output is OutputFormat.WIDE
-        has_held = bool(listed.occurrences)
+        # For a job that no code defines any more, held work decides whether to advise deleting it.
+        needs_others = not time or lacks_definer(response.job)
+        unsettled = await fetch_unsettled(target, channel, tenant, name) if needs_others else {}
+        # The short form prints a doubt apart from its answers. With two, an answer could be taken for the other's.
+        complete = target.output is OutputFormat.WIDE or (len(stories) > 1 and any(each.questions for each in stories))
+        has_held = any(each.held for found in unsettled.values() for each in found)
         lines = explanation_lines(
             response,
             stories,
@@ -110,9 +110,11 @@ async def explain(
             has_held=has_held,
             approvals=approvals,
         )
-        output.lines(lines)
-        if not time:
-            output.lines(other_held_lines(response, listed, flags))
+        earlier = [] if time else unsettled_lines(response, unsettled, flags)
+        if earlier and all(each.cause == story_pb2.CAUSE_SUCCEEDED for each in stories):
+            lines[0] += ", but earlier work is unsettled"
+        hint = [f"{label('details')}-o wide"] if response.occurrences and not complete else []
+        output.lines([*lines, *earlier, *hint])
 
 
 async def fetch_story(
@@ -175,22 +177,45 @@ def as_json(
     return value
 
 
-def other_held_lines(
-    response: job_pb2.ExplainOccurrenceResponse, listed: job_pb2.ListOccurrencesResponse, flags: str
-) -> list[str]:
-    """Return lines that point to the job's other occurrences that are held for review.
+async def fetch_unsettled(
+    target: Target, channel: Channel, tenant: str, job: str
+) -> dict[str, list[job_pb2.Occurrence]]:
+    """Return the job's newest unsettled occurrences by their kind, starting with the most urgent kind."""
+    filters: tuple[tuple[str, dict[str, Any]], ...] = (
+        ("held for review", {"held_only": True}),
+        ("failed", {"state": job_pb2.OCCURRENCE_STATE_FAILED}),
+        ("waiting", {"state": job_pb2.OCCURRENCE_STATE_RETRYING}),
+        ("waiting", {"state": job_pb2.OCCURRENCE_STATE_PENDING}),
+    )
+    found: dict[str, list[job_pb2.Occurrence]] = {}
+    for kind, fields in filters:
+        request = job_pb2.ListOccurrencesRequest(tenant=tenant, job=job, **fields)
+        async for page in calls.fetch_pages(target, request, "occurrences", channel, wanted=_is_unsettled):
+            found.setdefault(kind, []).extend(page)
+            if len(found[kind]) > UNSETTLED_COUNTED_MAX:
+                break
+    return found
 
-    Without these lines, a user who sees only the latest occurrence would overlook the held ones.
-    """
+
+def _is_unsettled(occurrence: job_pb2.Occurrence) -> bool:
+    if occurrence.state != job_pb2.OCCURRENCE_STATE_FAILED:
+        return True
+    # The next due time replaces a scheduled occurrence, but each trigger is work of its own.
+    return occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER and not is_resolved(occurrence)
+
+
+def unsettled_lines(
+    response: job_pb2.ExplainOccurrenceResponse, unsettled: dict[str, list[job_pb2.Occurrence]], flags: str
+) -> list[str]:
+    """Count the work that the latest occurrence would hide, and point to the most urgent."""
     explained = {(each.due_wall_ms, each.sequence) for each in response.occurrences}
-    others = [each for each in listed.occurrences if (each.due_wall_ms, each.sequence) not in explained]
-    if not others:
-        return []
-    commands = list(dict.fromkeys(review.explain_command(each, flags) for each in others))
-    if listed.next_page_token:
-        name = display.quote(f"{others[0].tenant}/{others[0].job}")
-        commands += ["  To list all of them:", f"tenure job held {name}{flags}"]
-    return [f"{label('held')}Earlier occurrences of this job need review:", *commands]
+    counts = []
+    commands = []
+    for kind, found in unsettled.items():
+        if others := [each for each in found if (each.due_wall_ms, each.sequence) not in explained]:
+            counts.append(f"{'at least ' if len(found) > UNSETTLED_COUNTED_MAX else ''}{len(others)} {kind}")
+            commands.append(review.explain_command(others[0], flags))
+    return [f"{label('others')}{', '.join(counts)}. Start with:", commands[0]] if counts else []
 
 
 async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str], zone: str, time: str) -> int:
@@ -239,6 +264,8 @@ def explanation_lines(
     ``has_held`` is true if the job has occurrences that are held for review.
     """
     zone = response.job.spec.schedule.zone
+    why = _why_lines(response, complete=complete)
+    is_why_first = len(response.occurrences) == 1 and not complete
     lines: list[str] = []
     if not response.occurrences:
         requested = format_zoned_time(due_ms, zone) if due_ms else "no time so far"
@@ -246,18 +273,29 @@ def explanation_lines(
     for occurrence, story in zip(response.occurrences, stories, strict=True):
         if lines:
             lines.append("")
-        lines += occurrence_lines(occurrence, story, zone, response.explanation, complete=complete)
+        lines += _heading_lines(occurrence, story, zone)
+        if is_why_first:
+            lines += why
+        lines += occurrence_lines(occurrence, story, response.explanation, complete=complete)
         lines += [f"  {line}" for line in loss_lines([occurrence])]
         lines += _approval_lines(occurrence, approvals, flags)
 
+    if not is_why_first:
+        lines += why
+    if complete or not response.occurrences:
+        lines += adjacent_due_lines(response, zone)
+    return lines + advice_lines(response, stories, flags, has_held=has_held, complete=complete)
+
+
+def _why_lines(response: job_pb2.ExplainOccurrenceResponse, *, complete: bool) -> list[str]:
+    text = response.explanation
+    if len(response.occurrences) == 1 and not complete:
+        text = sentences.without_repeats(text)
     # Omit an explanation that only repeats the state, such as "succeeded".
-    states = (display.enum(each, "state") for each in response.occurrences)
-    if response.explanation and response.explanation not in states:
-        is_ongoing = bool(response.occurrences) and not all_ended(response)
-        heading = label("now" if is_ongoing else "why")
-        lines.append(heading + sentences.without_code(response.explanation))
-    advice = advice_lines(response, stories, flags, has_held=has_held)
-    return [*lines, *adjacent_due_lines(response, zone), *advice]
+    if not text or text in (display.enum(each, "state") for each in response.occurrences):
+        return []
+    is_ongoing = bool(response.occurrences) and not all_ended(response)
+    return [label("now" if is_ongoing else "why") + sentences.without_code(text)]
 
 
 def _approval_lines(
@@ -282,29 +320,32 @@ def all_ended(response: job_pb2.ExplainOccurrenceResponse) -> bool:
     return all(each.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED for each in response.occurrences)
 
 
-def occurrence_lines(
-    occurrence: job_pb2.Occurrence, story: story_pb2.Story, zone: str, explanation: str, *, complete: bool
-) -> list[str]:
-    """Return the occurrence's timeline, its totals and its outcome."""
-    flags = "".join(f", {flag}" for flag in ("canary", "shadow") if getattr(occurrence, flag))
-    number = f"sequence {occurrence.sequence}, " if occurrence.sequence else ""
+def _heading_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story, zone: str) -> list[str]:
+    """Return the verdict, and which work it is about."""
     due = format_zoned_time(occurrence.due_wall_ms, zone)
     # One history entry can stand for a range of due times.
     if occurrence.count > 1:
         due = f"{format_zoned_time(occurrence.first_due_wall_ms, zone)} to {due}, {occurrence.count} times"
-    lines = [
-        f"{occurrence.tenant}/{occurrence.job}: {story.status.lower()}",
-        f"{label('due')}{due}",
-        f"{label('timeline')}{number}revision {occurrence.job_revision} of the job{flags}",
-        *timeline_lines(story, occurrence.due_wall_ms, explanation, complete=complete),
-    ]
+    flags = "".join(f", {flag}" for flag in ("canary", "shadow") if getattr(occurrence, flag))
+    work = [label("work") + display.one_line(occurrence.payload_excerpt)] if occurrence.payload_excerpt else []
+    return [f"{occurrence.tenant}/{occurrence.job}: {story.status.lower()}", *work, f"{label('due')}{due}{flags}"]
 
-    lines += _total_lines(occurrence)
-    if occurrence.result:
-        lines.append(f"{label('result')}{display.content(occurrence.result)}")
 
-    lines += failed_call_lines(story)
-    lines += _error_lines(occurrence)
+def occurrence_lines(
+    occurrence: job_pb2.Occurrence, story: story_pb2.Story, explanation: str, *, complete: bool
+) -> list[str]:
+    """Return the occurrence's timeline, its totals and its outcome."""
+    if complete:
+        number = f"sequence {occurrence.sequence}, " if occurrence.sequence else ""
+        lines = [f"{label('timeline')}{number}revision {occurrence.job_revision} of the job"]
+        lines += timeline_lines(story, occurrence.due_wall_ms, explanation)
+        lines += [*_total_lines(occurrence), *failed_call_lines(story), *_error_lines(occurrence)]
+    else:
+        lines = summary.evidence_lines(occurrence, story)
+    if occurrence.HasField("cost") or occurrence.HasField("in_doubt"):
+        lines.append(f"{label('cost')}{format_cost(occurrence.cost)}{format_unconfirmed(occurrence.in_doubt, '; ')}")
+    if result := display.content(occurrence.result):
+        lines.append(label("result") + (result if complete else summary.clip(result)))
     for notice in story.notices:
         lines += effect_list_lines("NOTICE", notice)
     return lines
@@ -319,8 +360,6 @@ def _total_lines(occurrence: job_pb2.Occurrence) -> list[str]:
         effects = progress.effects - sum(each.whole_path for each in progress.entries)
         counts = f"{display.pluralize(progress.steps, 'step')}, {display.pluralize(effects, 'effect')}"
         lines.append(f"{label('progress')}{counts}{doubts}")
-    if occurrence.HasField("cost") or occurrence.HasField("in_doubt"):
-        lines.append(f"{label('cost')}{format_cost(occurrence.cost)}{format_unconfirmed(occurrence.in_doubt, '; ')}")
     if occurrence.attempt > 1:
         lines.append(f"{label('attempts')}{occurrence.attempt}")
     return lines
@@ -351,17 +390,22 @@ def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -
 
 
 def advice_lines(
-    response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story], flags: str, *, has_held: bool
+    response: job_pb2.ExplainOccurrenceResponse,
+    stories: Sequence[story_pb2.Story],
+    flags: str,
+    *,
+    has_held: bool,
+    complete: bool,
 ) -> list[str]:
     """Return the job's runbook and owner, and the suggested commands. Each command has a line to itself."""
     job = response.job
     is_deleted = not job.name
     if is_deleted:
-        return [f"{label('job')}it has been deleted", *story_lines(response, stories, flags)]
+        return [f"{label('job')}it has been deleted", *story_lines(response, stories, flags, complete=complete)]
 
     name = display.quote(f"{job.tenant}/{job.name}")
     do = label("do")
-    lines = [f"{label('runbook')}{job.spec.runbook_url}", f"{label('owner')}{job.spec.owner}"]
+    lines = [f"{label('runbook')}{job.spec.runbook_url}", f"{label('owner')}{job.spec.owner}"] if complete else []
     if job.switch_id:
         lines += [f"{do}A switch stops the job. To see who set it and why:"]
         lines += [f"tenure switch show {job.switch_id}{flags}"]
@@ -370,7 +414,7 @@ def advice_lines(
     if lacks_worker(response) or (has_work and lacks_definer(job)):
         lines += [f"{do}No worker can run the job now. Start its agent. To list the connected agents:"]
         lines += [f"tenure session ls --tenant {display.quote(job.tenant)}{flags}"]
-    lines += story_lines(response, stories, flags)
+    lines += story_lines(response, stories, flags, complete=complete)
     if lacks_definer(job) and not has_work:  # a delete would cancel queued work, and held work could not continue
         lines += [f"{do}No running code defines the job. If its agents are down, start them."]
         lines += ["  Only if the job was removed from the code, delete it:"]
@@ -378,15 +422,19 @@ def advice_lines(
         lines += [f"tenure job prune --tenant {display.quote(job.tenant)} --dry-run{flags}"]
     if not response.occurrences and job.spec.schedule.HasField("manual"):
         lines += [f"{do}To run it:", f"tenure job trigger {name} --reason '...'{flags}"]
+    is_fine = stories and all(each.cause == story_pb2.CAUSE_SUCCEEDED for each in stories)
+    if not complete and not is_fine:
+        lines.append(f"{label('owner')}{job.spec.owner}, {job.spec.runbook_url}")
     return lines
 
 
 def story_lines(
-    response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story], flags: str
+    response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story], flags: str, *, complete: bool
 ) -> list[str]:
     """Return the warnings and the suggested actions of each occurrence, starting with those that are held."""
     lines = []
     asked = set()
+    advise = review.advice_lines if complete else summary.advice_lines
     # A backfill has the key and the effects of the occurrence that it repeats. Print the questions about those effects
     # once for each key. Held occurrences come first, so the questions appear under a held occurrence.
     pairs = zip(response.occurrences, stories, strict=True)
@@ -396,7 +444,7 @@ def story_lines(
         is_repeat = story.questions and occurrence.idempotency_key in asked
         # The caller prints its own advice about a missing worker.
         if not is_repeat and story.cause != story_pb2.CAUSE_AWAITS_WORKER:
-            lines += review.advice_lines(story, occurrence, response.job, flags)
+            lines += advise(story, occurrence, response.job, flags)
         if story.questions:
             asked.add(occurrence.idempotency_key)
     return lines

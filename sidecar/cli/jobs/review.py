@@ -19,9 +19,7 @@ def diagnose(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> story_pb2.Stor
 def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
     """Return the story's advice, its questions about effects in doubt, and its actions with their commands."""
     lines = [f"{label('do')}{display.one_line(story.advice)}"] if story.advice else []
-    is_capped = job.spec.max_cost_micros or job.spec.max_tokens
-    if is_capped and display.enum(story, "cause") in ("over cap", "unconfirmed cost", "cost settled"):
-        lines.append(f"  The job's cap is {format_cap(job.spec)}, over all attempts.")
+    lines += cap_lines(story, job)
     for question in story.questions:
         lines += ["", *question_lines(question, occurrence, flags)]
     if story.afterwards:
@@ -36,8 +34,23 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
     return lines
 
 
+def cap_lines(story: story_pb2.Story, job: job_pb2.Job) -> list[str]:
+    is_capped = job.spec.max_cost_micros or job.spec.max_tokens
+    if is_capped and display.enum(story, "cause") in ("over cap", "unconfirmed cost", "cost settled"):
+        return [f"  The job's cap is {format_cap(job.spec)}, over all attempts."]
+    return []
+
+
 def question_lines(question: story_pb2.Question, occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
     """Return the lines about one effect in doubt: the call, what is known about it, and each answer's command."""
+    lines = [*subject_lines(question), *(f"  {display.one_line(note)}" for note in question.notes)]
+    for action in question.actions:
+        lines += action_lines(action, command(action, occurrence, flags))
+    return lines
+
+
+def subject_lines(question: story_pb2.Question) -> list[str]:
+    """Return the call that a question is about, with its error or the earlier call."""
     entry = question.entry
     lines = [label(question.heading) + describe(entry.name or entry.key, entry.detail)]
     may_repeat_earlier_call = entry.HasField("stands_for") and not entry.whole_path
@@ -49,9 +62,6 @@ def question_lines(question: story_pb2.Question, occurrence: job_pb2.Occurrence,
             lines[0] += f", started {display.wall(entry.started_wall_ms)}"
         if entry.error:
             lines.append(f"  {display.one_line(sentences.without_command(entry.error))}")
-    lines += [f"  {display.one_line(note)}" for note in question.notes]
-    for action in question.actions:
-        lines += action_lines(action, command(action, occurrence, flags))
     return lines
 
 

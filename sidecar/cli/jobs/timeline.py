@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
-
 from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import format_cost, format_unconfirmed, label
 from sidecar.cli.terminal.stubs import job_pb2, story_pb2
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration, shorten
 
-# An attempt with more than LISTED_MAX calls is summarised in up to GROUPS_MAX groups. It then shows only the calls in
-# doubt, the last LATEST_MAX calls, and the last LATEST_MAX that did not finish.
-LISTED_MAX = 20
-LATEST_MAX = 5
-GROUPS_MAX = 10
 DATE_LENGTH = len("2026-03-29")
 DEPTH_MAX = 8
 
 
-def timeline_lines(story: story_pb2.Story, due_ms: int, explanation: str = "", *, complete: bool = False) -> list[str]:
-    """Return a line for each period and call. With ``complete``, long lists are not summarised."""
+def timeline_lines(story: story_pb2.Story, due_ms: int, explanation: str = "") -> list[str]:
+    """Return a line for each period and call."""
     lines = []
     day = display.wall(due_ms)[:DATE_LENGTH]
     for period in story.periods:
@@ -32,7 +24,7 @@ def timeline_lines(story: story_pb2.Story, due_ms: int, explanation: str = "", *
         lines.append(f"  {time}  {_describe_period(period, explanation)}")
         if period.calls_omitted:
             lines.append(f"    {period.calls_omitted} earlier calls are no longer kept")
-        lines += _call_lines(period.calls, complete=complete)
+        lines += map(_format_call, period.calls)
     return lines
 
 
@@ -73,42 +65,6 @@ def _describe_period(period: story_pb2.Period, explanation: str) -> str:
     facts += format_unconfirmed(period.in_doubt, "; ")
     error = f": {display.one_line(shorten(period.detail))}" if period.detail else ""
     return f"Attempt {period.attempt}, {display.one_line(period.replica)} ({facts}). {text}{error}"
-
-
-def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
-    """Return a line for each call. For a long list, return totals by group and then a selection (see LISTED_MAX)."""
-    if complete or len(calls) <= LISTED_MAX:
-        return list(map(_format_call, calls))
-
-    lines = _group_total_lines(calls)
-
-    # List the latest calls, the latest unfinished ones, and all that need review.
-    unfinished = [each for each in calls if _state(each) not in ("done", "reused")]
-    kept = {each.number for each in (*unfinished[-LATEST_MAX:], *calls[-LATEST_MAX:])}
-    shown = [each for each in calls if each.number in kept or _state(each) in ("in doubt", "held")]
-    return [*lines, f"    {len(shown)} of them follow; -o wide lists all", *map(_format_call, shown)]
-
-
-def _group_total_lines(calls: Sequence[job_pb2.Call]) -> list[str]:
-    """Group the calls by kind, state and name. Return a line of totals for each of the largest groups."""
-    groups: defaultdict[tuple[str, str, str], list[job_pb2.Call]] = defaultdict(list)
-    for call in calls:
-        groups[_kind(call), _state(call), call.name].append(call)
-    lines = []
-    others = len(calls)
-    largest_first = sorted(groups.values(), key=len, reverse=True)
-    for group in largest_first[:GROUPS_MAX]:
-        name = group[0].name
-        # A stand-in for the whole group, so that it is formatted like a call.
-        total = job_pb2.Call(kind=group[0].kind, state=group[0].state, name=f"{len(group)} x {name or 'unnamed'}")
-        total.duration_ms = sum(each.duration_ms for each in group)
-        total.cost.usd_micros = sum(each.cost.usd_micros for each in group)
-        total.cost.tokens = sum(each.cost.tokens for each in group)
-        lines.append(_format_call(total))
-        others -= len(group)
-    if others:
-        lines.append(f"    and {others} others")
-    return lines
 
 
 def _format_call(call: job_pb2.Call) -> str:

@@ -114,7 +114,7 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     if not_done:
         # The stored reason ends with the count of effects not done. Replace that ending with a phrase.
         why, _ = split_not_done(occurrence.reason)
-        undone = f"{display.pluralize(not_done, 'effect')} not done"
+        undone = f"{display.pluralize(not_done, 'effect')} not known to be done"
     if occurrence.held and facts.is_only_path_held(occurrence.progress):
         why = LEFT_PATH
     merged = EFFECTS_MERGED if occurrence.effects_merged else ""

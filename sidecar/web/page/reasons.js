@@ -5,10 +5,10 @@ import { pluralize } from './dom.js'
 // Whether an operator has given the occurrence its outcome.
 export const isResolved = ({ reason = '' }) => reason.startsWith('resolved by')
 
-// Return "2 effects not done" for a success that lacks effects, and a falsy value otherwise.
+// Return "2 effects not known to be done" for a success that lacks effects, and a falsy value otherwise.
 export function describeNotDone({ state, reason = '' }) {
   const found = state === 'OCCURRENCE_STATE_SUCCEEDED' && !isResolved({ reason }) && /effects_not_done: (\d+)$/.exec(reason)
-  return found && `${pluralize(Number(found[1]), 'effect')} not done`
+  return found && `${pluralize(Number(found[1]), 'effect')} not known to be done`
 }
 
 // Remove the texts that the sidecar has replaced with its placeholder, because the caller is a viewer.

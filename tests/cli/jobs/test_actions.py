@@ -7,7 +7,7 @@ import grpc.aio
 import pytest
 from tenure.v1 import dedup_pb2, job_pb2, story_pb2
 
-from sidecar.cli.jobs import review
+from sidecar.cli.jobs import review, summary
 from sidecar.cli.terminal.stubs import find_rpc
 from sidecar.text import display
 from tests.cli.agent import agent
@@ -51,10 +51,14 @@ class Scene:
         field = action.WhichOneof("request")
         if by_command or not field:
             told = await self.tell()
-            command = review.command(action, told.occurrence, "")
+            is_wide = action.name == "retry_from_step"
+            command = (review if is_wide else summary).command(action, told.occurrence, "")
             if action.name == "settle_cost":
                 command = told.story.settle_command
-            assert command in (await self.terminal.paste(f"explain {self.name} {self.row.due_wall_ms}")).out
+            explain = f"explain {self.name} {self.row.due_wall_ms}" + " -o wide" * is_wide
+            text = (await self.terminal.paste(explain)).out
+            assert command in text
+            assert is_wide or (text.count("\n") <= 24 and len(command.replace(self.name, "mail")) <= 120), text
             confirmation = " --yes" * (action.name in ("retry_from_step", "settle_cost"))
             ended = await self.terminal.paste(command.removeprefix("tenure ").replace("''", "7") + confirmation)
             if action.name == "raise_budget":
@@ -246,8 +250,11 @@ SCENES = [
 @pytest.mark.parametrize("by_command", [True, False])
 @pytest.mark.parametrize(("events", "cause", "states", "name"), [(*each, name) for each in SCENES for name in each[2]])
 async def test_offered_action_works(scene, events, cause, states, name, by_command):
-    for event in events.split():
+    # The job is busy: it has an earlier failure, and later work unless it was deleted.
+    for event in ("start", "fail", *events.split()):
         await getattr(scene, event)()
+    if "delete" not in events:
+        await scene.send(job_pb2.TriggerJobRequest(tenant="default", name=scene.name, **BY))
     story = (await scene.tell()).story
     actions = {each.name: each for each in offered(story)}
     assert (display.enum(story, "cause"), set(actions)) == (cause, set(states))

@@ -39,7 +39,7 @@ def test_every_view_shows_old_and_new_effect_call(terminal: Terminal) -> None:
     same, new, path = entry["commands"].values()
     assert "--as completed --reason 'checked: the earlier call did this work'" in same
     assert "--as retry --reason 'checked: it is new work'" in new
-    for command in ("explain shown", "job held shown", f"dedup get {key}"):
+    for command in ("explain shown -o wide", "job held shown", f"dedup get {key}"):
         text = terminal.ok(command).out
         assert "email (new)" in text and "earlier   email (old): " in text and "has not started" in text
         assert f"use the earlier result:\n{same}\n" in text and f"are reached:\n{new}\n" in text
@@ -67,4 +67,4 @@ def test_effect_resolved_as_new_path_is_shown_as_not_done(terminal: Terminal) ->
 
     asyncio.run(succeed())
     for command in ("explain new", "job occurrences new"):
-        assert "succeeded (1 effect not done)" in terminal.ok(command).out
+        assert "succeeded (1 effect not known to be done)" in terminal.ok(command).out

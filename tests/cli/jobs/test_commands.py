@@ -204,7 +204,7 @@ async def test_a_triggered_run_is_followed_to_its_outcome_and_explained(run: Run
         done = await waiting
     assert ok(done).splitlines()[0].endswith(", succeeded")
     assert "result: 42 rows" in done.stdout
-    told = ok(await asyncio.to_thread(run, "explain", "hand"))
+    told = ok(await asyncio.to_thread(run, "explain", "hand", "-o", "wide"))
     for text in (
         "default/hand: succeeded", 'Triggered by "on-call": try it',
         f"Attempt 1, crawler on host-7 (run {first.run_id}, ", "). Failed: no connection",
@@ -249,7 +249,7 @@ async def test_run_of_lost_holder_is_held_for_review(run: Run, address: str) -> 
     held = ok(await asyncio.to_thread(run, "job", "held", "once"))
     assert "held for review (its replica was lost before the outcome was known)" in held
     command = next(line for line in held.splitlines() if line.strip().startswith("tenure job resolve"))
-    assert command.strip() in ok(await asyncio.to_thread(run, "explain", "once"))
+    assert command.strip() in ok(await asyncio.to_thread(run, "explain", "once", "-o", "wide"))
     words = command.split()[1:]
     assert words[:3] == ["job", "resolve", "default/once"]
     assert words[4] == "--sequence"
@@ -260,7 +260,7 @@ async def test_run_of_lost_holder_is_held_for_review(run: Run, address: str) -> 
     refused(await asyncio.to_thread(run, *stale), 1, "ATTEMPT_STALE")
     assert "succeeded" in ok(await asyncio.to_thread(run, *resolve))
     assert parsed(await asyncio.to_thread(run, "job", "held", "--json")) == []
-    assert lost.run_id in ok(await asyncio.to_thread(run, "explain", "once"))
+    assert lost.run_id in ok(await asyncio.to_thread(run, "explain", "once", "-o", "wide"))
 
 
 def advised(text: str, start: str) -> list[list[str]]:
@@ -281,7 +281,7 @@ async def test_suggested_commands_resolve_effects_and_continue_occurrence(run: R
         await worker.doubt(first, "email", "bob", "ConnectionResetError")
         await worker.fail(first, f"email is in doubt: tenure dedup resolve {shlex.quote(ann)}", retryable=True)
 
-        story = await printed("explain", "acme/mail")
+        story = await printed("explain", "acme/mail", "-o", "wide")
         held = await printed("job", "held", "acme/mail")
         assert "1.5 s  draft (ann)" in story and "TimeoutError: no reply" in story and "email (bob)" in held
         assert "job trigger" not in story and "job backfill" not in story
@@ -362,7 +362,7 @@ async def test_kill_waits_until_runs_have_stopped(run: Run, address: str) -> Non
     assert "job acme/costly is killed (switch k" in ok(done)
     assert "1 of 1 run ended, the slowest after" in done.stdout
     refused(await asyncio.to_thread(run, "job", "trigger", "acme/costly", "--reason", "x"), 1, "SWITCHED_OFF")
-    told = ok(await asyncio.to_thread(run, "explain", "acme/costly"))
+    told = ok(await asyncio.to_thread(run, "explain", "acme/costly", "-o", "wide"))
     assert "Cancelled: a kill switch stopped it" in told
     assert "tenure switch show k" in told
     assert "KILLED by k" in ok(await asyncio.to_thread(run, "job", "ls", "--tenant", "acme"))
@@ -394,7 +394,7 @@ async def test_one_run_is_interrupted(run: Run, address: str) -> None:
             await asyncio.to_thread(run, "interrupt", running.run_id, "--reason", "wrong day")
         )
         await worker.acknowledge(running)
-    assert "Cancelled: an operator stopped it" in ok(await asyncio.to_thread(run, "explain", "single"))
+    assert "Cancelled: an operator stopped it" in ok(await asyncio.to_thread(run, "explain", "single", "-o", "wide"))
     refused(await asyncio.to_thread(run, "interrupt", running.run_id, "--reason", "x"), 1, "RUN_NOT_FOUND")
 
 

@@ -69,7 +69,7 @@ async def test_whole_path_hold_has_two_working_commands(terminal, mail, answer, 
         await job.reaches("UNKNOWN")
         (occurrence,) = json.loads((await terminal.paste(f"explain {job.name} --json")).out)["occurrences"]
         (hold,) = [each for each in occurrence["progress"]["entries"] if "commands" in each]
-        for view in (f"explain {job.name}", f"job held {job.name}", f"dedup get {hold['key']}"):
+        for view in (f"explain {job.name} -o wide", f"job held {job.name}", f"dedup get {hold['key']}"):
             text = (await terminal.paste(view)).out
             assert [line for line in text.splitlines() if " resolve " in line] == list(hold["commands"].values())
             assert "create (ann)" in text and "other arguments" in text
@@ -80,7 +80,7 @@ async def test_whole_path_hold_has_two_working_commands(terminal, mail, answer, 
         if answer == "give_up":  # Giving up accepts nothing, so a retry is held again.
             await terminal.paste(printed(text, "job retry"))
             await job.reaches("UNKNOWN")
-    assert "dedup resolve" not in text and "in doubt" not in text and "not done" not in text
+    assert "dedup resolve" not in text and "in doubt" not in text and "to be done" not in text
     assert mail.received == ["ann"]
 
 

@@ -93,7 +93,7 @@ async def test_the_advised_retry_continues_the_same_occurrence_after_a_pause(she
 
     triggered = shell.tenure(f"job trigger {job} --reason 'a script is warned, but not asked'")
     assert triggered.text.startswith("tenure: warning:")
-    assert "is held for review if it has not started" in shell.paste(triggered.command("explain")).text
+    assert "is held for review if it has not started" in shell.paste(triggered.command("explain") + " -o wide").text
 
 
 async def test_retry_by_pattern_previews_confirms_and_queues_once(shell: Shell, worker: Agent) -> None:

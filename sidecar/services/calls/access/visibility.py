@@ -30,6 +30,7 @@ _TABLE: Mapping[Visibility, str] = {
         JobSummary payload_excerpt
         Occurrence payload_excerpt
         Record payload_excerpt
+        Story short_traceback
     """,
     Visibility.SECRET: """
         ActionDecision key

@@ -74,7 +74,7 @@ export function show(data, reload, _, redraw) {
       story.advice && h('div', { class: 'advice' }, h('h2', null, 'What to do'), h('p', null, renderTimes(story.advice)),
         story.settleCommand && h('p', null, 'If it was not billed: ', h('code', null, story.settleCommand)),
         h('div', { class: 'acts' }, isOperator && canAct() && nextActions(view), link(data.job?.spec.runbookUrl ?? '', 'Job runbook'))),
-      failed && stateOf(failed) !== 'deferred' && h('div', { class: 'evidence' }, evidence(failed))),
+      failed && stateOf(failed) !== 'deferred' && h('div', { class: 'evidence' }, evidence({ ...failed, traceback: story.shortTraceback }))),
     story.notices?.map(each => effectList('Notice', each)),
     !isOperator && h('p', { class: 'note' }, 'Errors, arguments, results and buttons are for operators. To get them, run ',
       h('code', null, `tenure dashboard --tenant ${row.tenant} --at ${new URL('.', location).href}`), ' and paste its link into this tab.'),

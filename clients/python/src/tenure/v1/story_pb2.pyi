@@ -442,6 +442,7 @@ class Story(_message.Message):
     QUESTIONS_FIELD_NUMBER: _builtins.int
     AFTERWARDS_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
+    SHORT_TRACEBACK_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """The state in a few words, such as "Failed" or "Waiting for approval"."""
     explanation: _builtins.str
@@ -458,6 +459,8 @@ class Story(_message.Message):
     cause: Global___Cause.ValueType
     afterwards: _builtins.str
     """What happens once the questions are answered."""
+    short_traceback: _builtins.str
+    """The user's frames and the error, from the traceback of `failed_call`. Empty for a deferral. Hidden from viewers."""
     @_builtins.property
     def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___Period]: ...
     @_builtins.property
@@ -505,10 +508,11 @@ class Story(_message.Message):
         questions: _abc.Iterable[Global___Question] | None = ...,
         afterwards: _builtins.str = ...,
         actions: _abc.Iterable[Global___Action] | None = ...,
+        short_traceback: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_call", b"failed_call", "last_input", b"last_input", "later_effects", b"later_effects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "advice", b"advice", "afterwards", b"afterwards", "cause", b"cause", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "later_effects", b"later_effects", "next_action", b"next_action", "notices", b"notices", "periods", b"periods", "questions", b"questions", "rejected_by_reviewer", b"rejected_by_reviewer", "settle_command", b"settle_command", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "advice", b"advice", "afterwards", b"afterwards", "cause", b"cause", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "later_effects", b"later_effects", "next_action", b"next_action", "notices", b"notices", "periods", b"periods", "questions", b"questions", "rejected_by_reviewer", b"rejected_by_reviewer", "settle_command", b"settle_command", "short_traceback", b"short_traceback", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -68,14 +68,30 @@ function isInternalFrame(line: string): boolean {
   return FRAME.test(line) && INTERNAL.some((path) => line.includes(path));
 }
 
+function tidy(lines: string[]): string[] {
+  return lines.filter((line) => !isInternalFrame(line)).map((line) => shorten(line, LINE_BYTES_MAX));
+}
+
+/** Joins the lines. If they are too long, the last frames of libraries go first. */
+function fit(lines: string[], bytesMax: number): string {
+  let excess = Buffer.byteLength(lines.join("\n")) - bytesMax;
+  const kept: string[] = [];
+  for (const line of [...lines].reverse()) {
+    if (excess > 0 && FRAME.test(line) && line.includes("node_modules")) excess -= Buffer.byteLength(line) + 1;
+    else kept.unshift(line);
+  }
+  return shorten(kept.join("\n"), bytesMax);
+}
+
 /** Returns the stacks of an error and its causes, and then the `sites` that have led to it, without Tenure's frames. */
 export function formatStack(error: unknown, sites: Site[]): string {
   try {
     const errors = listCauses(error).filter((each) => each instanceof Error);
     const errorLines = errors.flatMap((each, at) => listStackLines(each, at === 0 ? "" : "Caused by: "));
     const siteLines = sites.flatMap(({ stack = "" }) => stack.split("\n").slice(1));
-    const own = [...errorLines, ...siteLines].filter((line) => !isInternalFrame(line));
-    return shorten(own.map((line) => shorten(line, LINE_BYTES_MAX)).join("\n"), STACK_BYTES_MAX);
+    const callers = shorten(tidy(siteLines).join("\n"), STACK_BYTES_MAX / 2);
+    const stacks = fit(tidy(errorLines), STACK_BYTES_MAX - Buffer.byteLength(callers) - 1);
+    return [stacks, callers].filter(Boolean).join("\n");
   } catch {
     return "";
   }

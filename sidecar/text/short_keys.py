@@ -1,0 +1,29 @@
+"""Abbreviates a record's key, so that a command with it fits a line.
+
+A short key is the start of the key, two dots, and a digest of the tenant and the whole key. It names no other record,
+even when it is pasted much later, or in another tenant.
+"""
+
+from __future__ import annotations
+
+import re
+
+START_MAX = 12
+DIGEST_LENGTH = 16
+_SHORT_KEY = re.compile(rf"(\w[\w-]*)\.\.[0-9a-f]{{{DIGEST_LENGTH}}}")
+
+
+def abbreviate(tenant: str, key: str) -> str:
+    import hashlib
+
+    start = re.match(r"\w+(-[a-z]\w*)*", key[:START_MAX])
+    if start is None:
+        return key
+    digest = hashlib.sha256(f"{tenant}/{key}".encode()).hexdigest()
+    return min(key, f"{start[0]}..{digest[:DIGEST_LENGTH]}", key=len)
+
+
+def start_of(text: str) -> str:
+    """Return the start of the whole key, or "" if the text is no short key."""
+    found = _SHORT_KEY.fullmatch(text)
+    return found[1] if found else ""
