@@ -11,6 +11,7 @@ from tenure.v1 import job_pb2, story_pb2
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.story.periods import ENDS
 from sidecar.text.durations import shorten
+from sidecar.text.sentences import without_code
 
 FRAMES_MAX = 4
 ERRORS_MAX = 2
@@ -50,7 +51,7 @@ def summarize(traceback: str, function: str = "") -> list[str]:
     own = list(dict.fromkeys(map(str, _select_own(frames, function))))
     if len(own) > FRAMES_MAX:
         own = [f"{own[0]}, then {len(own) - FRAMES_MAX} more", *own[1 - FRAMES_MAX :]]
-    errors = list(dict.fromkeys(map(shorten, errors)))
+    errors = list(dict.fromkeys(shorten(without_code(each)) for each in errors))
     if len(errors) > ERRORS_MAX:
         errors[ERRORS_MAX - 1] += f" (and {len(errors) - ERRORS_MAX} more)"
     return own + errors[:ERRORS_MAX]

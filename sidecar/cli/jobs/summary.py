@@ -57,7 +57,7 @@ def evidence_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story) -> li
 
 def _repeats(line: str, error: str) -> bool:
     without_module = re.sub(r"^[\w.<>]+\.(?=\w+(: |$))", "", line)
-    return sentences.without_code(without_module).removesuffix(" ...") in error
+    return without_module.removesuffix(" ...") in error or line.endswith(f": {error}")
 
 
 def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
