@@ -46,7 +46,7 @@ def without_repeats(explanation: str) -> str:
 
 
 def without_retry_from_step(advice: str) -> str:
-    return re.sub(r"(?<=not repeated\.) If .*, retry from that step\.$", "", advice)
+    return re.sub(r"(?<=not repeated\.) .*, retry from that step\.$", "", advice)
 
 
 def clauses(text: str) -> list[str]:

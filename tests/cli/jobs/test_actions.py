@@ -250,10 +250,10 @@ SCENES = [
 @pytest.mark.parametrize("by_command", [True, False])
 @pytest.mark.parametrize(("events", "cause", "states", "name"), [(*each, name) for each in SCENES for name in each[2]])
 async def test_offered_action_works(scene, events, cause, states, name, by_command):
-    # The job is busy: it has an earlier failure, and later work unless it was deleted.
+    # The job is busy: it has an earlier failure, and later work unless it is stopped.
     for event in ("start", "fail", *events.split()):
         await getattr(scene, event)()
-    if "delete" not in events:
+    if {"delete", "pause", "kill"}.isdisjoint(events.split()):
         await scene.send(job_pb2.TriggerJobRequest(tenant="default", name=scene.name, **BY))
     story = (await scene.tell()).story
     actions = {each.name: each for each in offered(story)}
