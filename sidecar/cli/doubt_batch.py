@@ -204,7 +204,7 @@ async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt
         for each, entry in doubts
     )  # fmt: skip
     target.print_table(
-        headings, rows, empty="no held occurrence has such effects in doubt", extra=("key",), optional="payload"
+        headings, rows, empty="no held occurrence has such effects in doubt", extra=("key", "job"), optional="payload"
     )
     if doubts:
         output.lines(["", f"{display.pluralize(len(doubts), 'effect')} selected."])

@@ -50,7 +50,9 @@ async def find_one(target: Target, channel: Channel, tenant: str, job: str, key:
                 return exact
     lines = ["give the job and the whole key, or choose among the newest:"]
     for each in found[:CHOICES_MAX]:
-        lines += filter(None, (each.payload_excerpt, review.explain_command(each, target.connection_flags)))
+        # A payload never starts a line, where it could pass for a command.
+        lines.append(f"{job_helpers.format_outcome(each)}{job_helpers.format_excerpt(each)}:")
+        lines.append(review.explain_command(each, target.connection_flags))
     raise UsageError(f"--key {display.pasteable(key)} matches {len(found)} occurrences", todo="\n".join(lines))
 
 

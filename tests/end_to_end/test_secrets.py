@@ -286,7 +286,7 @@ def test_excerpts_are_absent_for_viewers_and_anonymous_readers(world: World) -> 
 def test_webhooks_about_failures_have_no_excerpt(world: World) -> None:
     wait_until(lambda: "job.failed" in "".join(world.webhooks), WAIT_S, "the webhook of a failure")
     # A trusted target of approval requests receives the payload that it is to decide about.
-    sent = "".join(body for body in world.webhooks if "approval.requested" not in body)
+    sent = "".join(body for body in world.webhooks if "job.needs_approval" not in body)
     assert "job.failed" in sent and not [each for each in list_excerpts(world) if each in sent]
 
 
@@ -296,9 +296,9 @@ def test_approval_link_shows_no_other_work(world: World) -> None:
     link = p.call("CreateApprovalLink", approval_id=approval.approval_id).link
     opened = p.plain("OpenApprovalLink", link=link).approval
     assert {each for each in list_excerpts(world) if each in str(opened)} == {opened.payload_text}
-    request = request_of("ListOccurrences", {"tenant": OWN})
-    with pytest.raises(grpc.RpcError, match="UNAUTHENTICATED"):
-        stub(world.admin, "ListOccurrences")(request, timeout=WAIT_S, metadata=[("authorization", f"Bearer {link}")])
+    world.tokens["link"] = link
+    text = world.by_dashboard("link")
+    assert find(PUBLIC, text) and not find(SECRET, text)
 
 
 def test_search_does_not_match_secret_values(world: World) -> None:

@@ -235,7 +235,7 @@ async def list_(
     tenant = "" if everywhere else target.tenant
     filters = Filters(failed_since, label, owner)
     headings = ("job", "schedule", "next due (UTC)", "running", "waiting", "slots/workers", "last outcome", "owner")
-    extra = ("owner", "slots/workers", "waiting", "running", "schedule")
+    extra = ("owner", "slots/workers", "running", "schedule", "waiting")
     table = target.table(headings, extra)
     found: list[job_pb2.Job] = []
     async with target.channel() as channel:
@@ -302,8 +302,7 @@ def format_last_outcome(job: job_pb2.Job, now_ms: int) -> str:
         return job.caveat or "-"
     last = job.recent[0]
     if job.caveat:
-        state = "held for review" if last.held else display.enum(last, "state")
-        return f"{job.caveat}; last {state}, due {format_relative(last.due_wall_ms, now_ms)}"
+        return job.caveat if last.held else f"{job.caveat}; last {display.enum(last, 'state')}"
     return f"{format_outcome(last)}, due {format_relative(last.due_wall_ms, now_ms)}"
 
 

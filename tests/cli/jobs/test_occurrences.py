@@ -1,5 +1,6 @@
 """A row says which work it is, a trigger key finds it, and no success hides unsettled work."""
 
+import asyncio
 import json
 import uuid
 
@@ -18,8 +19,8 @@ class Shop:
         self.worker = worker
         self.job = f"j{uuid.uuid4().hex[:8]}"
 
-    async def trigger(self, order):
-        payload = json.dumps({"body": "Hello. " * 9_000, "order": order, "token": "hunter2"}).encode()
+    async def trigger(self, order, words=9_000):
+        payload = json.dumps({"body": "Hello. " * words, "order": order, "token": "hunter2"}).encode()
         request = job_pb2.TriggerJobOnceRequest(
             tenant="default", name=self.job, key=f"order-{order}", payload=payload, **BY
         )
@@ -94,6 +95,14 @@ async def test_key_finds_its_occurrence(shop):
     assert "may still have run" in await shop.read("job occurrences --key 34")
     for command in ("explain", "explain --key ''", "job occurrences --key ''", "explain JOB now --key 32"):
         assert "--key" in await shop.read(command, 2)
+
+
+async def test_key_tells_simultaneous_triggers_apart(shop):
+    orders = range(60, 68)
+    await asyncio.gather(*(shop.trigger(order, words=1) for order in orders))
+    for order in orders:
+        [found] = json.loads(await shop.read(f"explain JOB --key {order} --json"))["occurrences"]
+        assert found["payload_excerpt"].startswith(f"order={order},")
 
 
 async def test_success_does_not_hide_unsettled_work(shop):
