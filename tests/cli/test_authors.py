@@ -72,7 +72,7 @@ def test_views_show_real_identity_despite_claimed_name(tmp_path, capsys, monkeyp
         assert re.search(
             rf'by token op as "ann": "outage"; for [45].* by {re.escape(shown)}: "test"', tenure("limit ls")
         )
-        assert re.search("held for [45].* h.*a longer hold", agent("limit hold api --for 1s"))
+        assert re.search("backing off for [45].* h.*a longer hold", agent("limit hold api --for 1s"))
         tenure("limit hold api --for 0 --reason over", op)
         agent("limit hold api --for 1h")
         assert "outage" not in tenure("limit ls")

@@ -183,7 +183,7 @@ class Scene:
 
     async def nearly_empty_with_slot(self):
         await self.nearly_empty()
-        await self.serve()
+        await (await self.serve()).do(2, serve_jobs=job_pb2.ServeJobsRequest(jobs=["mail"], slots=1, plain_keys=True))
         await eventually(lambda: machine(self.cluster).count_budget_waiters(("default", "lab")))
 
     async def dear_next_run(self):
