@@ -96,7 +96,7 @@ async def test_hold_is_shown_after_a_success(chat):
 
 
 async def test_missed_occurrence_is_shown_after_a_success(chat):
-    await chat.define(starting_deadline_ms=1_000, schedule={"once_after_ms": 1_000})
+    await chat.define(starting_deadline_ms=1_000, schedule={"interval": {"every_ms": 3_000}})
     command = await chat.find("explain")
     await chat.define()
     await chat.worker.complete(await chat.start())
