@@ -51,7 +51,7 @@ async def test_occurrences_are_found_by_key_job_and_state(browser, server, clust
     await find(key=request.key)
     await page.reload()
     await expect(jobs).to_have_text(["other/ship-1"])
-    await page.get_by_role("link", name="1: the occurrence").click()
+    await page.get_by_role("link", name="the occurrence due").click()
     assert page.url.endswith(f"/ship-1/{wanted.due_wall_ms}/{wanted.sequence}")
 
     viewer = await open_dashboard(browser, server)
