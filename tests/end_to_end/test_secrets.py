@@ -164,8 +164,9 @@ class World:
         # The CLI prints what the other entrances return, so it reads only the jobs with holds and failures.
         jobs = self.planter.known["job"][:6] if reader != "stranger" else ["theirs"]
         lines = [*COMMANDS.split(","), *(f"explain {job}" for job in jobs)]
+        wide = [self.tenure(reader, f"explain {job} -o wide")[1] for job in jobs]
         lines += [f"{command} {job}" for command in JOB_COMMANDS for job in jobs[:1]]
-        return "\n".join(self.tenure(reader, f"{line} {form}")[1] for line in lines for form in ("", "--json"))
+        return "\n".join(wide + [self.tenure(reader, f"{line} {form}")[1] for line in lines for form in ("", "--json")])
 
     def tenure(self, reader: str, line: str) -> tuple[int, str]:
         text = io.StringIO()

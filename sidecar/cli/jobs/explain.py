@@ -28,7 +28,7 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why, without_advice
 from sidecar.files import times
 from sidecar.story.cautions import loss_lines
-from sidecar.story.facts import count_doubts, is_held_turn, is_resolved
+from sidecar.story.facts import count_doubts, count_not_done, is_held_turn, is_resolved
 from sidecar.text import display, sentences
 
 # If a clock change skips the local time that the user asked for, the job is due at another time instead. This many due
@@ -184,6 +184,8 @@ async def fetch_unsettled(
     filters: tuple[tuple[str, dict[str, Any]], ...] = (
         ("held for review", {"held_only": True}),
         ("failed", {"state": job_pb2.OCCURRENCE_STATE_FAILED}),
+        ("missed", {"state": job_pb2.OCCURRENCE_STATE_MISSED}),
+        ("with effects not known to be done", {"state": job_pb2.OCCURRENCE_STATE_SUCCEEDED}),
         ("waiting", {"state": job_pb2.OCCURRENCE_STATE_RETRYING}),
         ("waiting", {"state": job_pb2.OCCURRENCE_STATE_PENDING}),
     )
@@ -198,8 +200,10 @@ async def fetch_unsettled(
 
 
 def _is_unsettled(occurrence: job_pb2.Occurrence) -> bool:
-    if occurrence.state != job_pb2.OCCURRENCE_STATE_FAILED:
+    if occurrence.held or occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return True
+    if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED and not count_not_done(occurrence):
+        return False
     # The next due time replaces a scheduled occurrence, but each trigger is work of its own.
     return occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER and not is_resolved(occurrence)
 

@@ -17,7 +17,7 @@ FAILED_TRIGGER_HOURS = 24
 _UNDONE = {
     OccurrenceState.FAILED: "failed",
     OccurrenceState.MISSED: "missed",
-    OccurrenceState.SUCCEEDED: "with effects not done",
+    OccurrenceState.SUCCEEDED: "with effects not known to be done",
 }
 
 

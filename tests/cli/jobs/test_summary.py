@@ -74,12 +74,18 @@ async def test_outage_has_no_traceback(terminal, scene):
 
 
 @pytest.mark.parametrize(
-    ("events", "kind"), [("fail", "failed"), ("doubt complete", "held for review"), ("ask", "waiting")]
+    ("events", "kind"),
+    [
+        ("fail", "failed"),
+        ("doubt complete", "held for review"),
+        ("ask", "waiting"),
+        ("reject complete", "not known to be done"),
+    ],
 )
 async def test_later_success_points_to_unsettled_work(terminal, scene, events, kind):
     await play(scene, f"start {events} start complete")
     text = await explain(terminal, scene)
-    assert text.splitlines()[0].endswith("succeeded, but earlier work is unsettled") and f"1 {kind}." in text
+    assert text.splitlines()[0].endswith("succeeded, but earlier work is unsettled") and f"{kind}. Start" in text
     assert kind in (await terminal.paste(printed(text, "explain"))).out.splitlines()[0]
 
 
