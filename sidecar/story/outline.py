@@ -61,7 +61,8 @@ def _identify(period: Period) -> tuple[str, str]:
 
 
 def _describe_row(row: Sequence[Period]) -> str:
-    first, last = row[0], row[-1]
+    first = row[0]
+    last = row[-1]
     times = f" {len(row)} times" if len(row) > 1 else ""
     if last.kind != PERIOD_KIND_ATTEMPT:
         return f"{last.text},{times}" if times else last.text

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from tenure._base.tracebacks import STANDARD_LIBRARY, package_of
 from tenure.v1 import job_pb2, story_pb2
 
 from sidecar.core.jobs.reasons import EndCause
@@ -15,6 +14,7 @@ from sidecar.text.sentences import without_code
 
 FRAMES_MAX = 4
 ERRORS_MAX = 2
+STANDARD_LIBRARY = "(standard library)"
 _PYTHON_FRAME = re.compile(r'  File "(?P<path>[^"]+)", line (?P<line>\d+), in (?P<function>.+)')
 _NODE_FRAME = re.compile(r" +at (?:async )?(?:(?P<function>[^(]+) \()?(?P<path>.+):(?P<line>\d+):\d+\)?")
 _GROUP_MARGIN = re.compile(r"^ +[|+] ")
@@ -88,9 +88,17 @@ def _read_python(lines: list[str]) -> tuple[list[_Frame], list[str]]:
     return frames, errors
 
 
+def _package_of(path: str) -> str:
+    """Return the installed package of Python or Node that a file belongs to, or "" if it is not installed."""
+    path = path.replace("\\", "/")
+    if installed := re.findall(r"(?:site-packages|dist-packages|node_modules)/((?:@[^/]+/)?[^/]+)", path):
+        return str(installed[-1])
+    return STANDARD_LIBRARY if re.search(r"^node:|^<frozen |/lib(64)?/python3[.\dt]*/", path) else ""
+
+
 def _select_own(frames: list[_Frame], function: str) -> list[_Frame]:
     """Drop the frames of libraries. An installed application is known by its handler, and by ``function``."""
-    placed = [(each, package) for each in frames if (package := package_of(each.path)) != STANDARD_LIBRARY]
+    placed = [(each, package) for each in frames if (package := _package_of(each.path)) != STANDARD_LIBRARY]
     named = {package for each, package in placed if function and each.function == function}
     own = {""} if "" in named else {"", *named}  # A library can have a function of the same name.
     if placed and all(package for _, package in placed):

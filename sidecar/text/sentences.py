@@ -23,6 +23,11 @@ def without_command(error: str) -> str:
     return without_code(cut_command(error, "…"))
 
 
+def is_about_doubt(error: str) -> bool:
+    """Return whether an error looks like a client's own words for a doubt. Use it only to shorten output."""
+    return error.startswith("RecordUnknown")
+
+
 def without_code(text: str) -> str:
     """Remove a reason code such as " (RECORD_UNKNOWN)" from the end of each line, even before a closing quote."""
     return re.sub(r" \((RECORD|APPROVAL)_[A-Z]+\)(?=['\"]?$)", "", text, flags=re.MULTILINE)

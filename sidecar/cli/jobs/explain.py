@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Any
 
-from sidecar.cli import trigger_keys
+from sidecar.cli import explain_summary, trigger_keys
 from sidecar.cli.approval_facts import fact_lines
-from sidecar.cli.jobs import later_effects, review, summary
+from sidecar.cli.jobs import later_effects, review
 from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
 from sidecar.cli.leases import show_lease
 from sidecar.cli.terminal import calls, job_helpers, lease_helpers, output, sidecar_clock
@@ -345,11 +345,11 @@ def occurrence_lines(
         lines += timeline_lines(story, occurrence.due_wall_ms, explanation)
         lines += [*_total_lines(occurrence), *failed_call_lines(story), *_error_lines(occurrence)]
     else:
-        lines = summary.evidence_lines(occurrence, story)
+        lines = explain_summary.evidence_lines(occurrence, story)
     if occurrence.HasField("cost") or occurrence.HasField("in_doubt"):
         lines.append(f"{label('cost')}{format_cost(occurrence.cost)}{format_unconfirmed(occurrence.in_doubt, '; ')}")
     if result := display.content(occurrence.result):
-        lines.append(label("result") + (result if complete else summary.clip(result)))
+        lines.append(label("result") + (result if complete else explain_summary.clip(result)))
     for notice in story.notices:
         lines += effect_list_lines("NOTICE", notice)
     return lines
@@ -438,7 +438,7 @@ def story_lines(
     """Return the warnings and the suggested actions of each occurrence, starting with those that are held."""
     lines = []
     asked = set()
-    advise = review.advice_lines if complete else summary.advice_lines
+    advise = review.advice_lines if complete else explain_summary.advice_lines
     # A backfill has the key and the effects of the occurrence that it repeats. Print the questions about those effects
     # once for each key. Held occurrences come first, so the questions appear under a held occurrence.
     pairs = zip(response.occurrences, stories, strict=True)

@@ -7,7 +7,8 @@ import grpc.aio
 import pytest
 from tenure.v1 import dedup_pb2, job_pb2, story_pb2
 
-from sidecar.cli.jobs import review, summary
+from sidecar.cli import explain_summary
+from sidecar.cli.jobs import review
 from sidecar.cli.terminal.stubs import find_rpc
 from sidecar.text import display
 from tests.cli.agent import agent
@@ -52,7 +53,7 @@ class Scene:
         if by_command or not field:
             told = await self.tell()
             is_wide = action.name == "retry_from_step"
-            command = (review if is_wide else summary).command(action, told.occurrence, "")
+            command = (review if is_wide else explain_summary).command(action, told.occurrence, "")
             if action.name == "settle_cost":
                 command = told.story.settle_command
             explain = f"explain {self.name} {self.row.due_wall_ms}" + " -o wide" * is_wide

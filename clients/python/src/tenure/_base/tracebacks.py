@@ -16,7 +16,7 @@ from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.text import shorten
 
-__all__ = ["STANDARD_LIBRARY", "describe_error", "format_traceback", "identify_error", "list_causes", "package_of"]
+__all__ = ["describe_error", "format_traceback", "identify_error", "list_causes"]
 
 ERROR_BYTES_MAX = 1_024
 TRACEBACK_BYTES_MAX = 8_192
@@ -32,12 +32,12 @@ def describe_error(error: BaseException | str) -> str:
     return shorten(type(error).__name__, ERROR_BYTES_MAX)
 
 
-def package_of(path: str) -> str:
-    """Return the installed package of Python or Node that a file belongs to, or "" if it is not installed."""
+def _package_of(path: str) -> str:
+    """Return the installed package that a file belongs to, or "" if it is not installed."""
     path = path.replace("\\", "/")
-    if installed := re.findall(r"(?:site-packages|dist-packages|node_modules)/((?:@[^/]+/)?[^/]+)", path):
+    if installed := re.findall(r"(?:site-packages|dist-packages)/([^/]+)", path):
         return str(installed[-1])
-    return STANDARD_LIBRARY if re.search(r"^node:|^<frozen |/lib(64)?/python3[.\dt]*/", path) else ""
+    return STANDARD_LIBRARY if re.search(r"^<frozen |/lib(64)?/python3[.\dt]*/", path) else ""
 
 
 def format_traceback(error: BaseException) -> str:
@@ -60,7 +60,7 @@ def _is_internal(part: str) -> bool:
 def _find_application(error: BaseException) -> str:
     """Return the package of the function that Tenure has called. It can be installed like a library."""
     paths = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
-    packages = (package_of(path) for path in paths if not _is_internal(f'File "{path}'))
+    packages = (_package_of(path) for path in paths if not _is_internal(f'File "{path}'))
     return next((each for each in packages if each != STANDARD_LIBRARY), "")
 
 
@@ -72,7 +72,7 @@ def _drop_frames(parts: list[str], application: str) -> list[str]:
     note = "(some frames are omitted)\n"
     excess = sum(sizes) + len(note) - TRACEBACK_BYTES_MAX
     frames = (re.match(r'[ |]+File "([^"]+)"', part) for part in parts)
-    packages = {at: package_of(found[1]) for at, found in enumerate(frames) if found}
+    packages = {at: _package_of(found[1]) for at, found in enumerate(frames) if found}
     counts = Counter(packages.values())
     kept = dict(enumerate(parts))
     for at in sorted(packages, key=lambda at: (not packages[at], packages[at] == application, -counts[packages[at]])):

@@ -47,7 +47,7 @@ def evidence_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story) -> li
     if call.name and call.kind != job_pb2.CALL_KIND_HANDLER and not doubts:
         lines.append(label("call") + describe(call.name, call.detail))
     # The question about a doubt has the effect's error, and replaces the client's own words for the doubt.
-    is_in_question = any(error in each.error or error.startswith("RecordUnknown") for each in doubts)
+    is_in_question = any(error in each.error or sentences.is_about_doubt(error) for each in doubts)
     if error and not is_in_question:
         lines.append(label("error") + clip(error))
     if traceback := [each for each in summarize_failure(story) if not _repeats(each, error)]:
@@ -113,7 +113,7 @@ def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str
     short = story_pb2.Action()
     short.CopyFrom(action)
     field = short.WhichOneof("request")
-    if field and getattr(short, field).reason.startswith("checked"):
+    if field and getattr(short, field).reason and action.name != "give_up":
         getattr(short, field).reason = "checked"
     if field != "resolve_record":
         return review.command(short, occurrence, flags)
