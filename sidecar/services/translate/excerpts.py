@@ -44,7 +44,9 @@ _ATTRIBUTE = re.compile(_ATTRIBUTES, re.IGNORECASE)
 _TYPE_TAG = re.compile(r"\$\w+|__\w+__|[A-Z]")
 _MENTION = re.compile(rf"\b(?:{_SUBJECTS})\W{{1,3}}[\w-]{{0,12}}\d|(?<![^\s<])[\w.+-]++@\w", re.IGNORECASE)
 # A name before its value: in a header, a form, XML, JSON inside a text, or a command line.
-_NAMED = re.compile(r"""(?<![\w-])(?:--([\w-]++) |((?:(?i:api|access|secret|private) )?[\w-]++)[\\"' ]*+[:=>] ?)""")
+_NAMED = re.compile(
+    r"""(?<![\w-])(?:(--[\w-]++|(?i:bearer)) |((?:(?i:api|access|secret|private) )?[\w-]++)[\\"' ]*+[:=>] ?)"""
+)
 
 
 class _Field(NamedTuple):

@@ -62,7 +62,7 @@ def test_credentials_are_masked(payload):
     assert excerpt(payload) and "Z" not in excerpt(payload)
 
 
-@pytest.mark.parametrize("secret", ["sk-" + "Z" * 24, "https://ann:ZZ!ZZ@host", "Bearer Z1.Z.Z123"])
+@pytest.mark.parametrize("secret", ["sk-" + "Z" * 24, "https://ann:ZZ!ZZ@host", "Bearer Z.Z.Z123", "bearer hvs.ZZZZ"])
 def test_no_cut_uncovers_a_credential(secret):
     for length in (*range(EXCERPT_CHARS_MAX), *range(TEXT_CHARS_MAX - 30, TEXT_CHARS_MAX)):
         for filler in " .":
