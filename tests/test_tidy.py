@@ -107,6 +107,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.duties.vitals",
             "sidecar.duties.webhook_urls",
             "sidecar.duties.webhooks",
+            "sidecar.link_tokens",
             "sidecar.proposer",
             "sidecar.scheduling",
             "sidecar.watch",
