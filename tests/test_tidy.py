@@ -189,7 +189,13 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     ),
     (
         "sidecar.text",
-        ("sidecar.text", "sidecar.core.jobs.reasons", "sidecar.core.kernel.costs", "tenure._base.escaping"),
+        (
+            "sidecar.text",
+            "sidecar.core.jobs.reasons",
+            "sidecar.core.kernel.costs",
+            "tenure._base.escaping",
+            "tenure._durable.codec.credentials",
+        ),
     ),
     (
         "sidecar.story",

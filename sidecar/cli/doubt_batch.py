@@ -20,12 +20,15 @@ from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal import calls, output, prompts
 from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import USAGE, CliError, UsageError
+from sidecar.cli.terminal.job_helpers import label
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2, story_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.story import cautions, facts
 from sidecar.story.cautions import loss_lines
 from sidecar.text import display, sentences
+from sidecar.text.brief_errors import brief_error
 
 _WORD = re.compile(r"\w+")
 
@@ -196,16 +199,31 @@ def _list_answers(doubts: Sequence[Doubt]) -> list[story_pb2.Action]:
     return [answer for answer in offers[0] if all(answer in offer for offer in offers)]
 
 
+def _print_calls(target: Target, doubts: Sequence[Doubt]) -> None:
+    """Print a row for each call. Except with -o wide, what all rows share is stated once, above them."""
+    is_wide = target.output is OutputFormat.WIDE
+    columns = {
+        "job": [each.job for each, _ in doubts],
+        "payload": [each.payload_excerpt or "-" for each, _ in doubts],
+        "function": [facts.function_of(entry) or "-" for _, entry in doubts],
+        "call": [entry.detail or "-" for _, entry in doubts],
+        "started": [display.wall(entry.started_wall_ms) for _, entry in doubts],
+        "why": [_describe_why(entry, is_wide=is_wide) for _, entry in doubts],
+    }
+    if is_wide:
+        columns["key"] = [entry.key for _, entry in doubts]
+    elif doubts:
+        for name in ("job", "function", "why"):
+            if len(set(columns[name])) == 1:
+                output.line(label(name) + display.one_line(columns.pop(name)[0]))
+        output.lines([f"{label('keys')}-o wide", ""])
+    rows = zip(*columns.values(), strict=True)
+    empty = "no held occurrence has such effects in doubt"
+    target.print_table(list(columns), rows, empty=empty, extra=["job"] if "job" in columns else [], optional="payload")
+
+
 async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt]) -> None:
-    headings = ("job", "payload", "function", "call", "started", "why", "key")
-    rows = (
-        (each.job, each.payload_excerpt or "-", facts.function_of(entry) or "-", entry.detail or "-",
-         display.wall(entry.started_wall_ms), _describe_why(entry), entry.key)
-        for each, entry in doubts
-    )  # fmt: skip
-    target.print_table(
-        headings, rows, empty="no held occurrence has such effects in doubt", extra=("key", "job"), optional="payload"
-    )
+    _print_calls(target, doubts)
     if doubts:
         output.lines(["", f"{display.pluralize(len(doubts), 'effect')} selected."])
     for question in _list_questions(doubts):
@@ -220,8 +238,9 @@ async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt
     output.lines(await later_effects.batch_lines(target, channel, occurrences))
 
 
-def _describe_why(entry: job_pb2.ProgressEntry) -> str:
+def _describe_why(entry: job_pb2.ProgressEntry, *, is_wide: bool) -> str:
     """Return why an effect is in doubt: the earlier call that it may repeat, its error, or else its cause."""
     if entry.HasField("stands_for") and not entry.whole_path:
         return f"earlier: {describe(entry.stands_for.name, entry.stands_for.detail)}"
-    return sentences.without_command(entry.error) or display.enum(entry, "doubt_cause")
+    error = sentences.without_command(entry.error) if is_wide else brief_error(entry.error)
+    return error or display.enum(entry, "doubt_cause")

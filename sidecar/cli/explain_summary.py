@@ -8,11 +8,13 @@ import re
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import label
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import job_pb2, story_pb2
-from sidecar.cli.terminal.target import DEFAULT_TENANT
-from sidecar.core.jobs.reasons import without_advice
+from sidecar.cli.terminal.target import DEFAULT_TENANT, Target
+from sidecar.core.jobs.reasons import EndCause, without_advice
 from sidecar.story import facts
 from sidecar.text import display, sentences, short_keys
+from sidecar.text.brief_errors import mask_credentials
 from sidecar.text.durations import shorten
 
 TEXT_LENGTH_MAX = 400
@@ -49,10 +51,16 @@ def evidence_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story) -> li
     # The question about a doubt has the effect's error, and replaces the client's own words for the doubt.
     is_in_question = any(error in each.error or sentences.is_about_doubt(error) for each in doubts)
     if error and not is_in_question:
-        lines.append(label("error") + clip(error))
+        lines.append(label("reason" if _is_deferral(occurrence) else "error") + clip(error))
     if traceback := [each for each in summarize_failure(story) if not _repeats(each, error)]:
         lines.append(label("traceback") + "\n".join(traceback))
-    return lines + outline(story, occurrence.due_wall_ms, is_error_shown=bool(error) and not occurrence.run_id)
+    lines += outline(story, occurrence.due_wall_ms, is_error_shown=bool(error) and not occurrence.run_id)
+    return list(map(mask_credentials, lines))
+
+
+def _is_deferral(occurrence: job_pb2.Occurrence) -> bool:
+    ends = [step.cause for step in occurrence.steps if step.what == "run_ended"]
+    return ends[-1:] == [EndCause.DEFERRED]
 
 
 def _repeats(line: str, error: str) -> bool:
@@ -106,6 +114,11 @@ def _question_lines(question: story_pb2.Question, story: story_pb2.Story) -> lis
 def _action_lines(action: story_pb2.Action, its_command: str) -> list[str]:
     text, *rest = review.action_lines(action, its_command)
     return [f"  {ANSWERS[action.label]}:" if action.label in ANSWERS else text, *rest]
+
+
+def choose_commands(target: Target) -> review.Command:
+    """Return the function that writes commands: short ones, or complete ones for -o wide."""
+    return review.command if target.output is OutputFormat.WIDE else command
 
 
 def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str) -> str:

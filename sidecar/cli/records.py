@@ -9,6 +9,7 @@ from typing import Annotated
 import click
 
 from sidecar.cli import doubt_batch
+from sidecar.cli.explain_summary import choose_commands
 from sidecar.cli.jobs import later_effects, review
 from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal import calls, output, patterns
@@ -165,7 +166,7 @@ async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Re
         whole_path=record.placement.whole_path,
     )  # fmt: skip
     entry = next((each for each in facts.list_doubts(occurrence) if each.key == record.key), unlisted)
-    return review.question_lines(ask(occurrence, entry), occurrence, target.connection_flags)
+    return review.question_lines(ask(occurrence, entry), occurrence, target.connection_flags, choose_commands(target))
 
 
 @calling

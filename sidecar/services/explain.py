@@ -200,7 +200,7 @@ class Explainer:
         reason = reasons.parse(mark_stored(row.reason))
         text = row.state.name.lower()
         if row.state is OccurrenceState.UNKNOWN:
-            text = "held" if row.held else "outcome unknown"
+            text = "held for review" if row.held else "outcome unknown"
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
         text += self._describe_end_reason(job, row, reason)
@@ -405,11 +405,11 @@ def _describe_last_attempt(job: Job, row: Occurrence) -> str:
 
 def _describe_hold(row: Occurrence, reason: reasons.ParsedReason) -> str:
     if row.reason == Why.IN_DOUBT:
-        return "it is held for review until every doubt is settled"
+        return "it waits until every doubt is settled"
     # With these two reasons, the work may have happened although no attempt is recorded.
     may_have_started = row.attempt or reason.why in (Why.RESTORED, Why.RECORD_UNKNOWN)
     if may_have_started:
-        return "it is held for review until an operator resolves it"
+        return "it waits until an operator resolves it"
     return "it has never started, and is held until an operator retries it or gives it up"
 
 

@@ -126,6 +126,10 @@ class StoryReader:
             unused = [each.function for each in machine.unused_approvals(row)]
             story.notices.extend(effect_lists.list_unused_approvals(unused))
         unconfirmed_costs.add_to_story(machine, row, story)
+        for action in story.actions:
+            is_raise = action.kind == story_pb2.NEXT_ACTION_RAISE_BUDGET
+            if is_raise and job is not None and (shortage := unconfirmed_costs.find_shortage(machine, row, job)):
+                action.subject = "/".join(shortage.budget.key)
         # Leave the error out of the explanation if the story reports it as a failed call or a changed path.
         brief = replace(row, error="") if story.failed_call.error or occurrence.progress.path_holds else row
         story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))

@@ -18,6 +18,8 @@ from sidecar.text.durations import rounded_duration, shorten
 LATEST_MAX = 3
 NAMES_MAX = 4
 ERROR_LENGTH_MAX = 80
+# Only the last attempt has its whole error. The timeline keeps this much of the others.
+COMPARED_MAX = 200
 _TAKEN_OVER = (ENDS[EndCause.LOST], ENDS[EndCause.STOPPED], ENDS[EndCause.HANDED_OVER])
 
 
@@ -32,14 +34,14 @@ def outline(story: Story, due_ms: int, *, is_error_shown: bool) -> list[str]:
     lines = []
     if omitted := sum(len(row) for at, row in enumerate(rows) if at not in kept):
         lines.append(f"  ({omitted} more in -o wide)")
-    known_errors = {rows[at][-1].detail for at in attempts[-1:] if is_error_shown}
+    known_errors = {rows[at][-1].detail[:COMPARED_MAX] for at in attempts[-1:] if is_error_shown}
     due_day = display.wall(due_ms).split()[0]
     for at in sorted(kept):
         row = rows[at]
         time = display.wall(row[0].started_wall_ms).removeprefix(f"{due_day} ").partition(".")[0]
         text = _describe_row(row)
-        if row[-1].detail and row[-1].detail not in known_errors:
-            known_errors.add(row[-1].detail)
+        if row[-1].detail and row[-1].detail[:COMPARED_MAX] not in known_errors:
+            known_errors.add(row[-1].detail[:COMPARED_MAX])
             text += f": {shorten(row[-1].detail.splitlines()[0], ERROR_LENGTH_MAX)}"
         lines.append(f"  {time}Z {display.one_line(text)}")
         if calls := _count_calls(row):
@@ -56,7 +58,8 @@ def _identify(period: Period) -> tuple[str, str]:
     """Return what repeats have in common. Their errors may differ in ids and delays, but not in an HTTP status."""
     if period.kind != PERIOD_KIND_ATTEMPT:
         return period.text, ""
-    words = (each for each in period.detail.split() if not re.search(r"\d", each) or re.fullmatch(r"\W*\d{3}\W*", each))
+    start = period.detail[:COMPARED_MAX]
+    words = (each for each in start.split() if not re.search(r"\d", each) or re.fullmatch(r"\W*\d{3}\W*", each))
     return period.text.partition(": ")[0], " ".join(words)
 
 

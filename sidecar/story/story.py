@@ -12,6 +12,7 @@ from sidecar.core.jobs.reasons import without_advice
 from sidecar.story import advice, calls, causes, effect_lists, facts, path_holds, tracebacks
 from sidecar.story.periods import list_periods
 from sidecar.text import display, sentences
+from sidecar.text.reasons import EFFECTS_MERGED
 
 _STATUSES = {"pending": "queued", "retrying": "waiting for its next attempt", "unknown": "outcome unknown"}
 
@@ -126,6 +127,8 @@ def _describe_status(occurrence: Occurrence) -> str:
         return f"{state} ({display.pluralize(not_done, 'effect')} not known to be done)"
     if occurrence.held:
         return "held for review"
+    if state == "succeeded" and occurrence.effects_merged:
+        return f"{state} ({EFFECTS_MERGED})"
     if occurrence.approval_id:
         return "waiting for approval"
     if causes.waits_for_budget(occurrence):

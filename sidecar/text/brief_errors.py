@@ -16,9 +16,24 @@ _REFERRAL = re.compile(
 )
 _URL = re.compile(r"""\b\w+://(?:[^\s/]*@)?([^\s/?#'"]*)[^\s'"]*""")
 
+# urllib3, and so requests, states the cause last, inside several wrappers.
+_POOL = re.compile(r"\w+ConnectionPool\(host='([^']*)', port=(\d+)\)")
+_RETRIES = re.compile(r"Max retries exceeded with url: \S+ \(Caused by (.*)")
+_WRAPPER = re.compile(
+    r"(?:<[^<>]*>|\w+Connection\([^()]*\))[:,] |\w+Error\((?:\d+, )?|Failed to establish a new connection: "
+    r"""|\[(?:Errno|SSL:) [^\]]*\] |[\\'"()]"""
+)
+
+
+def mask_credentials(text: str) -> str:
+    from tenure._durable.codec.credentials import mask_text  # --help does not load the client.
+
+    return mask_text(text)
+
 
 def brief_error(error: str) -> str:
-    """Return the start of an error as one line, without advice, and with only the host of each URL."""
-    line = " ".join(without_command(error[:_SCAN_MAX]).split())
+    """Return the start of an error as one line, without advice or credentials, and with only the host of each URL."""
+    line = " ".join(without_command(mask_credentials(error)[:_SCAN_MAX]).split())
     line = re.sub(r"^interrupted \((.*?)\)?$", r"\1", line)  # A client wraps the error of an effect in doubt.
+    line = _RETRIES.sub(lambda found: _WRAPPER.sub("", found[1]), _POOL.sub(r"\1:\2", line))
     return shorten(_URL.sub(r"\1", _REFERRAL.sub("", line) or line).rstrip(" .,;:"), LENGTH_MAX)

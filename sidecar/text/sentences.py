@@ -39,7 +39,7 @@ def without_repeats(explanation: str) -> str:
     for repeat in (
         f"; the last attempt ended{error}",
         f"(?:(?<= ended)|(?<= deferred it)){error}",
-        r"; it is held for review until (every \w+ is settled|an operator resolves it)",
+        r"; it (is held for review|waits) until (every \w+ is settled|an operator resolves it)",
         r"; it stays queued, and is held for review if it has not started in \d+ d( \d+ h)?",
         r", \d+ [a-z ]+ \(not counted\)",
         r"; 0 of \d+ attempts are used up",

@@ -424,7 +424,7 @@ async def test_held_occurrence_waits_for_review(shared: Cluster) -> None:
     row = await ended(stubs, "held")
     assert (row.state, row.held, row.reason) == (job_pb2.OCCURRENCE_STATE_UNKNOWN, True, "holder_lost")
     story = await explain(stubs, "held")
-    assert "held for review until an operator" in story.explanation
+    assert story.explanation.count("held for review") == 1 and "it waits until an operator" in story.explanation
     for fields in ({}, {"job": "held"}):
         listed = await call(stubs, "ListOccurrences", held_only=True, **fields)
         assert [(found.job, found.sequence) for found in listed.occurrences] == [("held", row.sequence)]

@@ -125,6 +125,8 @@ class Problems:
         job = group.example
         work = ": ".join(filter(None, (job.name if group.count > 1 else "", job.payload_excerpt)))
         note = f"{'For' if group.occurrences == 1 else 'Such as'} {work}" if work else ""
+        if job.cause == overview_pb2.JOB_CAUSE_NO_WORKER and not note:
+            note = "Start its agent."
         if job.cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED:
             command = self._budget_command(*_budget_of(group))
         else:
@@ -135,7 +137,11 @@ class Problems:
         job = group.example
         name = self._name(job.tenant, job.name)
         jobs = name if group.count == 1 else self._name(job.tenant, format_pattern(group))
+        # Without the time, it would show the latest occurrence, which may have succeeded.
+        explain = f"tenure explain {name} {times.rfc3339(job.due_wall_ms)}"
         if group.HasField("doubt"):
+            if group.occurrences == 1:
+                return explain
             kind = f"--function {display.pasteable(group.doubt.function)} --cause {format_cause(group.doubt.cause)}"
             return f"tenure dedup resolve {kind}{self._target.tenant_flag(job.tenant)}"
         if job.condition == overview_pb2.JOB_CONDITION_HELD:
@@ -149,8 +155,7 @@ class Problems:
                 f"tenure job retry {selection} --state {format_states(group)} --since {group.since_wall_ms} --dry-run"
             )
         if job.due_wall_ms and job.cause != overview_pb2.JOB_CAUSE_BUDGET_MISSING:
-            # Without the time, it would show the latest occurrence, which may have succeeded.
-            return f"tenure explain {name} {times.rfc3339(job.due_wall_ms)}"
+            return explain
         return f"tenure job show {name}"
 
     def _approvals(self) -> Iterator[Entry]:

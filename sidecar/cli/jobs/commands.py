@@ -336,6 +336,9 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
 
     _print_schedule(job, flags)
     _print_current_work(job)
+    if not job.workers and not job.running and spec.mode != job_pb2.JOB_MODE_SHADOW:
+        output.line(f"{line('do')}Start the program that handles this job. To list the connected agents:")
+        output.line(f"tenure session ls --tenant {display.quote(job.tenant)}{flags}")
     # Shadow mode and canaries are meant to be temporary, so show how long one has been on.
     if job.flag_age_ms:
         flag = "shadow" if spec.mode == job_pb2.JOB_MODE_SHADOW else "canary"
@@ -377,9 +380,9 @@ def _print_schedule(job: job_pb2.Job, flags: str) -> None:
 
 def _print_current_work(job: job_pb2.Job) -> None:
     line = job_helpers.label
-    slots = "NO session serves it"
+    slots = "no agent serves it"
     if job.workers:
-        serve = "1 session serves it" if job.workers == 1 else f"{job.workers} sessions serve it"
+        serve = "1 agent serves it" if job.workers == 1 else f"{job.workers} agents serve it"
         slots = f"{serve}, {display.pluralize(job.free_slots, 'slot')} free"
     output.line(f"{line('now')}{job.running} running, {job.pending} waiting; {slots}")
     for run in job.runs:

@@ -30,6 +30,7 @@ from sidecar.files import times
 from sidecar.story.cautions import loss_lines
 from sidecar.story.facts import count_doubts, count_not_done, is_held_turn, is_resolved
 from sidecar.text import display, sentences
+from sidecar.text.brief_errors import mask_credentials
 
 # If a clock change skips the local time that the user asked for, the job is due at another time instead. This many due
 # times are fetched to find that time.
@@ -100,6 +101,7 @@ async def explain(
         # The short form prints a doubt apart from its answers. With two, an answer could be taken for the other's.
         complete = target.output is OutputFormat.WIDE or (len(stories) > 1 and any(each.questions for each in stories))
         has_held = any(each.held for found in unsettled.values() for each in found)
+        raises = await suggest_raises(target, channel, response, stories)
         lines = explanation_lines(
             response,
             stories,
@@ -110,6 +112,9 @@ async def explain(
             has_held=has_held,
             approvals=approvals,
         )
+        lines = [raises.get(each, each) for each in lines]
+        if key and keyed is not None:
+            lines[1:1] = await trigger_keys.match_lines(target, channel, keyed, key)
         earlier = [] if time else unsettled_lines(response, unsettled, flags)
         if earlier and all(each.cause == story_pb2.CAUSE_SUCCEEDED for each in stories):
             lines[0] += ", but earlier work is unsettled"
@@ -143,6 +148,25 @@ async def fetch_story(
             # A sidecar before 0.5.0 sends no cause and no actions.
             return advise(fetched.story, occurrence, response.job, response.occurrences)
     return build_story(occurrence, response.job, response.occurrences, sidecar_clock.now_ms())
+
+
+async def suggest_raises(
+    target: Target, channel: Channel, response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story]
+) -> dict[str, str]:
+    """Map each command that would only show an exhausted budget to the one that raises it, and reword its action."""
+    raises = {}
+    for occurrence, story in zip(response.occurrences, stories, strict=True):
+        for action in (each for each in story.actions if each.name == "raise_budget" and each.subject):
+            from sidecar.cli.budgets import raise_command
+            from sidecar.cli.jobs.budget_changes import fetch_budgets
+
+            tenant, _, name = action.subject.partition("/")
+            budget = (await fetch_budgets(target, channel, occurrence.tenant)).get((tenant, name))
+            # An unconfirmed cost may need settling instead of a raise, and 'budget show' offers both.
+            if budget is not None and not any(use.in_doubt for use in budget.uses):
+                action.text = action.label
+                raises[review.command(action, occurrence, target.connection_flags)] = raise_command(target, budget)
+    return raises
 
 
 async def fetch_approvals(
@@ -232,7 +256,12 @@ async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str
         return await _find_moved_due_time(target, channel, job, zone, skipped)
     except ValueError:
         pass  # parse_time below reports it as a usage error.
-    return job_helpers.parse_time(time, zone, "TIME")
+    try:
+        return job_helpers.parse_time(time, zone, "TIME")
+    except UsageError as error:
+        command = f"tenure explain {display.quote('/'.join(job))} --key {display.pasteable(time)}"
+        error.todo += f"\nif it is a trigger key:\n{command}"
+        raise
 
 
 async def _find_moved_due_time(
@@ -295,6 +324,8 @@ def _why_lines(response: job_pb2.ExplainOccurrenceResponse, *, complete: bool) -
     text = response.explanation
     if len(response.occurrences) == 1 and not complete:
         text = sentences.without_repeats(text)
+    if not complete:
+        text = mask_credentials(text)
     # Omit an explanation that only repeats the state, such as "succeeded".
     if not text or text in (display.enum(each, "state") for each in response.occurrences):
         return []

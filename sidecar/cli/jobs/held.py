@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from sidecar.cli.explain_summary import choose_commands
 from sidecar.cli.jobs import later_effects, repairs, review
 from sidecar.cli.jobs.occurrences import Jobs, fetch_occurrences, print_occurrences, select_jobs
 from sidecar.cli.terminal import job_helpers, output
@@ -149,4 +150,5 @@ async def _print_each(target: Target, channel: Channel, occurrences: Sequence[jo
             jobs[name] = (await job_helpers.explain_at(target, channel, each.tenant, each.job, each.due_wall_ms)).job
         output.lines(["", f"{name}, due {job_helpers.format_utc(each.due_wall_ms)}{job_helpers.format_excerpt(each)}:"])
         output.lines(f"  {line}" for line in loss_lines([each]))
-        output.lines(review.advice_lines(review.diagnose(each, jobs[name]), each, jobs[name], target.connection_flags))
+        story = review.diagnose(each, jobs[name])
+        output.lines(review.advice_lines(story, each, jobs[name], target.connection_flags, choose_commands(target)))

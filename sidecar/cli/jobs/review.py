@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import format_cap, label
 from sidecar.cli.terminal.stubs import dedup_pb2, job_pb2, story_pb2
 from sidecar.files import times
 from sidecar.text import display, sentences
+
+Command = Callable[["story_pb2.Action", "job_pb2.Occurrence", str], str]
 
 
 def diagnose(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> story_pb2.Story:
@@ -16,19 +20,21 @@ def diagnose(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> story_pb2.Stor
     return advise(story_pb2.Story(), occurrence, job)
 
 
-def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
+def advice_lines(
+    story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str, write: Command | None = None
+) -> list[str]:
     """Return the story's advice, its questions about effects in doubt, and its actions with their commands."""
     lines = [f"{label('do')}{display.one_line(story.advice)}"] if story.advice else []
     lines += cap_lines(story, job)
     for question in story.questions:
-        lines += ["", *question_lines(question, occurrence, flags)]
+        lines += ["", *question_lines(question, occurrence, flags, write)]
     if story.afterwards:
         lines += ["", f"{label('then')}{story.afterwards}"]
     for action in story.actions:
         if action.kind == story_pb2.NEXT_ACTION_SETTLE_COST:
             lines += action_lines(action, story.settle_command + flags)
         else:
-            lines += action_lines(action, command(action, occurrence, flags))
+            lines += action_lines(action, (write or command)(action, occurrence, flags))
     for remark in dict.fromkeys(each.remark for each in story.questions if each.remark):
         lines += ["", display.one_line(remark)]
     return lines
@@ -41,11 +47,13 @@ def cap_lines(story: story_pb2.Story, job: job_pb2.Job) -> list[str]:
     return []
 
 
-def question_lines(question: story_pb2.Question, occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
+def question_lines(
+    question: story_pb2.Question, occurrence: job_pb2.Occurrence, flags: str, write: Command | None = None
+) -> list[str]:
     """Return the lines about one effect in doubt: the call, what is known about it, and each answer's command."""
     lines = [*subject_lines(question), *(f"  {display.one_line(note)}" for note in question.notes)]
     for action in question.actions:
-        lines += action_lines(action, command(action, occurrence, flags))
+        lines += action_lines(action, (write or command)(action, occurrence, flags))
     return lines
 
 
@@ -68,7 +76,11 @@ def subject_lines(question: story_pb2.Question) -> list[str]:
 def action_lines(action: story_pb2.Action, its_command: str) -> list[str]:
     text = display.one_line(action.text)
     if action.takes_result:
-        text += " Put the result as JSON after --result."
+        text += (
+            " Put the result as JSON after --result."
+            if " --result " in its_command
+            else " To give one, add --result JSON."
+        )
     return [f"  {text.removesuffix('.')}:", *(f"  Warning: {each}" for each in action.warnings), its_command]
 
 
@@ -101,6 +113,9 @@ def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str
             return f"tenure approval approve {tenant}/{action.subject}{flags}"
         case "reject":
             return f"tenure approval reject {tenant}/{action.subject}{flags}"
+        case "raise_budget" if action.subject:
+            owner, _, name = action.subject.partition("/")
+            return f"tenure budget show {display.quote(name)} {f'--tenant {tenant}' if owner else '--fleet'}{flags}"
         case "raise_budget":
             return f"tenure budget ls --tenant {tenant}{flags}"
     return "  That needs a newer release of this command."

@@ -13,6 +13,7 @@ from sidecar.cli.terminal.stubs import find_rpc, job_pb2, lease_pb2
 
 if TYPE_CHECKING:
     from sidecar.cli.terminal.target import Target
+from sidecar.text import display
 
 # How many job names to fetch for comparison, and how many to suggest.
 CANDIDATES_MAX = 500
@@ -33,6 +34,10 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
     if click.get_current_context().info_name in LEADER_COMMANDS:
         failure.message = f"there is no job or leader {name}"
         failure.todo = "'tenure job ls' lists jobs, and 'tenure lease ls' leaders; use TENANT/NAME for another tenant"
+    context = click.get_current_context()
+    if context.info_name == "explain" and not context.params.get("key") and not context.params.get("time"):
+        command = f"tenure explain --key {display.pasteable(job)}{target.tenant_flag(target.tenant)}"
+        failure.todo += f"\nif it is a trigger key:\n{command}"
     try:
         found = asyncio.run(find_similar_names(target, tenant, name))
     # The search for similar names failed. Return no suggestions, so that the user sees the original error.

@@ -60,7 +60,8 @@ def _describe_outcome(health: JobHealth, count: int) -> str:
 def _describe_obstacle(health: JobHealth, jobs: str, are: str) -> str:
     detail = health.detail
     if health.shortage is not None:
-        return f"Budget {detail} blocks {jobs}: {_describe_shortage(health.shortage)}"
+        subject = f"Job {jobs}" if are == "is" else jobs
+        return f'{subject} {are} blocked: the budget "{detail}" {_describe_shortage(health.shortage)}'
     return {
         JobCause.JOB_CAUSE_AUTOMATIC_PAUSE: f"Repeated failures have paused {jobs}, and work is queued",
         JobCause.JOB_CAUSE_BUDGET_MISSING: f"Budget {detail} does not exist, so {jobs} cannot run",
@@ -75,4 +76,4 @@ def _describe_shortage(shortage: Shortage) -> str:
     unit = shortage.cap.unit
     left = format_amount(unit, shortage.budget.remaining_under(shortage.cap, shortage.reserved))
     unconfirmed = " after unconfirmed costs" if shortage.is_unconfirmed else ""
-    return f"it has {left} left{unconfirmed}, and a run needs {format_amount(unit, shortage.need)}"
+    return f"has {left} left{unconfirmed}, and a run needs {format_amount(unit, shortage.need)}"

@@ -48,6 +48,21 @@ _NAMED = re.compile(
     r"""(?<![\w-])(?:(--[\w-]++|(?i:bearer)) |((?:(?i:api|access|secret|private) )?[\w-]++)[\\"' ]*+[:=>] ?)"""
 )
 
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[\W_]+")
+_PERSONAL_NAME = re.compile(
+    r"(?:^|_)(?:(?:(?:credit|debit)?card|pan|cv[vc]2?|csc|iban|ssn|social_security|pin|t?otp|passcode|passport"
+    r"|bank_account)(?:_?(?:number|num|no|code))?|(?:cc|routing|account)_?num(?:ber)?"
+    r"|(?:security|verification|sort)_code|(?:tax|national)_id)s?$"
+)
+_CARD = re.compile(r"(?<![\w-])[2-6]\d{3}(?:\d{10,15}|(?:[ -]\d{4}){3}|[ -]\d{6}[ -]\d{4,5})(?![\w-])")
+_IBAN = re.compile(r"\b[A-Z]{2}\d\d(?:[A-Z0-9]{11,30}|(?: [A-Z0-9]{4}){2,7}(?: \d{1,3})?)\b", re.ASCII)
+_SSN = re.compile(r"(?<![\w-])\d{3}-\d\d-\d{4}(?![\w-])")
+_SPOKEN_CODE = re.compile(r"\b((?:pin|cv[vc]2?|ssn|otp)(?: code| number)?(?: is)? )\d+", re.IGNORECASE)
+# One in ten long ids has the checksum of a card, so the name before it decides.
+_ID_NAME = re.compile(
+    r"(?:(?i:(?:order|invoice|ticket|tracking)s?[-_. ]?(?:number|no|ref)?|(?:\b|_)id)|Id|ID)s?\W{0,4}$"
+)
+
 
 class _Field(NamedTuple):
     label: str
@@ -83,7 +98,7 @@ def _excerpt_of_text(text: str) -> str:
 def _excerpt_of_fields(document: object) -> str:
     shown: list[str] = []
     for label, value in sorted(_walk(document), key=_rank)[:FIELDS_MAX]:
-        part = _cut(_mask(value), VALUE_CHARS_MAX)
+        part = _cut(_mask(value, label), VALUE_CHARS_MAX)
         if label:
             part = f"{_cut(_mask(label), LABEL_CHARS_MAX)}={part}"
         if len(", ".join((*shown, part))) <= EXCERPT_CHARS_MAX:
@@ -129,7 +144,12 @@ def _label_child(parent: str, name: str) -> str:
 
 
 def _names_credential(name: object) -> bool:
-    return isinstance(name, str) and is_credential(name[-NAME_CHARS_MAX:])
+    return isinstance(name, str) and _is_secret_name(name[-NAME_CHARS_MAX:])
+
+
+@lru_cache(maxsize=1_024)
+def _is_secret_name(name: str) -> bool:
+    return is_credential(name) or bool(_PERSONAL_NAME.search(_WORD_BOUNDARY.sub("_", name).lower()))
 
 
 def _rank(field: _Field) -> tuple[bool, bool, int]:
@@ -143,9 +163,30 @@ def _rank_label(label: str) -> int:
     return 1 if _IDENTIFIER.search(label) else 2
 
 
-def _mask(text: str) -> str:
+def _mask_numbers(text: str, label: str) -> str:
+    """Mask the numbers of cards, bank accounts and persons by their form, unless they are named as an id."""
+
+    def mask(found: re.Match[str], is_valid: bool = True) -> str:
+        before = found.string[: found.start()] or label
+        return MASK if is_valid and not _ID_NAME.search(before[-NAME_CHARS_MAX:]) else found[0]
+
+    text = _IBAN.sub(lambda found: mask(found, " " in found[0] or _has_iban_checksum(found[0])), text)
+    text = _CARD.sub(lambda found: mask(found, _has_card_checksum(found[0])), text)
+    return _SPOKEN_CODE.sub(rf"\g<1>{MASK}", _SSN.sub(mask, text))
+
+
+def _has_card_checksum(number: str) -> bool:
+    digits = [int(each) for each in reversed(number) if each.isdecimal()]
+    return (sum(digits[::2]) + sum(sum(divmod(2 * each, 10)) for each in digits[1::2])) % 10 == 0
+
+
+def _has_iban_checksum(iban: str) -> bool:
+    return int("".join(str(int(each, 36)) for each in iban[4:] + iban[:4])) % 97 == 1
+
+
+def _mask(text: str, label: str = "") -> str:
     """Return the start of a text on one line, without credentials."""
-    masked = mask_text(" ".join(text[:TEXT_CHARS_MAX].split()))
+    masked = _mask_numbers(mask_text(" ".join(text[:TEXT_CHARS_MAX].split())), label)
     if len(text) > TEXT_CHARS_MAX:
         # The last word is incomplete, so it may be the unrecognized start of a key or of a URL's password.
         words, space, last = masked.rpartition(" ")

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from tenure.v1 import budget_pb2, job_pb2, story_pb2
 
 from sidecar.core.extensions.budgets import unconfirmed
+from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.portions import Booked, total
 from sidecar.core.extensions.budgets.run_costs import RunCost
 from sidecar.core.jobs import reasons
@@ -74,16 +75,20 @@ def find_blocking(machine: Machine, row: Occurrence, job: Job) -> Settlement | N
     if is_capped_by_unconfirmed(machine, row):
         costs = [each.booked for each in machine.run_costs.unconfirmed_of(row)]
         return Settlement(row.tenant, total(costs).causes) if costs else None
-    if row.wait is not None and row.wait.budget is not None:
-        shortage = machine.budgets.shortage(row.tenant, [row.wait.budget], row.wait.need)
-    elif reasons.parse(row.reason).why is Why.OVER_BUDGET:
-        allowance = machine.spending.estimate(job)
-        shortage = machine.budgets.shortage(row.tenant, allowance.budgets, allowance.granted.at_least(row.needed))
-    else:
-        return None
+    shortage = find_shortage(machine, row, job)
     if shortage is None or not shortage.is_unconfirmed:
         return None
     return Settlement(shortage.budget.tenant, shortage.budget.account(shortage.cap).causes)
+
+
+def find_shortage(machine: Machine, row: Occurrence, job: Job) -> Shortage | None:
+    """Return what is lacking in the budget that the occurrence waits for, or that has ended it."""
+    if row.wait is not None and row.wait.budget is not None:
+        return machine.budgets.shortage(row.tenant, [row.wait.budget], row.wait.need)
+    if reasons.parse(row.reason).why is Why.OVER_BUDGET:
+        allowance = machine.spending.estimate(job)
+        return machine.budgets.shortage(row.tenant, allowance.budgets, allowance.granted.at_least(row.needed))
+    return None
 
 
 def add_to_story(machine: Machine, row: Occurrence, story: story_pb2.Story) -> None:

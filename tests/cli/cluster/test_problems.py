@@ -8,9 +8,10 @@ import shlex
 from contextlib import AsyncExitStack, redirect_stdout
 
 import pytest
-from tenure.v1 import budget_pb2, budget_pb2_grpc, election_pb2, job_pb2, overview_pb2, switch_pb2
+from tenure.v1 import budget_pb2, budget_pb2_grpc, dedup_pb2, election_pb2, job_pb2, overview_pb2, switch_pb2
 
 from sidecar.cli.app import run
+from sidecar.core.jobs.runs.progress import UNRECORDED
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.overview import health, operations
 from tests.cli.agent import Agent
@@ -26,8 +27,13 @@ from tests.support.waiting import eventually
 GONE = None
 # Each method of Scene, with words of its sentence, words that its command prints, and the values that it covers.
 CASES = {
-    "in_doubt": ("is held for review: send is in doubt (timed out).", "to ann", "JOB_CAUSE_HELD ATTENTION_KIND_HELD"),
-    "changed_call": ("email may repeat an earlier call", "new", ""),
+    "in_doubt": ("is held for review: send is in doubt (timed out).", "in doubt  send (to ann)", "DOUBT_CAUSE_ERROR"),
+    "two_in_doubt": ("2 occurrences of mail are held", "2 effects selected", "JOB_CAUSE_HELD ATTENTION_KIND_HELD"),
+    "agent_lost": ("because its agent was lost", "Its agent was lost while it ran", "DOUBT_CAUSE_AGENT_LOST"),
+    "restored": ("after the restored backup", "--as stopped-before", "DOUBT_CAUSE_RESTORED"),
+    "held_turn": ("recorded answer for ask is lost", "Ask the model", "DOUBT_CAUSE_HELD_TURN"),
+    "left_path": ("has left its recorded path", "--as new-path", "DOUBT_CAUSE_LEFT_PATH"),
+    "changed_call": ("email may repeat an earlier call", "email (new)", "DOUBT_CAUSE_CHANGED_CALL"),
     "held": ("held for review: its replica was lost", "to=ann", ""),
     "failed": ("1 occurrence of mail failed (no route).", "no route", "JOB_CAUSE_FAILED ATTENTION_KIND_FAILED"),
     "failed_twice": ("2 occurrences of mail failed", "2  failed: no route", ""),
@@ -35,13 +41,13 @@ CASES = {
     "missed": ("missed: it did not start", "missed", "JOB_CAUSE_MISSED ATTENTION_KIND_MISSED"),
     "paused_itself": ("Repeated failures have paused mail", GONE, "JOB_CAUSE_AUTOMATIC_PAUSE"),
     "no_budget": ("Budget lab does not exist", "there is no budget lab", "JOB_CAUSE_BUDGET_MISSING"),
-    "lowered_cap": ("Budget lab blocks mail: it has $0 left", GONE, "JOB_CAUSE_BUDGET_EXHAUSTED"),
+    "lowered_cap": ('Job mail is blocked: the budget "lab" has $0 left', GONE, "JOB_CAUSE_BUDGET_EXHAUSTED"),
     "idle_budget": ("lab is exhausted", GONE, "ATTENTION_KIND_BUDGETS"),
-    "nearly_empty": ("Budget lab blocks mail", GONE, ""),
-    "nearly_empty_with_slot": ("Budget lab blocks mail", GONE, ""),
-    "dear_next_run": ("Budget lab blocks mail", GONE, ""),
+    "nearly_empty": ("Job mail is blocked", GONE, ""),
+    "nearly_empty_with_slot": ("Job mail is blocked", GONE, ""),
+    "dear_next_run": ("Job mail is blocked", GONE, ""),
     "no_worker": ("No agent serves mail.", "serves", "JOB_CAUSE_NO_WORKER ATTENTION_KIND_BLOCKED"),
-    "no_worker_ahead": ("No agent serves mail.", "serves it", ""),
+    "no_worker_ahead": ("No agent serves mail.", "Start the program", ""),
     "no_slot": ("No agent has a free slot for mail.", "slot", "JOB_CAUSE_NO_FREE_SLOT"),
     "waiting": ("has waited for over a minute", "waits for the occurrence", "JOB_CAUSE_WAITING"),
     "overdue": ("mail is overdue", "should have succeeded", "JOB_CAUSE_OVERDUE"),
@@ -114,11 +120,47 @@ class Scene:
         [command] = Output(0, found[0]).commands
         return command
 
-    async def in_doubt(self):
+    async def in_doubt(self, error="timed out"):
         started = await self.start()
-        await self.agent.doubt(started, "send", "to ann", "timed out")
+        await self.agent.doubt(started, "send", "to ann", error)
         await self.agent.fail(started, "timed out", retryable=True)
         await self.succeed()
+
+    async def two_in_doubt(self):
+        await self.in_doubt()
+        await self.in_doubt()
+
+    async def restored(self):
+        await self.in_doubt(UNRECORDED)
+
+    async def begin(self, agent, key, **fields):
+        owner = {"tenant": "default", "session_id": agent.session, "key": key}
+        await agent.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**owner, **fields), timeout=DEADLINE_S)
+        return owner | {"attempt": 1}
+
+    async def agent_lost(self):
+        await self.queue()
+        async with polling_agent(self.cluster.leader.address) as lost:
+            await self.begin(
+                lost,
+                f"{(await lost.claim('mail')).idempotency_key}/send",
+                name="send",
+                owner_loss="OWNER_LOSS_POLICY_UNKNOWN",
+            )
+        await self.succeed()
+
+    async def held_turn(self, suffix="ask-turn-1f-lost", **placement):
+        started = await self.start()
+        old = await self.begin(self.agent, f"{started.idempotency_key}/send", name="send")
+        await self.stubs.dedup.CompleteRecord(dedup_pb2.CompleteRecordRequest(**old), timeout=DEADLINE_S)
+        placement["stands_for"] = old["key"]
+        new = await self.begin(self.agent, f"{started.idempotency_key}/{suffix}", name="ask", placement=placement)
+        await self.stubs.dedup.FailRecord(dedup_pb2.FailRecordRequest(**new, in_doubt=True), timeout=DEADLINE_S)
+        await self.agent.complete(started)
+        await self.succeed()
+
+    async def left_path(self):
+        await self.held_turn("path", whole_path=True)
 
     async def changed_call(self):
         started = await self.start()
@@ -280,7 +322,7 @@ async def scene(request, tmp_path, monkeypatch):
 
 def test_every_kind_of_problem_has_a_case():
     enums = (overview_pb2.JobCause, overview_pb2.AttentionKind, election_pb2.ElectionProblem)
-    enums += (switch_pb2.SwitchMode, switch_pb2.SwitchScope)
+    enums += (switch_pb2.SwitchMode, switch_pb2.SwitchScope, job_pb2.DoubtCause)
     kinds = {name for enum in enums for name, number in enum.items() if number}
     assert kinds == {name for _, _, names in CASES.values() for name in names.split()}
 
@@ -301,7 +343,7 @@ async def test_advice_shows_or_ends_the_problem(scene, case):
 
 async def test_suggested_raise_covers_what_a_call_reserves(scene):
     await scene.lowered_cap()
-    command = await scene.advice("Budget lab")
+    command = await scene.advice("Job mail is blocked")
     assert "--usd 2 " in command
     await paste(command)
     assert not (await scene.extend(await scene.agent.claim("mail"), needed={"usd_micros": 100_000})).refused_by
@@ -324,3 +366,33 @@ async def test_many_failures_hide_no_other_kind(scene):
     text = (await paste("tenure status")).text
     assert text.startswith("5 problems") and "Budget lab" in text and "and 1 more: tenure status --all" in text
     assert (await paste("tenure status --all")).text.count(" failed ") == 4
+
+
+async def test_explain_suggests_the_same_raise(scene):
+    await scene.lowered_cap()
+    assert await scene.advice("Job mail is blocked") in (await paste("tenure explain mail")).commands
+
+
+async def test_long_error_keeps_its_cause_and_hides_its_key(scene):
+    error = (
+        "ConnectionError: HTTPConnectionPool(host='127.0.0.1', port=9): Max retries exceeded with url: "
+        "/x?api_key=hunter2 (Caused by NewConnectionError(\"HTTPConnection(host='127.0.0.1', port=9): "
+        'Failed to establish a new connection: [Errno 111] Connection refused"))'
+    )
+    await scene.define(retry={"attempts_max": 3, "initial_ms": 100})
+    await scene.queue()
+    for _ in range(3):
+        await scene.agent.fail(await scene.agent.claim("mail"), error, retryable=True)
+    text = (await paste(await scene.advice("(ConnectionError: 127.0.0.1:9: Connection refused)"))).text
+    assert "Attempts 1-3" in text and "api_key=***" in text and "hunter2" not in text
+
+
+async def test_status_masks_a_key_in_an_error(scene):
+    await scene.agent.fail(await scene.start(), "GET /x?api_key=hunter2", retryable=False)
+    assert "(GET /x?api_key=***)" in (await paste("tenure status")).text
+
+
+async def test_deferral_is_no_error(scene):
+    await scene.agent.fail(await scene.start(), "no stock", retryable=True, not_now=True, retry_after_ms=300_000)
+    text = (await paste("tenure explain mail")).text
+    assert "reason    no stock" in text and "error" not in text

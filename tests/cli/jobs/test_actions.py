@@ -58,14 +58,12 @@ class Scene:
                 command = told.story.settle_command
             explain = f"explain {self.name} {self.row.due_wall_ms}" + " -o wide" * is_wide
             text = (await self.terminal.paste(explain)).out
+            if action.name == "raise_budget":
+                [command] = [each for each in text.splitlines() if each.startswith("tenure budget raise ")]
             assert command in text
             assert is_wide or (text.count("\n") <= 24 and len(command.replace(self.name, "mail")) <= 120), text
             confirmation = " --yes" * (action.name in ("retry_from_step", "settle_cost"))
-            ended = await self.terminal.paste(command.removeprefix("tenure ").replace("''", "7") + confirmation)
-            if action.name == "raise_budget":
-                # The command only finds the budget, because a person chooses the amount.
-                assert self.name in ended.out
-                await self.terminal.paste(f"budget raise {self.name} --tokens 5000 --for 1h --reason x")
+            await self.terminal.paste(command.removeprefix("tenure ").replace("''", "7") + confirmation)
             return
         request = getattr(action, field)
         request.MergeFrom(type(request)(**BY))

@@ -39,7 +39,7 @@ def test_every_view_shows_old_and_new_effect_call(terminal: Terminal) -> None:
     same, new, path = entry["commands"].values()
     assert "--as completed --reason 'checked: the earlier call did this work'" in same
     assert "--as retry --reason 'checked: it is new work'" in new
-    for command in ("explain shown -o wide", "job held shown", f"dedup get {key}"):
+    for command in ("explain shown -o wide", "job held shown -o wide", f"dedup get {key} -o wide"):
         text = terminal.ok(command).out
         assert "email (new)" in text and "earlier   email (old): " in text and "has not started" in text
         assert f"use the earlier result:\n{same}\n" in text and f"are reached:\n{new}\n" in text

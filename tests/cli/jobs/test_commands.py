@@ -100,7 +100,7 @@ def test_jobs_are_applied_shown_changed_and_rolled_back(run: Run, tmp_path: Path
         "team-a",
         "https://example.org/runbook",
         "Daily at 09:00, Europe/Berlin",
-        "NO session",
+        "no agent serves it",
     ):
         assert text in shown
     file = tmp_path / "shown.yaml"
@@ -282,16 +282,19 @@ async def test_suggested_commands_resolve_effects_and_continue_occurrence(run: R
         await worker.fail(first, f"email is in doubt: tenure dedup resolve {shlex.quote(ann)}", retryable=True)
 
         story = await printed("explain", "acme/mail", "-o", "wide")
-        held = await printed("job", "held", "acme/mail")
+        held = await printed("job", "held", "acme/mail", "-o", "wide")
         assert "1.5 s  draft (ann)" in story and "TimeoutError: no reply" in story and "email (bob)" in held
         assert "job trigger" not in story and "job backfill" not in story
         commands = advised(story, "tenure dedup resolve")
         assert commands == advised(held, "tenure dedup resolve")
         assert story.count("tenure dedup") == held.count("tenure dedup") == 6
         status = (await asyncio.to_thread(run, "status", "--all")).stdout
-        assert status.count("tenure dedup") == status.count("tenure dedup resolve --function email --cause error") == 1
+        assert "tenure dedup" not in status and status.count("tenure explain acme/mail") == 1
         assert "email (bob)" in await printed("dedup", "ls", "--tenant", "acme", "--state", "unknown")
-        assert advised(await printed("dedup", "get", ann, "--tenant", "acme"), "tenure dedup") == commands[:3]
+        assert (
+            advised(await printed("dedup", "get", ann, "--tenant", "acme", "-o", "wide"), "tenure dedup")
+            == commands[:3]
+        )
 
         assert "stays held for review, and still has 1 effect in doubt" in await printed(*commands[0])
         assert (await printed(*commands[4])).endswith(" continues.\n")

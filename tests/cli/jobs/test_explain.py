@@ -69,8 +69,8 @@ async def test_whole_path_hold_has_two_working_commands(terminal, mail, answer, 
         await job.reaches("UNKNOWN")
         (occurrence,) = json.loads((await terminal.paste(f"explain {job.name} --json")).out)["occurrences"]
         (hold,) = [each for each in occurrence["progress"]["entries"] if "commands" in each]
-        for view in (f"explain {job.name} -o wide", f"job held {job.name}", f"dedup get {hold['key']}"):
-            text = (await terminal.paste(view)).out
+        for view in (f"explain {job.name}", f"job held {job.name}", f"dedup get {hold['key']}"):
+            text = (await terminal.paste(f"{view} -o wide")).out
             assert [line for line in text.splitlines() if " resolve " in line] == list(hold["commands"].values())
             assert "create (ann)" in text and "other arguments" in text
             assert "in doubt" not in text.replace("not about an effect in doubt", "")

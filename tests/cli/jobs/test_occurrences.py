@@ -7,7 +7,9 @@ import uuid
 import pytest
 from tenure.v1 import job_pb2
 
+from sidecar.story.story import build_story
 from tests.cli.agent import agent
+from tests.cli.shell import Output
 from tests.services.work import BY, definition
 
 pytestmark = pytest.mark.process
@@ -125,3 +127,25 @@ async def test_merged_effects_are_no_plain_success(shop, notice):
     await shop.worker.complete(run)
     for command in ("job ls JOB", "job show JOB", "job occurrences JOB"):
         assert ("identical effects merged" in await shop.read(command)) == bool(notice)
+
+
+async def test_key_in_place_of_a_job_or_time_is_suggested(shop):
+    await shop.worker.complete(await shop.start(771))
+    for command, status in (("explain order-771", 1), ("explain JOB order-771", 2)):
+        suggested = Output(status, await shop.read(command, status)).command("explain")
+        assert "key       order-771" in await shop.read(suggested.removeprefix("tenure "))
+    assert "key       contains 771" in await shop.read("explain --key 771")
+
+
+async def test_views_of_a_doubt_are_short(shop):
+    key = await shop.hold(781)
+    views = ("explain JOB", "job held JOB", f"dedup get {key}")
+    [answer] = {Output(0, await shop.read(each)).command("dedup resolve") for each in views}
+    table = (await shop.read("dedup resolve --job JOB")).partition("1 effect selected")[0]
+    assert "TimeoutError" in table and max(map(len, table.splitlines())) <= 100
+    assert "continues" in await shop.read(answer.removeprefix("tenure "))
+
+
+def test_verdict_names_merged_effects():
+    merged = job_pb2.Occurrence(state="OCCURRENCE_STATE_SUCCEEDED", effects_merged=True)
+    assert build_story(merged, job_pb2.Job(), [], 0).status == "Succeeded (identical effects merged)"

@@ -80,3 +80,28 @@ def test_large_payloads_need_little_masking(payload, monkeypatch):
     text = excerpt(payload)
     assert 0 < len(text) <= EXCERPT_CHARS_MAX and text.isprintable()
     assert sum(map(len, masked)) <= 4 * TEXT_CHARS_MAX
+
+
+@pytest.mark.parametrize("name", ["card", "cardNumber", "card_cvc", "CVV", "iban", "user_ssn", "pin", "tax_id"])
+def test_personal_number_is_masked_by_name(name):
+    for payload in (json.dumps({name: 123}), f"{name}=123"):
+        assert excerpt_of(payload.encode()) == f"{name}=***"
+
+
+@pytest.mark.parametrize(
+    "number",
+    ["4242424242424242", "4242 4242 4242 4242", "3782-822463-10005", "DE89370400440532013000",
+     "DE89 3704 0044 0532 0130 00", "078-05-1120"],
+)  # fmt: skip
+def test_personal_number_is_masked_by_form(number):
+    assert excerpt_of(json.dumps({"note": f"use {number} now"}).encode()) == "note=use *** now"
+
+
+@pytest.mark.parametrize(
+    "field",
+    ["order=4242424242424242", "orderId=4242424242424242", "x=4242424242424241", "x=403-1234567-1234567",
+     "x=PO20260000012345", "card_id=17", "shipping=2", "at=1798734351000"],
+)  # fmt: skip
+def test_ordinary_id_is_shown(field):
+    for payload in (field, json.dumps(dict([field.split("=")]))):
+        assert excerpt_of(payload.encode()) == field

@@ -63,7 +63,7 @@ export function show(data, reload, _, redraw) {
       h('div', null, h('div', { class: 'title' }, h('h1', { tabindex: -1 }, of.job), outcome(row, story.status)),
         row.payloadExcerpt && h('p', { class: 'excerpt' }, row.payloadExcerpt), h('p', { class: 'soft' }, `Due ${fullTime(row.dueWallMs)}, `, renderTime(row.dueWallMs))),
       facts(totals)),
-    story.explanation?.toLowerCase() !== story.status.toLowerCase() && h('p', { class: 'say' }, renderTimes(story.explanation)),
+    !story.status.toLowerCase().startsWith(story.explanation?.toLowerCase()) && h('p', { class: 'say' }, renderTimes(story.explanation)),
     row.inDoubt && h('p', { class: 'note' }, `${unconfirmed(row.inDoubt)}. It counts as spent until it is `, h('a', { href: '#/budgets' }, 'settled'), '.'),
     story.laterEffects && effectList('Warning', story.laterEffects),
     h('div', { class: 'verdict' },

@@ -281,7 +281,7 @@ class Action(_message.Message):
     blocked: _builtins.bool
     """True if the action works only once the story's questions are answered and its switch has ended."""
     subject: _builtins.str
-    """The id of the switch, the run or the approval, for an action without a request."""
+    """The id of the switch, the run or the approval, or TENANT/NAME of the budget, for an action without a request."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property

@@ -172,7 +172,7 @@ export type Action = Message<"tenure.v1.Action"> & {
   blocked: boolean;
 
   /**
-   * The id of the switch, the run or the approval, for an action without a request.
+   * The id of the switch, the run or the approval, or TENANT/NAME of the budget, for an action without a request.
    *
    * @generated from field: string subject = 8;
    */
