@@ -93,7 +93,9 @@ def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) ->
 
 
 def _format_state(record: dedup_pb2.Record) -> str:
-    return "in doubt" if record.state == dedup_pb2.RECORD_STATE_UNKNOWN else display.enum(record, "state")
+    if record.state != dedup_pb2.RECORD_STATE_UNKNOWN:
+        return display.enum(record, "state")
+    return "held for review" if record.placement.whole_path else "in doubt"
 
 
 def _describe(record: dedup_pb2.Record) -> str:
@@ -117,7 +119,7 @@ async def get(target: Target, key: Key) -> None:
         output.line(f"payload  {record.payload_excerpt}")
     if record.name:
         output.line(f"effect   {_describe(record)}")
-    if record.owner_session_id:
+    if record.owner_session_id and not record.placement.whole_path:
         after_loss = display.enum(record, "owner_loss").replace("unknown", "in doubt")
         output.line(f"owner    {record.owner_session_id} (when it is lost: {after_loss})")
     if record.HasField("fence"):
