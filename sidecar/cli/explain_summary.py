@@ -8,9 +8,9 @@ import re
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import label
-from sidecar.cli.terminal.options import OutputFormat
+from sidecar.cli.terminal.options import DEFAULT_TENANT, OutputFormat
 from sidecar.cli.terminal.stubs import job_pb2, story_pb2
-from sidecar.cli.terminal.target import DEFAULT_TENANT, Target
+from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs.reasons import EndCause, without_advice
 from sidecar.story import facts
 from sidecar.text import display, sentences, short_keys
