@@ -126,8 +126,8 @@ def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str
     short = story_pb2.Action()
     short.CopyFrom(action)
     field = short.WhichOneof("request")
-    if field and getattr(short, field).reason and action.name != "give_up":
-        getattr(short, field).reason = "checked"
+    if field and getattr(short, field).reason:
+        getattr(short, field).reason = "abandoned" if action.name == "give_up" else "checked"
     if field != "resolve_record":
         return review.command(short, occurrence, flags)
 

@@ -147,8 +147,10 @@ class Problems:
         if job.condition == overview_pb2.JOB_CONDITION_HELD:
             return f"tenure job held {jobs}"
         if job.cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE:
+            if group.count == 1:
+                return f"tenure resume {jobs} --id {job.switch_id} {REASON}"
             # A pattern can also match jobs that an operator stopped on purpose.
-            return f"tenure resume {jobs} {f'--id {job.switch_id} {REASON}' if group.count == 1 else '--dry-run'}"
+            return f"tenure resume {jobs} --dry-run"
         if group.retry_states and not job.at_most_once and (job.failed_triggers > 1 or group.count > 1):
             selection = f"{jobs} --all" if group.count == 1 else jobs
             return (

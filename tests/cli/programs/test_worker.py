@@ -181,7 +181,7 @@ def test_a_kill_ends_the_script_and_is_acknowledged(run: Callable[..., Done], ad
         assert killed.returncode == 0, killed.stdout + killed.stderr
         assert "1 of 1 run ended" in killed.stdout
         assert not any(map(alive, pids.read_text().split()))
-    assert "Cancelled: a kill switch stopped it" in run("explain", "acme/long").stdout
+    assert "Cancelled: a kill switch stopped it" in run("explain", "acme/long", "-o", "wide").stdout
     assert run("resume", "acme/long", "--reason", "x").returncode == 0
 
 
