@@ -1,6 +1,6 @@
 """An agent that calls a model within a budget and a shared limit, and emails each answer once.
 
-See docs/guide/models.md.
+See examples/README.md.
 It works with any server that implements OpenAI's chat API, such as vLLM. It sends OPENAI_API_KEY if that is set.
 """
 

@@ -63,7 +63,7 @@ async def test_limit_backs_off_while_server_is_busy(tmp_path):
         stubs = cluster.stubs()
         await eventually(lambda: machine.level == LEVEL)
         await apply(stubs, definition("digest", limits=["model"]))
-        documented = block("guide/models.md", "tenure limit follow model http://localhost:8000/")
+        documented = block("guide/limits-and-budgets.md", "tenure limit follow model http://localhost:8000/")
         command = documented.replace("localhost:8000", f"127.0.0.1:{server.port}").split()[1:]
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "sidecar", *command, "--address", cluster[0].socket, env=CLEAN, stderr=PIPE

@@ -53,7 +53,7 @@ PRICES = {
     GROK: ("0.3", "0.075", None, "0.5"),
     BEDROCK: ("3.3", "0.33", "4.125", "16.5"),
     VLLM: ("0.5", "0.1", None, "2"),
-    # The models of docs/reference/recipes.md.
+    # The models of programs.py.
     "gpt-6.1-sol": ("2", "0.1", "2.5", "10"),
     "claude-sonnet-5-5": ("2", "0.1", "2.5", "10"),
 }

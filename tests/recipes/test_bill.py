@@ -31,7 +31,7 @@ from tenure.v1 import budget_pb2, budget_pb2_grpc
 
 from tests.docs.page import block
 from tests.docs.snippet import execute
-from tests.recipes import model_clients
+from tests.recipes import model_clients, programs
 from tests.recipes.metered_agent import SLOTS
 from tests.recipes.model_clients import FRAMEWORKS, LITELLM, OUTPUT_MAX, SDKS, SYSTEM, Call, Client
 from tests.recipes.provider_server import (
@@ -298,9 +298,9 @@ async def test_chat_stream_without_usage_option_matches_bill(budget: Budget, cal
 @pytest.mark.parametrize(
     ("source", "package"),
     [
-        pytest.param(block("reference/recipes.md", "from agents"), "agents", id="agents"),
-        pytest.param(block("reference/recipes.md", "from pydantic_ai"), "pydantic_ai", id="pydantic_ai"),
-        pytest.param(block("reference/recipes.md", "ToolNode"), "langgraph", id="langgraph"),
+        pytest.param(programs.METERED_OPENAI_AGENTS, "agents", id="agents"),
+        pytest.param(programs.METERED_PYDANTIC_AI, "pydantic_ai", id="pydantic_ai"),
+        pytest.param(programs.METERED_LANGGRAPH, "langgraph", id="langgraph"),
     ],
 )
 async def test_recipe_cost_matches_bill(budget: Budget, providers: None, source: str, package: str) -> None:
@@ -361,7 +361,7 @@ async def test_guide_reservation_settles_billed_tokens(budget: Budget, providers
 
 
 async def test_plain_sdk_recipe_asks_both_models(budget: Budget, providers: None) -> None:
-    program = recipe(block("reference/recipes.md", "def improve"), "anthropic")
+    program = recipe(programs.TWO_SDKS, "anthropic")
     async with program.models, program.claude:
         await budget.run(program.research)
     assert len(budget.server.charges) == 2

@@ -1,4 +1,4 @@
-"""The programs in docs/guide/frameworks.md and docs/reference/recipes.md work with the real packages."""
+"""The programs in docs/guide/frameworks.md and programs.py work with the real packages."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tenure import testing
 from tenure.usage import Price, read_usage
 
 from tests.docs.page import block
+from tests.recipes import programs
 from tests.support.waiting import eventually, wait_until
 
 CELERY = block("guide/frameworks.md", "import Celery")
@@ -63,7 +64,7 @@ def test_celery_recipe_charges_once(cluster: testing.Cluster) -> None:
 
 
 async def test_langgraph_recipe_resumes_after_crash(cluster: testing.Cluster) -> None:
-    program = recipe(block("reference/recipes.md", "InMemorySaver"), "langgraph")
+    program = recipe(programs.CHECKPOINTED_GRAPH, "langgraph")
     asked: list[str] = []
 
     async def ask(prompt: str) -> str:
@@ -90,7 +91,7 @@ async def test_model_api_recipe_defers_on_overload(
         for name, value in {"OPENAI": address, "ANTHROPIC": address}.items():
             monkeypatch.setenv(f"{name}_BASE_URL", value)
             monkeypatch.setenv(f"{name}_API_KEY", "none")
-        program = recipe(block("reference/recipes.md", "def improve"), "openai")
+        program = recipe(programs.TWO_SDKS, "openai")
         ended = await testing.run(program.research, payload="why?")
     assert (ended.state, ended.retry_after) == ("not_now", after), ended
     assert ended.error.startswith(f"127.0.0.1 answers {status}: ")

@@ -17,10 +17,11 @@ import pytest
 from tenure import testing
 
 from tests.docs.page import block
+from tests.recipes import programs
 
 PROGRAMS = {
     "OpenAI Agents SDK": block("guide/agent-loops.md", "from agents"),
-    "pydantic-ai": block("guide/agent-loops.md", "from pydantic_ai"),
+    "pydantic-ai": programs.PYDANTIC_AI_REFUND,
     "LangChain and LangGraph": block("guide/agent-loops.md", "from langchain"),
 }
 FRAMEWORKS = {"OpenAI Agents SDK": "agents", "pydantic-ai": "pydantic_ai", "LangChain and LangGraph": "langchain"}

@@ -92,6 +92,9 @@ async def test_a_failure_and_the_recovery_arrive_signed() -> None:
         assert verified(headers, body, SECRET) and not verified(headers, body + b" ", SECRET)
         event = json.loads(body)
         assert event["type"] == "job.failed" and event["data"]["error"] == "the ledger answers 503 – später"
+        documented = json.loads(block("guide/notifications.md", "job.failed"))
+        assert documented.keys() == event.keys()
+        assert documented["data"].keys() == event["data"].keys() - {"diagnosis"}
         assert json.loads(recovered)["data"]["since"] == event["data"]["since"] == event["timestamp"]
 
 

@@ -58,7 +58,10 @@ class TenureMiddleware(AgentMiddleware):
     """Records each model call of an agent as a step, and each tool call as an effect.
 
     ``key`` identifies the loop in place of its messages and its context. It is a value, or a function of the
-    agent's state and its runtime.
+    agent's state and its runtime. Without it, a UUID as the ``thread_id`` counts only with a checkpointer other than
+    ``InMemorySaver``.
+
+    A tool with ``metadata={"readOnlyHint": True}`` is a step. Put `tenure.step` on your own handoff tools.
     """
 
     def __init__(self, *, key: object = None) -> None:

@@ -65,7 +65,11 @@ USAGE = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details"
 
 
 class Runner:
-    """The SDK's `Runner`. ``key``, a value or a function of the context, identifies the loop."""
+    """The SDK's `Runner`. ``key``, a value or a function of the context, identifies the loop.
+
+    With a ``session``, the functions for ``instructions`` and ``prompt`` are called once more, before any hook. A
+    session that spans occurrences needs a database that all replicas share. ``as_tool(run_config=...)`` is one effect.
+    """
 
     @classmethod
     async def run(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:

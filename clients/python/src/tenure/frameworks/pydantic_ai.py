@@ -84,6 +84,10 @@ class TenureDurability(BaseDurabilityCapability):
 
     ``key`` identifies a run of the agent in place of its messages and ``deps``. It is plain data, or a function
     of the `RunContext` that returns such data.
+
+    Only the texts given to ``Agent(...)`` and its capabilities are a constant prompt; other instructions identify the
+    loop. A tool with ``ToolAnnotations(read_only=True)`` is a step. ``ctx.emit`` and ``ctx.enqueue`` are replayed,
+    except in decorated tools.
     """
 
     engine_spec = DurabilityEngineSpec(

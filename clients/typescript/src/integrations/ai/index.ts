@@ -59,6 +59,11 @@ const adapted = new WeakSet<object>();
 /**
  * Wraps `generateText`, `streamText` or the class `ToolLoopAgent`. In a run, each model call is then a step, and each
  * tool call is an effect. Outside a run, nothing changes.
+ *
+ * Without the option `key`, the system prompt helps to identify the loop, unless it belongs to an agent that was built
+ * outside the run. A generator cannot be a `step`, so mark one that only reads with
+ * `metadata: { annotations: { readOnlyHint: true } }`. The SDK's `needsApproval` only ends the loop early; use an
+ * effect's `approval`. A failed model call of `streamText` fails the run, unless the handler runs that loop again.
  */
 export function durable<T extends ((settings: never) => unknown) | (new (settings: never) => object)>(
   target: T,

@@ -74,6 +74,11 @@ class Reservation:
         ``usage`` is a provider's or framework's usage object, or the response that contains one. Both can also be
         passed as a dict. ``usd`` and ``tokens`` override the amounts in ``usage``. If dollars or tokens remain unknown,
         for example because ``usage`` cannot be read, the reserved amount counts as unconfirmed.
+
+        For a stream, pass its last chunk or event, or Anthropic's ``get_final_message()``. A chat stream needs
+        ``stream_options={"include_usage": True}``. Bedrock, the OpenAI Agents SDK and LangChain's ``usage_metadata``
+        name no model, so reserve with ``model=``. That covers no searches, image tool, advisor model or compaction:
+        reserve ``usd=`` for such calls.
         """
         self._require_open()
         usd_micros, tokens = amounts(self._account, usage, usd, tokens, self._price, self._model)

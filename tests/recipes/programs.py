@@ -1,23 +1,30 @@
-# Recipes
+"""Complete programs for the uses that the guides describe only in words."""
 
-Each recipe is tested against the real package. The [guide](../guide/frameworks.md) has those for FastAPI, Celery and MCP.
+PYDANTIC_AI_REFUND = '''\
+import httpx
+import tenure
+from pydantic_ai import Agent
+from tenure.frameworks.pydantic_ai import TenureDurability
 
-## APScheduler
+agent = tenure.Agent("support")
+bank = httpx.AsyncClient(base_url="https://bank.example")
 
-Replace each `add_job` with [`@agent.job`](../guide/python.md), or [import the job store](importers.md#apscheduler-3), and remove the
-scheduler. A lock or a leader around it is not enough: each replica computes its own due times, so with jitter, intervals or
-a local job store, a failover can repeat or skip a run.
 
-## LangGraph
+async def refund(order: int) -> str:
+    """Refund an order."""
+    response = await bank.post("/refunds", json={"order": order})
+    return response.raise_for_status().text
 
-An agent from `create_agent` needs [only a middleware](../guide/agent-loops.md#langchain-and-langgraph). For a hand-built graph
-with a checkpointer, use the run's idempotency key as the thread id, so that a retry resumes at the node that failed.
-Pass the input only the first time, or the graph starts over. In production, use a checkpointer that all replicas share,
-such as the one for Postgres. A resumed graph skips its finished nodes, so give their
-[effects](steps-and-effects.md) a `key`.
 
-<!-- elsewhere: tests/recipes/test_recipes.py -->
-```python
+support = Agent("openai:gpt-5.5", tools=[refund], capabilities=[TenureDurability()])  # the one line
+
+
+@agent.job("tickets", owner="team-a", runbook_url="https://wiki.example/tickets")
+async def answer(run: tenure.Run) -> str:
+    return (await support.run(run.payload.decode())).output
+'''
+
+CHECKPOINTED_GRAPH = """\
 from typing import TypedDict
 
 import tenure
@@ -60,18 +67,9 @@ async def research(run: tenure.Run) -> str:
     started = (await graph.aget_state(config)).values
     state = await graph.ainvoke(None if started else {"topic": run.json()["topic"]}, config)
     return state["text"]
-```
+"""
 
-To support `interrupt()`, return the `thread_id` as the result. Later, trigger the job with the thread id and the answer
-as its payload, and pass `Command(resume=answer)` to the graph.
-
-## OpenAI, Anthropic, vLLM
-
-`patient` defers the run when a provider is [throttling or overloaded](../guide/models.md), which does not use up an attempt.
-It also works as a `with` block. Set `max_retries=0`, so that the SDK does not occupy a slot while it sleeps.
-
-<!-- elsewhere: tests/recipes/test_recipes.py -->
-```python
+TWO_SDKS = """\
 import anthropic
 import openai
 import tenure
@@ -98,17 +96,9 @@ async def improve(question: str, text: str) -> str:
 async def research(run: tenure.Run) -> str:
     question = run.payload.decode()
     return await improve(question, await draft(question))
-```
+"""
 
-## Agent frameworks under a budget
-
-Give the framework's SDK a [metered HTTP client](../guide/models.md), and always set a maximum output, or a request can exceed
-the [budget](../guide/limits-and-budgets.md). Add the framework's [adapter](../guide/agent-loops.md) too, or a later attempt pays again.
-
-### Metered OpenAI Agents SDK
-
-<!-- elsewhere: tests/recipes/test_bill.py -->
-```python
+METERED_OPENAI_AGENTS = '''\
 import tenure
 from agents import Agent, ModelSettings, OpenAIResponsesModel, Runner, function_tool
 from openai import AsyncOpenAI
@@ -131,12 +121,9 @@ support = Agent(name="support", model=model, model_settings=ModelSettings(max_to
 @tenure.providers.patient
 async def answer_mails(run: tenure.Run) -> str:
     return (await Runner.run(support, run.payload.decode())).final_output
-```
+'''
 
-### Metered pydantic-ai
-
-<!-- elsewhere: tests/recipes/test_bill.py -->
-```python
+METERED_PYDANTIC_AI = '''\
 import tenure
 from pydantic_ai import Agent
 from pydantic_ai.models.anthropic import AnthropicModel
@@ -159,14 +146,9 @@ def order_status(order: int) -> str:
 @tenure.providers.patient
 async def answer_mails(run: tenure.Run) -> str:
     return (await support.run(run.payload.decode())).output
-```
+'''
 
-### Metered LangGraph
-
-`ainvoke` uses `http_async_client`. For `invoke`, pass `http_client=tenure.metering.client()`.
-
-<!-- elsewhere: tests/recipes/test_bill.py -->
-```python
+METERED_LANGGRAPH = '''\
 import tenure
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, MessagesState, StateGraph
@@ -202,4 +184,4 @@ graph = builder.compile()
 async def answer_mails(run: tenure.Run) -> str:
     state = await graph.ainvoke({"messages": [("user", run.payload.decode())]})
     return state["messages"][-1].text
-```
+'''
