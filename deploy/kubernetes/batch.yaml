@@ -5,6 +5,10 @@
 #   kubectl create secret generic batch-peers $(ls certs/*.pem certs/batch-*.key | sed 's/^/--from-file=/')
 #   kubectl apply -f batch.yaml
 #
+# If a pod does not complete, `tenure session ls` shows the agents that it waits for. Connect each agent to its own pod's
+# sidecar: if one never had an agent, they all wait ten minutes, and an agent that starts later fails. If no agent ever
+# connects, they wait until activeDeadlineSeconds.
+#
 # Why these are no native sidecar containers (as in agents.yaml): Kubernetes stops those with the agent beside them, and
 # with the second of three pods goes the majority that the third still needs. A job of ONE pod may take the native way:
 # one entry in TENURE_PEERS, the container under initContainers with "restartPolicy: Always", and no

@@ -1,4 +1,4 @@
-"""The three steps of the install page, on three hosts that are network and mount namespaces.
+"""The installation steps of docs/operate/scale.md, on three hosts that are network and mount namespaces.
 
 systemd does not run here. Each host runs the unit's command, and can write only to the directories that the unit names.
 """

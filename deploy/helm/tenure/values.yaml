@@ -30,6 +30,9 @@ voters:
   container: {}  # fields of the voter's container, such as more env or volumeMounts
 
 # Each entry gets a certificate. An entry with an image also gets a workload that has the sidecar.
+# For the Pod Security level "restricted", add container: {securityContext: {runAsNonRoot: true}}.
+# An emptyDir that you add on disk blocks the cluster autoscaler, unless you name it in the pod annotation
+# cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes.
 agents: {}
 #  billing:
 #    image: example.com/billing:1.0.0
@@ -49,6 +52,12 @@ sidecar:
     requests: {cpu: 20m, memory: 96Mi}
     limits: {memory: 192Mi}
 
+# Certificates last 90 days, and are renewed 40 days before they expire.
+# * job also renews the CA. To run it now: kubectl -n tenure create job renew --from=cronjob/tenure-certs
+# * cert-manager needs an issuer that allows URI names and writes ca.crt, and a ClusterIssuer for agents in other
+#   namespaces. Restrict it, because anyone who can use it can become a voter.
+# * existing needs Secrets such as tenure-0-tls and tenure-agent-NAME-tls, with tls.crt, tls.key and ca.crt, for example
+#   from `tenure certs`. A voter's certificate must name its host, such as tenure-0.tenure.tenure.svc.cluster.local.
 certificates:
   source: job  # job, cert-manager, or existing: you create the Secrets
   schedule: "17 3 * * *"  # when the job looks for certificates to renew
