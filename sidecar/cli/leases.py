@@ -112,7 +112,11 @@ async def transfer(
     to: Annotated[
         str,
         Option(
-            "--to", metavar="SESSION", help="The session that receives the lease.", complete=name_completer("session")
+            "--to",
+            metavar="SESSION",
+            help="The session that receives the lease. Choose a waiter: any other session releases it at once, "
+            "unless it expects the grant.",
+            complete=name_completer("session"),
         ),
     ],
     reason: Reason,

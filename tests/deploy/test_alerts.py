@@ -103,9 +103,9 @@ def test_each_alert_has_runbook_section_and_first_command() -> None:
     groups = yaml.safe_load(RULES.read_text())["groups"]
     alerts = {rule["alert"]: rule["annotations"] for group in groups for rule in group["rules"] if "alert" in rule}
     sections = re.findall(
-        r"^### (Tenure\w+)\n\n((?:\* .+\n(?:  .+\n)*)+)", (ROOT / "docs/operate/runbook-jobs.md").read_text(), re.M
+        r"^### (Tenure\w+)\n\n((?:[^#\n].*\n)+)", (ROOT / "docs/operate/runbook-jobs.md").read_text(), re.M
     )
     assert len(alerts) > 10 and [name for name, _ in sections] == list(alerts)
     for name, text in sections:
-        assert "*You see:*" in text and "*Do:*" in text, name
+        assert re.search(r"`tenure [^`]+`|\]\(.+\)", text), f"{name} has neither a command nor a link to a procedure"
         assert alerts[name]["runbook_url"] == f"http://127.0.0.1:8322/#/runbook/{name}" and alerts[name]["next"]

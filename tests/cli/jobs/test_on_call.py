@@ -17,6 +17,15 @@ pytestmark = pytest.mark.process
 PAGE = Path(__file__).parents[3] / "docs/operate/on-call.md"
 COMMANDS = list(dict.fromkeys(re.findall(r"`tenure\s([^`]+)`", PAGE.read_text())))
 LOCAL = [each for each in COMMANDS if each.startswith(("certs", "config"))]
+# Related commands that the page leaves to the output of 'status' and 'explain', or to the reference.
+RELATED = [
+    "limit ls",
+    "job history JOB --diff",
+    "job retry JOB --from-step STEP --reason WHY",
+    "kill NAME",
+    "kill --fleet --reason WHY --for 30m",
+    "kill --tenant default --reason WHY",
+]
 # What must have happened before a command that starts with these words.
 EVENTS = {
     "interrupt": "start",
@@ -35,7 +44,7 @@ async def play(scene, events):
         await getattr(scene, event)()
 
 
-@pytest.mark.parametrize("command", [each for each in COMMANDS if each not in LOCAL])
+@pytest.mark.parametrize("command", [each for each in COMMANDS if each not in LOCAL] + RELATED)
 async def test_command_of_the_page_works(scene, command, monkeypatch):
     monkeypatch.setattr(prompts, "is_interactive", lambda _: True)
     monkeypatch.setattr(prompts, "confirm", lambda *_: True)
@@ -46,8 +55,8 @@ async def test_command_of_the_page_works(scene, command, monkeypatch):
     words |= {"'care-*'": f"'{scene.name}*'", "--usd": "--tokens"}  # The scene's budget counts tokens.
     if "RUN" in command:
         words["RUN"] = scene.run.run_id
-    if "KEY" in command:
-        words["KEY"] = scene.key
+    if "--key" in command:
+        await paste(f"job trigger {scene.name} --key order-4711 --reason x")
     if "ID" in command:
         words["ID"] = offered((await scene.tell()).story)[0].subject
     if "FROM" in command:
@@ -63,6 +72,8 @@ async def test_command_of_the_page_works(scene, command, monkeypatch):
     await paste(" ".join(words.get(word, word) for word in command.split()))
     if command.startswith("kill --fleet"):
         await paste("resume --fleet --reason x")
+    if command.startswith("kill --tenant"):
+        await paste("resume --tenant default --reason x")
 
 
 @pytest.mark.parametrize("command", LOCAL)
