@@ -16,7 +16,7 @@ from tests.docs.snippet import execute
 
 
 def test_fenced_update_rejects_lower_token():
-    update = block("guide/leases-and-records.md", "UPDATE reports")
+    update = block("guide/leader-election.md", "UPDATE reports")
     with closing(sqlite3.connect(":memory:")) as database:
         database.execute("create table reports as select 1 as id, '' as body, 0 as token")
         changed = [database.execute(update, {"id": 1, "body": "", "token": token}).rowcount for token in (5, 5, 4, 6)]

@@ -4,12 +4,12 @@ import shlex
 import sys
 from collections import Counter
 from contextlib import ExitStack, closing
-from types import SimpleNamespace
 
 import pytest
 import tenure
 from tenure import testing
 
+from examples.import_schedules import from_celery
 from tests.applications.replicas import Receiver, Replicas
 from tests.docs.page import block
 from tests.support.waiting import wait_until
@@ -100,12 +100,10 @@ def replace(source, *changes):
 
 
 def test_imported_beat_entry_reaches_its_queue_once(client, fail_over):
-    page = SimpleNamespace()
-    exec(block("reference/importers.md", "def from_celery"), vars(page))
     app = celery.Celery(set_as_current=False)
     entry = {"task": "bill", "schedule": 1, "args": (7,), "options": {"queue": "periodic", "priority": 3}}
     app.conf.beat_schedule = {"bill": entry}
-    client.apply_job("beat-bill", **CONTACT, **dict(page.from_celery(app))["bill"])
+    client.apply_job("beat-bill", **CONTACT, **dict(from_celery(app))["bill"])
     files = {"billing.py": POST + BILLING, "beat.py": block("guide/frameworks.md", "beat-*")}
     sent = fail_over([sys.executable, "beat.py"], files, "beat-bill", kill=True)
     assert len(sent) == len(set(sent))
@@ -134,13 +132,14 @@ def test_worker_command_runs_each_occurrence_once(client, fail_over):
         "work.sh": f"{shlex.quote(sys.executable)} work.py",
         "work.py": POST + 'post(os.environ["TENURE_JOB"] + os.environ["TENURE_DUE"])',
     }
-    sent = fail_over(shlex.split(block("guide/programs.md", "tenure worker --job")), files, "sync-a")
+    command = block("guide/programs.md", "tenure worker --job").removeprefix("tenure dev -- ")
+    sent = fail_over(shlex.split(command.replace("digest", "sync-*")), files, "sync-a")
     assert len(sent) == len(set(sent))
 
 
 def test_locked_command_runs_on_one_replica(fail_over):
     source = POST + 'import signal\npost(os.environ["TENURE_FENCING_TOKEN"])\nsignal.pause()'
-    command = shlex.split(block("guide/programs.md", "tenure lock consumer"))
+    command = shlex.split("tenure lock consumer --wait forever -- python consume.py")
     tokens = list(map(int, fail_over(command, {"consume.py": source}, lease="consumer")))
     assert tokens == sorted(tokens) and len(set(tokens)) == len(tokens) == 3
 

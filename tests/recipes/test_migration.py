@@ -1,8 +1,7 @@
-"""The functions in docs/reference/importers.md. The old scheduler's own due times judge those of a real sidecar."""
+"""The functions in examples/import_schedules.py. The old scheduler's own due times judge those of a real sidecar."""
 
 import json
 import os
-import re
 import sqlite3
 import subprocess
 from contextlib import closing
@@ -14,15 +13,11 @@ import pytest
 import tenure
 from tenure import testing
 
+from examples.import_schedules import from_apscheduler, from_celery, from_langgraph, from_table, import_jobs
 from tests.docs.page import block
 
 celery = pytest.importorskip("celery", reason="make test-frameworks")
 
-page = SimpleNamespace()
-for source in re.findall(
-    r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/reference/importers.md").read_text(), re.S
-):
-    exec(source, vars(page))
 FROM = datetime(2041, 4, 2, 0, 0, 30, tzinfo=UTC)
 
 
@@ -58,7 +53,7 @@ def test_celery_beat_schedules_are_imported(client):
     app.conf.beat_schedule = {
         name: {"task": "t", "schedule": when, "args": (1,)} for name, when in (crons | every).items()
     }
-    page.import_jobs(client, page.from_celery(app))
+    import_jobs(client, from_celery(app))
     assert [gap(client, name) for name in every] == [90] * 3
     for name, cron in crons.items():
 
@@ -69,7 +64,7 @@ def test_celery_beat_schedules_are_imported(client):
         assert_same_times(client, name, next_after)
     app.conf.beat_schedule = {"both": {"task": "t", "schedule": crontab(day_of_week=5, day_of_month=13)}}
     with pytest.raises(AssertionError, match="both: write this schedule by hand"):
-        page.import_jobs(client, page.from_celery(app))
+        import_jobs(client, from_celery(app))
 
 
 def test_beat_import_drops_no_option_silently(client):
@@ -85,7 +80,7 @@ def test_beat_import_drops_no_option_silently(client):
     ):
         app.conf.beat_schedule = {"odd": {"task": "t", "schedule": 60} | extra}
         with pytest.raises((AssertionError, TypeError), match=message):
-            page.import_jobs(client, page.from_celery(app))
+            import_jobs(client, from_celery(app))
 
 
 def test_apscheduler_interval_keeps_anchor_and_jitter(client):
@@ -94,8 +89,8 @@ def test_apscheduler_interval_keeps_anchor_and_jitter(client):
     scheduler = BackgroundScheduler(timezone="UTC")
     scheduler.add_job(json.dumps, "interval", args=[1], id="anchored", hours=8, start_date=FROM)
     scheduler.add_job(json.dumps, "cron", args=[1], id="jittered", hour=8, jitter=3)
-    jobs = dict(page.from_apscheduler(scheduler))
-    page.import_jobs(client, jobs.items())
+    jobs = dict(from_apscheduler(scheduler))
+    import_jobs(client, jobs.items())
     assert client.preview_job("anchored", count=2) == [FROM, FROM + timedelta(hours=8)]
     assert "counted from 2041-04-02" in client.get_job("anchored").schedule_text
     assert jobs["jittered"]["jitter"] == 3
@@ -115,7 +110,7 @@ def test_apscheduler_schedules_are_imported(client):
     jobs = [scheduler.add_job(json.dumps, "cron", args=[1], **fields) for fields in crons]
     scheduler.add_job(json.dumps, "interval", args=[1], id="interval", minutes=5)
     scheduler.add_job(json.dumps, "date", args=[1], id="date", run_date=FROM)
-    page.import_jobs(client, page.from_apscheduler(scheduler))
+    import_jobs(client, from_apscheduler(scheduler))
     assert (gap(client, "interval"), client.preview_job("date")) == (300, [FROM])
     for job in jobs:
         assert_same_times(
@@ -123,7 +118,7 @@ def test_apscheduler_schedules_are_imported(client):
         )
     scheduler.add_job(json.dumps, "cron", args=[1], id="seconds", second="*/5")
     with pytest.raises(AssertionError, match="seconds: write this schedule by hand"):
-        list(page.from_apscheduler(scheduler))
+        list(from_apscheduler(scheduler))
 
 
 def test_langgraph_crons_are_imported(client):
@@ -137,8 +132,8 @@ def test_langgraph_crons_are_imported(client):
         common | {"cron_id": "delhi", "enabled": True, "timezone": "Asia/Kolkata", "end_time": "2041-04-03T00:00:00Z"},
     ]
     http = SimpleNamespace(post=lambda _path, json, **_: crons[json["offset"] :][:1])
-    jobs = dict(page.from_langgraph(SimpleNamespace(crons=SyncCronClient(http))))
-    page.import_jobs(client, jobs.items())
+    jobs = dict(from_langgraph(SimpleNamespace(crons=SyncCronClient(http))))
+    import_jobs(client, jobs.items())
     assert list(jobs) == ["utc", "delhi"] and jobs["utc"]["payload"]["input"] == {"topic": "news"}
     assert client.preview_job("delhi", after=FROM) == [datetime(2041, 4, 2, 3, 30, tzinfo=UTC)]
 
@@ -148,7 +143,7 @@ def test_sql_table_schedules_are_imported(client):
         connection.execute("create table schedules (name, cron, zone, arguments, enabled)")
         rows = [("row", "0 6 * * *", "Europe/Berlin", "{}", True), ("disabled", "@daily", None, None, False)]
         connection.executemany("insert into schedules values (?, ?, ?, ?, ?)", rows)
-        page.import_jobs(client, page.from_table(connection))
+        import_jobs(client, from_table(connection))
     assert client.preview_job("row", count=1, after=FROM) == [datetime(2041, 4, 2, 4, tzinfo=UTC)]
     with pytest.raises(tenure.NotFound):
         client.get_job("disabled")
@@ -164,12 +159,22 @@ def test_scripted_import_switches_over_without_disabled_jobs(sidecar, client, tm
     scheduler.start(paused=True)
     scheduler.add_job(json.dumps, "cron", args=[1], id="daily", hour=9)
     scheduler.add_job(json.dumps, "cron", args=[1], id="paused", hour=9).pause()
-    jobs = [*page.from_celery(app), *page.from_apscheduler(scheduler)]
+    jobs = [*from_celery(app), *from_apscheduler(scheduler)]
     scheduler.shutdown()
-    page.import_jobs(client, jobs, "ops-")
+    import_jobs(client, jobs, "ops-")
     switch_over = block("guide/migrate.md", "mode: shadow$")
     environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
     subprocess.run(["sh", "-ec", switch_over], cwd=tmp_path, env=environment, check=True, timeout=120)
     assert (tmp_path / "jobs.yaml").read_text().count("mode: live") == 2
-    page.import_jobs(client, jobs, "ops-")
+    import_jobs(client, jobs, "ops-")
     assert {job.name: job.revision for job in client.list_jobs("ops-*")} == {"ops-beat": 2, "ops-daily": 2}
+
+
+def test_guides_script_imports_beat_entry(sidecar, client, monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
+    monkeypatch.setenv("TENURE_ADDRESS", sidecar.address)
+    app = celery.Celery(set_as_current=False)
+    app.conf.beat_schedule = {"guide": {"task": "bill", "schedule": 90}}
+    exec(block("guide/migrate.md", "from import_schedules"), {"app": app})
+    assert gap(client, "ops-guide") == 90
+    client.delete_job("ops-guide")

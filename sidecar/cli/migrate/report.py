@@ -41,6 +41,9 @@ async def report(
 ) -> None:
     """Compare shadow jobs with the old scheduler's runs, and report whether it can be switched off.
 
+    Commas, semicolons, tabs or | separate the file's columns. A header row allows any order: job, name or task;
+    started, start_time, timestamp or time; and optionally date and tenant. Other columns are ignored.
+
     Also warns about jobs and locks that have been in shadow, canary or dual-lock mode for more than 30 days.
     """
     from tenure.v1 import job_pb2

@@ -54,7 +54,8 @@ The command receives TENURE_RUN_ID, TENURE_JOB, TENURE_TENANT, TENURE_DUE (RFC 3
 TENURE_ZONE, TENURE_ATTEMPT, \
 TENURE_FENCING_TOKEN, TENURE_IDEMPOTENCY_KEY, TENURE_DEADLINE_MS and TENURE_TRACEPARENT in its environment. The same \
 values and the payload arrive as JSON on standard input. The command writes its result to the file TENURE_RESULT_FILE. \
-TENURE_CHECKPOINT_FILE holds the previous attempt's state, and its content is passed on if this attempt fails.
+TENURE_CHECKPOINT_FILE holds the previous attempt's state, and its content is passed on if this attempt fails. \
+Each file may hold 900,000 bytes. TENURE_DEADLINE_MS is the time of the timeout on this machine's wall clock.
 
 Exit status 0 means success. 64, 65, 78, 126 and 127 are permanent failures (usage, data, configuration, cannot be \
 run, not found). 75 and all other failures are retried according to the job's policy. The last lines of standard \

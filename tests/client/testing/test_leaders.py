@@ -137,7 +137,7 @@ async def test_condition_runs_in_the_thread_of_an_async_test():
 
 
 STUBBORN = """
-import contextlib, threading, pytest
+import asyncio, contextlib, threading, pytest
 
 async def swallows(lease):
     while True:
@@ -163,7 +163,8 @@ def test_stubborn(function):
 
 @pytest.mark.process
 def test_plain_pytest_passes_the_guide_after_stubborn_leaders(tmp_path):
-    (tmp_path / "test_poller.py").write_text(STUBBORN + block("guide/testing.md", "run_leader"))
+    (tmp_path / "poller.py").write_text(block("guide/leader-election.md", "@agent.leader"))
+    (tmp_path / "test_poller.py").write_text(STUBBORN + block("guide/leader-election.md", "run_leader"))
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error"]
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(

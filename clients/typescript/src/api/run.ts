@@ -148,6 +148,7 @@ export class Run<Payload = unknown> {
    * Runs a command, without a shell, whose process group stops with the run. Other child processes are left alone.
    *
    * When `signal` aborts, the group gets SIGTERM, and SIGKILL before the run is reported. The call then rejects.
+   * In an effect, a command that cannot start leaves the effect in doubt, unless you throw `NotDone` instead.
    */
   command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
     // Stopping a command inside an effect would leave that effect in doubt, so it gets the signal that aborts later.
