@@ -1,7 +1,12 @@
 """The code of the guide for Django and Flask, in real servers."""
 
+import asyncio
+import os
 import re
 import signal
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import httpx
 import psycopg
@@ -10,7 +15,8 @@ import tenure
 from tenure import testing
 
 from tests.applications.replicas import TIMEOUT_S
-from tests.docs.page import block
+from tests.docs.page import Part, block
+from tests.docs.reader import ROOT, Reader
 from tests.support.waiting import wait_until
 
 GUNICORN = block("guide/django-and-flask.md", "# gunicorn.conf.py")
@@ -215,3 +221,25 @@ def test_handlers_work_inside_a_test_cases_transaction(replicas, database, engin
     install(replicas, {**DJANGO, "shop/test_more.py": MORE_TESTS}, database if engine == "postgres" else "")
     tests = replicas.python("manage.py", "test")
     assert tests.wait() == 0 and "Ran 7 tests" in tests.output
+
+
+def test_guide_commands_work_in_a_new_project():
+    steps = [
+        ("do", "python -m django startproject website . && python manage.py startapp shop"),
+        ("do", """echo 'INSTALLED_APPS += ["shop"]' >> website/settings.py; mkdir -p shop/management/commands"""),
+    ]
+    for name, source in DJANGO.items():
+        if name.startswith("shop/"):
+            steps += [("save", name), ("python", source)]
+    steps += [
+        ("start", block("guide/django-and-flask.md", "tenure dev --")),
+        ("says", "job receipts, running on"),
+        ("terminal", "second"),
+        ("sh", block("guide/django-and-flask.md", "tenure job trigger")),
+        ("terminal", "first"),
+        ("says", "Subject: Receipt 1"),
+    ]
+    with TemporaryDirectory(prefix="t-") as directory:  # Short, because `tenure dev` creates sockets in it.
+        reader = Reader(ROOT / "docs/guide/django-and-flask.md", Path(directory))
+        reader.environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        asyncio.run(reader.work_through(Part(kind, text, 0) for kind, text in steps))

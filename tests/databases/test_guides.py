@@ -34,7 +34,7 @@ async def agent():
 @pytest.fixture
 async def connection(database):
     environment = os.environ | {"DATABASE_URL": database, "PATH": str(Path(sys.executable).parent)}
-    install = block("guide/postgres.md", "tenure postgres install")
+    install = block("guide/integrations.md", "tenure postgres install")
     await asyncio.to_thread(subprocess.run, install, shell=True, env=environment, check=True)
     async with await psycopg.AsyncConnection.connect(database, autocommit=True) as connection:
         await connection.execute("create table report (text text)")
@@ -55,9 +55,9 @@ async def test_postgres_guide_delivers_each_report(agent, connection):
     sent = []
     names = {"tenure": tenure, "agent": agent, "postgres": postgres, "connection": connection}
     await execute(
-        block("guide/postgres.md", "postgres.once"), json=json, ask_model=AsyncMock(return_value="ok"), **names
+        block("guide/integrations.md", "insert into report"), json=json, ask_model=AsyncMock(return_value="ok"), **names
     )
-    await execute(block("guide/postgres.md", "postgres.deliver"), send=sent.append, **names)
+    await execute(block("guide/integrations.md", "postgres.deliver"), send=sent.append, **names)
     async with agent.lifespan(None):
         assert await report_twice(agent) == ["ok"] * 2
         await eventually(lambda: len(sent) == 2, 60)
@@ -66,7 +66,7 @@ async def test_postgres_guide_delivers_each_report(agent, connection):
 
 async def test_redis_guide_writes_each_report(agent, redis_url):
     async with redis.asyncio.from_url(redis_url) as server:
-        await execute(block("guide/redis.md", "await once"), tenure=tenure, agent=agent, redis=server, text="ok")
+        await execute(block("guide/integrations.md", "await once"), tenure=tenure, agent=agent, redis=server, text="ok")
         async with agent.lifespan(None):
             await report_twice(agent)
         assert (await server.get("reports"), await server.xlen("mail")) == (b"2", 2)
@@ -75,7 +75,7 @@ async def test_redis_guide_writes_each_report(agent, redis_url):
 async def test_redis_guide_writes_under_lock(agent, redis_url):
     with redis.from_url(redis_url) as server:
         names = {"agent": agent, "redis": server, "text": "ok"}
-        await asyncio.to_thread(exec, block("guide/redis.md", "with Lock"), names)
+        await asyncio.to_thread(exec, block("guide/integrations.md", "with Lock"), names)
         assert server.get("report") == b"ok"
 
 
@@ -92,8 +92,8 @@ async def test_temporal_guide_writes_once_per_workflow(agent, connection, tempor
     client = await Client.connect(temporal_address)
     write = AsyncMock(return_value=None)
     names = {"tenure": tenure, "agent": agent, "temporal": temporal, "postgres": postgres, "connection": connection}
-    await execute(block("guide/temporal.md", "temporal.execute"), client=client, Report=Report, **names)
-    program = await execute(block("guide/temporal.md", "def reindex"), activity=activity, write=write, **names)
+    await execute(block("guide/integrations.md", "temporal.execute"), client=client, Report=Report, **names)
+    program = await execute(block("guide/integrations.md", "def reindex"), activity=activity, write=write, **names)
     options = {"task_queue": "reports", "workflow_runner": UnsandboxedWorkflowRunner(), "debug_mode": True}
     async with agent.lifespan(None), Worker(client, workflows=[Report], activities=[program.reindex], **options):
         assert await report_twice(agent) == ["indexed"] * 2

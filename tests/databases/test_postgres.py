@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -17,6 +16,7 @@ from tenure.postgres import fence
 from sidecar.cli import app
 from tests.databases.agents import JOB
 from tests.databases.postgres_drivers import DRIVERS, asyncpg_, psycopg_, psycopg_that_begins_by_itself
+from tests.docs.page import block
 from tests.support.waiting import eventually
 
 TABLES = "create table if not exists effect (what text); create table if not exists received (key text, body json)"
@@ -255,8 +255,7 @@ async def test_sync_sqlalchemy_connection_is_rejected_in_autocommit_mode(url, le
 
 
 def test_documented_change_data_capture_works(url, judge):
-    page = (Path(__file__).parents[2] / "docs/reference/integrations.md").read_text()
-    publish, slot, tidy = re.search(r"```sql\n(create publication.*?)\n```", page, re.DOTALL)[1].splitlines()
+    publish, slot, tidy = block("guide/integrations.md", "create publication").splitlines()
     judge(publish)
     judge(slot)
     for topic, end in (("topic-1", "commit"), ("topic-2", "rollback"), ("topic-3", "commit")):

@@ -1,8 +1,6 @@
 """Lanes at size, deadlocks between lanes, and messages that cannot be sent, in a real Postgres."""
 
 import asyncio
-import re
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -10,6 +8,7 @@ import tenure
 from tenure import postgres, testing
 
 from tests.databases.postgres_drivers import DRIVERS, psycopg_
+from tests.docs.page import block
 from tests.support.waiting import eventually
 
 LEVELS = ["read committed", "repeatable read", "serializable"]
@@ -107,10 +106,9 @@ async def test_an_undeliverable_message_is_kept_and_frees_its_lane(database, adm
 
 
 async def test_documented_outbox_repair_commands_work(database, admin, lease):
-    page = (Path(__file__).parents[2] / "docs/reference/integrations.md").read_text()
-    block = re.search(r"```sql\n(select key, .*?)\n```", page, re.DOTALL)[1]
+    commands = block("guide/integrations.md", "set_aside")
     stuck = admin.execute(send("a", 0)).fetchone()[0]
-    failing, set_aside, listing, resend, discard = block.replace("KEY", stuck).splitlines()
+    failing, set_aside, listing, resend, discard = commands.replace("KEY", stuck).splitlines()
     admin.execute(send("a", 1))
     async with psycopg_(database) as (connection, _):
         with pytest.raises(tenure.Retry):

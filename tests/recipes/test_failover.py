@@ -104,7 +104,7 @@ def test_imported_beat_entry_reaches_its_queue_once(client, fail_over):
     entry = {"task": "bill", "schedule": 1, "args": (7,), "options": {"queue": "periodic", "priority": 3}}
     app.conf.beat_schedule = {"bill": entry}
     client.apply_job("beat-bill", **CONTACT, **dict(from_celery(app))["bill"])
-    files = {"billing.py": POST + BILLING, "beat.py": block("guide/frameworks.md", "beat-*")}
+    files = {"billing.py": POST + BILLING, "beat.py": block("guide/integrations.md", "beat-*")}
     sent = fail_over([sys.executable, "beat.py"], files, "beat-bill", kill=True)
     assert len(sent) == len(set(sent))
     assert {each.partition(" ")[2] for each in sent} == {"bill [7] periodic 3"}
@@ -112,14 +112,14 @@ def test_imported_beat_entry_reaches_its_queue_once(client, fail_over):
 
 def test_fastapi_job_runs_each_occurrence_once(fail_over):
     work = ('return f"written for {run.due:%d %B}"', "tenure.effect(post)(run.due)")
-    files = {"shop.py": replace(block("guide/frameworks.md", "FastAPI"), ("0 6 * * *", "every 1s"), work)}
+    files = {"shop.py": replace(block("guide/integrations.md", "FastAPI"), ("0 6 * * *", "every 1s"), work)}
     sent = fail_over([sys.executable, "-m", "uvicorn", "shop:app", "--port=0"], files, "digest", kill=True)
     assert len(sent) == len(set(sent))
 
 
 def test_mcp_refresh_runs_once_on_each_replica(fail_over, receiver):
     changes = [("0 * * * *", "every 1s"), ('prices["tea"] += 1', "post(due)")]
-    source = replace(block("guide/frameworks.md", "MCPServer"), *changes)
+    source = replace(block("guide/integrations.md", "MCPServer"), *changes)
     source += '\nserver.run("streamable-http", host="127.0.0.1", port=0)'
     fail_over([sys.executable, "tools.py"], {"tools.py": source}, "prices")
     sent = list(receiver.requests)
@@ -145,7 +145,7 @@ def test_locked_command_runs_on_one_replica(fail_over):
 
 
 def test_redelivered_celery_task_charges_once(hosts, receiver):
-    source = replace(block("guide/frameworks.md", "import Celery"), ("    return f", "    post(order)\n    return f"))
+    source = replace(block("guide/integrations.md", "import Celery"), ("    return f", "    post(order)\n    return f"))
     for host in (*hosts, hosts[0]):
         host.write("billing.py", source + "\nprint(charge.apply([7]).get())")
         host.python("billing.py").wait_for("receipt for order 7")

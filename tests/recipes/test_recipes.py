@@ -1,4 +1,4 @@
-"""The programs in docs/guide/frameworks.md and programs.py work with the real packages."""
+"""The programs in docs/guide/integrations.md and programs.py work with the real packages."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.docs.page import block
 from tests.recipes import programs
 from tests.support.waiting import eventually, wait_until
 
-CELERY = block("guide/frameworks.md", "import Celery")
+CELERY = block("guide/integrations.md", "import Celery")
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def served(cluster: testing.Cluster) -> set[str]:
 
 
 def test_fastapi_recipe_charges_once(cluster: testing.Cluster) -> None:
-    program = recipe(block("guide/frameworks.md", "FastAPI"), "fastapi")
+    program = recipe(block("guide/integrations.md", "FastAPI"), "fastapi")
     from fastapi.testclient import TestClient
 
     with TestClient(program.app) as client:
@@ -137,7 +137,7 @@ def model_server(refuses: str, status: int, headers: dict[str, str]) -> Iterator
 
 
 async def test_mcp_recipe_refunds_once(cluster: testing.Cluster) -> None:
-    program = recipe(block("guide/frameworks.md", "MCPServer"), "mcp")
+    program = recipe(block("guide/integrations.md", "MCPServer"), "mcp")
     from mcp import Client
 
     async with Client(program.server) as client:

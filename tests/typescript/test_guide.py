@@ -1,24 +1,29 @@
 """The blocks of docs/guide/typescript.md run as one program, against a sidecar with default settings."""
 
 import os
+import re
 import subprocess
 from pathlib import Path
 
 import pytest
+from tenure import connect_sync
 
 from tests.docs.page import block
 from tests.support import sidecars
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
 
 CLIENT = Path(__file__).parents[2] / "clients/typescript"
+# test_package.py checks the types.
+TSC = [CLIENT / "node_modules/.bin/tsc", "--noCheck"]
 FAKES = """
 import assert from "node:assert/strict";
 import { setTimeout } from "node:timers/promises";
 import { MockLanguageModelV3 } from "ai/test";
 const done = [];
-const askModel = async (customer) => `Dear ${customer}`;
-const sendEmail = async ({ text }) => done.push(text);
+const chargeCard = async ({ id }) => done.push(`charge ${id}`);
+const write = async (token) => done.push(typeof token);
 const pay = async (order) => done.push(`refund ${order}`);
 const call = { type: "tool-call", toolCallId: "1", toolName: "refund", input: '{"order": "7"}' };
 const model = new MockLanguageModelV3({
@@ -43,7 +48,8 @@ async function check() {
   assert.equal(await result("digest-ann"), "ann");
   assert.deepEqual([await result("support", "Refund order 7"), await result("billing")], ["refunded", "refunded"]);
   await result("digest", { customers: ["ann", "bob"] });
-  assert.deepEqual(done, ["refund 7", "refund 7", "Dear ann", "Dear bob"]);
+  assert.deepEqual(done, ["charge 7", "bigint", "refund 7", "refund 7"]);
+  assert.deepEqual((await agent.getLease("inbox")).holders, []);
   for (const owner of ["team-a", "team-b"]) {
     await agent.applyJob("invoice", { ...job, owner });
     assert.deepEqual(await (await post("first")).json(), { number: 1 });
@@ -58,22 +64,46 @@ check();
 """
 
 
-def test_guide_program_survives_a_busy_day(tmp_path: Path) -> None:
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """Return a directory with the client and its libraries."""
     modules = tmp_path / "node_modules"
     (modules / "tenure").mkdir(parents=True)
     (modules / "tenure/package.json").write_text((CLIENT / "package.json").read_text())
     for library in (CLIENT / "node_modules").iterdir():
         (modules / library.name).symlink_to(library)
-    definition, _, start = block("guide/typescript.md", "new Agent(").rpartition("\n")
-    loop = block("guide/typescript.md", "durable(generateText)").replace('import { z } from "zod";', "")
+    subprocess.run([*TSC, "-p", CLIENT / "tsconfig.build.json", "--outDir", modules / "tenure/dist"], check=True)
+    return tmp_path
+
+
+def test_guide_program_survives_a_busy_day(project: Path) -> None:
+    definition, _, start = block("guide/typescript.md", 'new Agent("digests"').rpartition("\n")
+    loop = block("guide/typescript.md", "durable(generateText)")
     customers = block("guide/typescript.md", "agent.applyJob")
     route = block("guide/typescript.md", "function POST")
-    (tmp_path / "guide.mts").write_text("\n".join([FAKES, definition, loop, customers, route, CHECKS, start]))
-    # test_package.py checks the types.
-    tsc = [CLIENT / "node_modules/.bin/tsc", "--noCheck"]
-    subprocess.run([*tsc, "-p", CLIENT / "tsconfig.build.json", "--outDir", modules / "tenure/dist"], check=True)
-    subprocess.run([*tsc, "--module", "node16", "--target", "es2022", "guide.mts"], cwd=tmp_path, check=True)
+    calls = [block("guide/typescript.md", "agent.idempotent"), block("guide/typescript.md", "await using")]
+    (project / "guide.mts").write_text("\n".join([FAKES, definition, loop, customers, route, *calls, CHECKS, start]))
+    subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "guide.mts"], cwd=project, check=True)
     with sidecars.running_sync() as sidecar:
         environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
-        output = subprocess.check_output(["node", "guide.mjs"], cwd=tmp_path, env=environment, text=True, timeout=200)
+        output = subprocess.check_output(["node", "guide.mjs"], cwd=project, env=environment, text=True, timeout=200)
+    assert re.findall("^to .*", output, re.MULTILINE) == ["to ann: Dear ann", "to bob: Dear bob"]
     assert "121 invoices" in output
+
+
+def test_instrumentation_serves_the_modules_job(project: Path) -> None:
+    """Call the hook as Next.js does. The client's reloads.test.ts covers hot reloads."""
+    (project / "lib").mkdir()
+    mailer = 'const sendMail = async () => "sent";\n'
+    (project / "lib/agent.ts").write_text(mailer + block("guide/typescript.md", "// lib/agent.ts"))
+    (project / "instrumentation.ts").write_text(block("guide/typescript.md", "// instrumentation.ts"))
+    subprocess.run([*TSC, "--module", "commonjs", "instrumentation.ts"], cwd=project, check=True)
+    with sidecars.running_sync() as sidecar, connect_sync(sidecar.address) as client:
+        environment = os.environ | {"TENURE_ADDRESS": sidecar.address, "NEXT_RUNTIME": "nodejs"}
+        command = ["node", "-e", 'require("./instrumentation").register()']
+        with subprocess.Popen(command, cwd=project, env=environment) as server:
+            try:
+                wait_until(lambda: list(client.list_jobs()), 60)
+                assert client.wait_for_result(client.trigger_job("mail")) == "sent"
+            finally:
+                server.kill()

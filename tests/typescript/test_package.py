@@ -38,7 +38,7 @@ pytestmark = pytest.mark.process
 CLIENT = ROOT / "clients" / "typescript"
 EXAMPLES = ROOT / "examples" / "typescript"
 ELECTION = ROOT / "docs/guide/leader-election.md"
-PAGES = [ELECTION, ROOT / "docs/guide/typescript.md", ROOT / "docs/reference/typescript-client.md"]
+PAGES = [ELECTION, ROOT / "docs/guide/typescript.md"]
 TSC = CLIENT / "node_modules" / ".bin" / "tsc"
 NODE = shutil.which("node") or "node"
 PATIENCE_S = 60
@@ -177,6 +177,7 @@ async def test_election_guides_standby_replaces_killed_leader(project: Path, sid
 
 def test_the_snippets_of_the_manual_have_strict_types(project: Path, tmp_path: Path) -> None:
     folder = with_libraries(project, tmp_path)
+    shutil.copy(Path(__file__).with_name("typed_usage.mts"), folder)
     before = ""
     for page, part in ((each, one) for each in PAGES for one in parts(each)):
         if part.kind == "before":

@@ -17,6 +17,8 @@ def log_fields() -> dict[str, str | int]:
     """Return ``tenure_job``, ``tenure_occurrence`` and ``tenure_attempt`` of the current run, or {} outside a run.
 
     The occurrence is its due time in UTC. A sequence number other than 0 follows after ``#``.
+
+    For structlog, add the processor ``lambda logger, method, event: event | tenure.log_fields()``.
     """
     if (run := current.get(None)) is None:
         return {}

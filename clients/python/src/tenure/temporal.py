@@ -56,6 +56,9 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
     A manual retry or a backfill starts one new workflow with the same id, if the previous one ended without success.
 
     ``key`` distinguishes several workflows of one occurrence. ``options`` are passed to Temporal's ``start_workflow``.
+
+    Once the run has finished, overlap policies and switches no longer affect the workflow. If an agent freezes while it
+    starts a manual retry, its late request can start one more workflow, which `workflow_key` covers.
     """
     name = effect_key(run, key)
     id_options = {

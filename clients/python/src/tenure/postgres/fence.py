@@ -57,6 +57,9 @@ async def enter(connection: Any, right: Right, *, key: str | None = None, name: 
 
     ``name`` is the fence's name, by default that of the job or the lease. All writers of the same data must use the
     same name.
+
+    Transactions on one fence run one at a time, and each holder of a semaphore needs its own fence. Above READ
+    COMMITTED, restart your transaction after a serialization failure (SQLSTATE 40001), as `once` does.
     """
     database = Database(connection)
     if not (database.in_transaction or database.begins_by_itself):

@@ -64,6 +64,9 @@ async def write(redis: Any, right: Right, *commands: Command, name: str = "") ->
     ``right`` is a run or a lease. If a holder with a newer fencing token has written, this raises StaleToken and runs
     no command. ``name`` is the fence's name, by default that of the job or the lease. All writers of the same keys must
     use the same name.
+
+    In Redis Cluster, all keys must be in one hash slot. Use their hash tag as the name, such as ``name="{report}"`` for
+    ``{report}:state``, and allow COMMAND INFO and COMMAND GETKEYS in the ACL.
     """
     return await _run_fenced(require_client(redis, blocking=False, otherwise="write_sync"), right, commands, name)
 

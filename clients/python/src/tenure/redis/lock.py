@@ -265,7 +265,11 @@ class _Lock(Generic[L]):
 
 
 class Lock(_Lock[SyncLease]):
-    """A replacement for redis-py's lock. Write ``Lock(agent, name, ...)`` instead of ``redis.lock(name, ...)``."""
+    """A replacement for redis-py's lock. Write ``Lock(agent, name, ...)`` instead of ``redis.lock(name, ...)``.
+
+    The lock is released when its process's session ends, so it needs no ``timeout`` and cannot pass to another process.
+    ``acquire`` raises Tenure's errors for an invalid name, an unreachable sidecar or a switch.
+    """
 
     _is_synchronous = True
 
