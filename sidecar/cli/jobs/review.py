@@ -115,7 +115,8 @@ def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str
             return f"tenure approval reject {tenant}/{action.subject}{flags}"
         case "raise_budget" if action.subject:
             owner, _, name = action.subject.partition("/")
-            return f"tenure budget show {display.quote(name)} {f'--tenant {tenant}' if owner else '--fleet'}{flags}"
+            scope_flag = f"--tenant {tenant}" if owner else "--fleet"
+            return f"tenure budget show {display.quote(name)} {scope_flag}{flags}"
         case "raise_budget":
             return f"tenure budget ls --tenant {tenant}{flags}"
     return "  That needs a newer release of this command."
