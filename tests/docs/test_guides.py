@@ -24,20 +24,20 @@ def test_fenced_update_rejects_lower_token():
 
 
 async def test_each_invoice_is_paid_once_after_retry():
-    bank = Mock(**{"pay.return_value": "receipt"})
+    bank = Mock(**{"charge.return_value": "receipt"})
     books = Mock(**{"mark_paid.side_effect": [None, tenure.NotDone("the books are closed"), None]})
-    source = block("guide/steps-and-effects.md", "def pay_all")
-    program = await execute(source, tenure=tenure, bank=bank, books=books, unpaid=lambda: [1, 2])
-    ended = await asyncio.to_thread(testing.run, program.pay_all, attempts=2)
-    assert (ended.state, bank.pay.call_count, books.mark_paid.call_count) == ("succeeded", 2, 3)
+    source = block("guide/steps-and-effects.md", "def collect")
+    program = await execute(source, tenure=tenure, bank=bank, books=books, overdue=lambda: [1, 2])
+    ended = await asyncio.to_thread(testing.run, program.collect, attempts=2)
+    assert (ended.state, bank.charge.call_count, books.mark_paid.call_count) == ("succeeded", 2, 3)
 
 
-@pytest.mark.parametrize(("found", "calls"), [("refunded", 1), (None, 2)])
-async def test_lookup_settles_refund_in_doubt(found, calls):
-    bank = Mock(**{"refund.side_effect": [TimeoutError(), "refunded"], "find_refund.return_value": found})
-    program = await execute(block("guide/steps-and-effects.md", "def find_refund"), tenure=tenure, bank=bank)
-    ended = await asyncio.to_thread(testing.run, lambda run: program.refund(7), attempts=3)
-    assert (ended.result, bank.refund.call_count) == (b"refunded", calls)
+@pytest.mark.parametrize(("found", "calls"), [("charged", 1), (None, 2)])
+async def test_lookup_settles_charge_in_doubt(found, calls):
+    bank = Mock(**{"charge.side_effect": [TimeoutError(), "charged"], "find_charge.return_value": found})
+    program = await execute(block("guide/steps-and-effects.md", "def find_charge"), tenure=tenure, bank=bank)
+    ended = await asyncio.to_thread(testing.run, lambda run: program.charge(7), attempts=3)
+    assert (ended.result, bank.charge.call_count) == (b"charged", calls)
 
 
 async def test_request_passes_shared_limit():

@@ -1,4 +1,4 @@
-"""The real errors of the libraries in docs/reference/effect-errors.md are rebuilt for a replay."""
+"""The real errors of the libraries that error_outcomes.py knows are rebuilt for a replay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real errors of HTTP clients, SDKs and psycopg are classified as docs/reference/effect-errors.md states."""
+"""Real errors of HTTP clients, SDKs and psycopg are classified as not done or in doubt."""
 
 from __future__ import annotations
 

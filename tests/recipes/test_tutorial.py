@@ -1,9 +1,10 @@
 """The tutorial, block by block. tests/docs/tutorial.script has the reader's actions and the expected counts."""
 
-import re
+import shlex
 import shutil
 import sys
 from dataclasses import replace
+from importlib.metadata import version
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -18,20 +19,20 @@ pytestmark = pytest.mark.process
 PAGE = ROOT / "docs/start/tutorial.md"
 
 
-def test_tutorial_extends_the_readmes_install_commands() -> None:
-    """scripts/check_install.py runs only those of the README."""
+def test_tutorial_adds_tested_libraries_to_readmes_project() -> None:
+    """scripts/check_install.py creates that project. The test below uses this environment in its place."""
+    pytest.importorskip("pydantic_ai", reason="make test-frameworks")
     install = next(step.text for step in parts(PAGE) if step.is_block)
-    for command in re.split(r"\n| && ", split_readme()[1]):
-        assert command in install
+    pip, _, *packages = shlex.split(install.splitlines()[0])
+    assert f"venv {pip.removesuffix('/bin/pip')} " in split_readme()[1]
+    assert packages
+    assert all(version(package.partition("[")[0]) for package in packages)
 
 
 async def test_tutorial_repeats_no_reply_or_model_call() -> None:
     pytest.importorskip("pydantic_ai", reason="make test-frameworks")
-    stand_in, service, peer = map(str, free_ports(3))
-    local = {"8025": stand_in, "8000": service, "https://hooks.slack.com": f"http://127.0.0.1:{stand_in}"}
-    local |= {f"HOST{node}": f"127.7.1.{node}:{peer}" for node in (1, 2, 3)}
-    pattern = re.compile("|".join(map(re.escape, local)))
-    steps = [replace(step, text=pattern.sub(lambda found: local[found[0]], step.text)) for step in parts(PAGE)]
+    (port,) = free_ports(1)
+    steps = [replace(step, text=step.text.replace("8025", str(port))) for step in parts(PAGE)]
     with TemporaryDirectory(prefix="t-") as name:  # short, as the path of a socket has a limit
         project = Path(name)
         (project / ".venv").symlink_to(sys.prefix)

@@ -58,6 +58,10 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
     The result is durable when the call returns. If the handler catches an exception and then starts an effect, later
     attempts get that exception too. If a result exceeds 900,000 bytes or
     cannot be stored, it is still returned and a warning is logged. Outside a run, the function is simply called.
+
+    A replay rebuilds a result or an error without its constructor or validators. If several classes share a name, put
+    the right one in the return annotation. A replayed error has no traceback, its credentials are masked, and its long
+    texts are cut to 100 kB.
     """
     # `function` is None if the decorator is written with options. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
@@ -151,13 +155,19 @@ def effect(
     arguments. ``name`` keeps the identity when you rename the function. If a later attempt starts a new effect without
     having reached the earlier ones, the occurrence is held for review.
 
+    Viewers of the cluster can read a ``key``. Without one, ``self`` counts by its fields in a dataclass or a pydantic
+    model, and otherwise by its class. Put a decorator that supplies arguments outside this one.
+
+    Results are stored like those of a `step`. If one cannot be stored, later calls raise `ResultNotKept`. An HTTP
+    response comes back as an object with ``status_code``, ``text``, ``json()`` and ``raise_for_status()``.
+
     A returned HTTP error response is raised. An effect that raises can be tried again only if the error is a clear
     rejection or `NotDone`. Otherwise it is in doubt, and ``in_doubt`` decides what happens:
 
     * "raise": later calls raise RecordUnknown, and the occurrence is held until the real outcome is recorded.
     * "repeat": the effect is tried again.
     * A function: it is called with the arguments before each further try. It returns the effect's result, or None if
-      the effect has not happened.
+      the effect has not happened. False or an empty collection is ambiguous, and holds the occurrence.
 
     With ``approval``, a person must approve each call with its exact arguments. It is True, or a function that takes
     the arguments and returns whether this call needs that. The attempt then ends, and another one follows the decision.

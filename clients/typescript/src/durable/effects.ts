@@ -1,5 +1,5 @@
 /**
- * Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md.
+ * Effects that happen once across all attempts at an occurrence. See docs/guide/steps-and-effects.md.
  *
  * To *begin* an effect's record asks the cluster for the right to perform it, and returns any earlier outcome instead.
  * A *hold* puts the record in doubt without calling the function. `Attempt` is here one try of the effect, not of the

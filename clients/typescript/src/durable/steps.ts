@@ -1,6 +1,6 @@
 /**
  * Steps: work that is expensive but safe to repeat, and whose result later attempts reuse.
- * See docs/reference/steps-and-effects.md.
+ * See docs/guide/steps-and-effects.md.
  *
  * A `Passage` takes the call through the journal (passages.ts). Identical calls are numbered.
  */

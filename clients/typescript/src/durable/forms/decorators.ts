@@ -1,4 +1,4 @@
-/** `step` and `effect`, which wrap an ordinary function. See docs/reference/steps-and-effects.md. */
+/** `step` and `effect`, which wrap an ordinary function. See docs/guide/steps-and-effects.md. */
 
 import { checkChoice, checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { checkFunction, checkInDoubt, checkName } from "../../base/checks.js";

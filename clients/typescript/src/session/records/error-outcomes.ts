@@ -1,5 +1,5 @@
 /**
- * Decides from an error whether an effect was not done, or is in doubt. docs/reference/effect-errors.md lists the rules.
+ * Decides from an error whether an effect was not done, or is in doubt. See docs/guide/steps-and-effects.md.
  * Libraries are recognized by names and codes, so this file imports none of them.
  */
 

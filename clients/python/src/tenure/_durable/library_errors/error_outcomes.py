@@ -1,8 +1,8 @@
 """Decides from an effect's exception whether the effect was not done, or is in doubt (it may have happened).
 
 Libraries are recognized by class and module names, so this module imports none of them. If the exception alone does not
-show whether the request was sent, the frames of its traceback are examined. docs/reference/effect-errors.md lists the
-rules. If a library's attribute or local variable is not where this module expects it, the effect is in doubt.
+show whether the request was sent, the frames of its traceback are examined. docs/guide/steps-and-effects.md has a
+summary. If a library's attribute or local variable is not where this module expects it, the effect is in doubt.
 
 A *rejection* proves that a request was not processed. A *restored* error was rebuilt for a replay. It has no traceback,
 so it carries the outcomes of its original. `outcome_of` explains ``handled``, ``retries_known`` and ``strict``.

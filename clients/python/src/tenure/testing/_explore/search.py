@@ -93,7 +93,10 @@ def explore(
         zone: The job's time zone. The default is that of the handler's job, or UTC.
         job: The job's name.
         attempts: The job's ``attempts_max``.
-        faults: The kinds of interruption to try.
+        faults: The kinds of interruption to try: "crash", "timeout", "deferral", "shutdown", "hand_over", "kill",
+            "rejection" (a 429), "unreadable" (a response that is not JSON), "missing_result" (an operator settles an
+            effect without its result) and "next_occurrence". After a kill, missing effects are accepted. A fallback
+            after an earlier fault is checked only for repeats and holds.
         timeout_error: Returns the exception that a simulated timeout raises.
         interruptions: The maximum number of interruptions per scenario. With 2, the recovery is interrupted too.
         limit: The maximum number of scenarios for each number of interruptions. Above it, a random sample runs.
