@@ -1,8 +1,9 @@
-"""The FastAPI service of docs/guide/python.md and its test in docs/guide/testing.md work with the real packages."""
+"""The FastAPI service of docs/guide/python.md works with the real packages."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import re
@@ -17,7 +18,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from tenure import connect_sync, testing
+from tenure import connect_sync, step, testing
 
 from tests.docs.page import Part, block
 from tests.docs.reader import ROOT, Reader
@@ -67,8 +68,14 @@ def service(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 def test_the_service_survives_every_interruption(service: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    tests = load("test_service", block("guide/testing.md", "import service"), monkeypatch)
-    tests.test_each_customer_gets_one_email(monkeypatch)
+    offers = itertools.count()
+
+    @step
+    async def write(customer: str, day: str) -> str:
+        return f"Offer {next(offers)}"  # a model's text differs in every call
+
+    monkeypatch.setattr(service, "write", write)
+    testing.explore(service.digest, payload={"customer": "ann"}, effects={"email": service.outbox}).assert_ok()
 
 
 @pytest.mark.process
