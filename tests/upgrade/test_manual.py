@@ -49,8 +49,11 @@ async def test_documented_upgrade_keeps_queued_work(names: tuple[str, ...], tmp_
         async def run(commands: str, node: str = "n1") -> str:
             return await paste(commands, installed[node], tmp_path, nodes.address(node))
 
+        async def run_on_all(commands: str) -> list[str]:
+            return await asyncio.gather(*(run(commands, node) for node in names))
+
         async def digests_agree() -> bool:
-            return len({await run(block("operate/upgrade.md", "cluster digest"), node) for node in names}) == 1
+            return len(set(await run_on_all(block("operate/upgrade.md", "cluster digest")))) == 1
 
         async def install(node: str, release: releases.Release) -> None:
             await nodes.stop(node)
@@ -68,17 +71,19 @@ async def test_documented_upgrade_keeps_queued_work(names: tuple[str, ...], tmp_
         assert "drain" in await run(block("operate/upgrade.md", "switch ls").replace("JOB", "mail"))
         assert "mail" not in await run("tenure switch ls")
         await eventually(digests_agree, STOP_S, "all nodes print one digest")
-        for node in names:
-            assert "snapshot of index" in await run(block("operate/upgrade.md", "backup save"), node)
+        snapshot, backup = block("operate/upgrade.md", "backup save").splitlines()
+        assert all("snapshot of index" in output for output in await run_on_all(snapshot))
+        await run(backup)
         await run("tenure backup verify before-upgrade.backup")
 
         await install("n1", NOW)
-        await run("tenure cluster snapshot")
+        await run(snapshot)
         await install("n1", old)
         for node in names:
             await install(node, NOW)
-        for node in names:
-            assert f"feature level {LEVEL}," in await run(block("operate/upgrade.md", "--finish"), node)
+        finish, snapshot = block("operate/upgrade.md", "--finish").splitlines()
+        assert f"feature level {LEVEL}," in await run(finish)
+        await run_on_all(snapshot)
         await nodes.agree()
         assert "pending" in (await run("tenure job occurrences mail --key order-1 --json")).lower()
 
