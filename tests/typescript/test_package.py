@@ -189,6 +189,7 @@ def test_the_snippets_of_the_manual_have_strict_types(project: Path, tmp_path: P
             file = folder / (f"app/{named[1]}" if named else f"{page.stem}-line{part.line}.mts")
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(f"{agent} {before}\n{part.text}\n")
+        if part.is_block:
             before = ""
     for module, pattern in (("node16", "*.mts"), ("preserve", "app/**/*.ts")):
         files = sorted(folder.glob(pattern))
