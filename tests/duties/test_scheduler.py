@@ -115,6 +115,23 @@ def test_hour_long_outage_applies_misfire_policy(
     expect_an_hour_caught_up(cluster, first_ms, caught_up)
 
 
+def test_outage_beyond_history_age_records_every_due_time(cluster: SchedulingCluster) -> None:
+    minutes = 40 * 24 * 60
+    cluster.apply("report", every_minute(catch_up_window_ms=60 * MINUTE_MS))
+    first_ms = cluster.next_minute()
+    cluster.until_wall(first_ms - 30_000)
+    for name in cluster.names:
+        cluster.crash(name)
+    cluster.sleep(minutes * MINUTE_MS)
+    for name in cluster.names:
+        cluster.restart(name)
+    cluster.until_wall(first_ms + minutes * MINUTE_MS - 1_000)
+    rows = cluster.leading().history("report")
+    assert sum(row.count for row in rows if row.state is OccurrenceState.MISSED and row.reason) == minutes - 1
+    waiting = [row.due_ms for row in rows if row.state is OccurrenceState.PENDING]
+    assert waiting == [first_ms + (minutes - 1) * MINUTE_MS]
+
+
 def expect_an_hour_caught_up(cluster: SchedulingCluster, first_ms: int, caught_up: list[int]) -> None:
     rows = cluster.leading().history("report")
     run = [row for row in rows if row.origin is Origin.CATCH_UP and row.state is not OccurrenceState.MISSED]

@@ -1,0 +1,459 @@
+# The claims of two pages, and the tests that try them. test_promises.py checks this file.
+#
+# quotes:   text of the page, without link targets, bold marks and measured figures
+# reading:  what a sceptical user takes it to mean. The tests must try this reading, not the easiest one
+# tests:    FILE::FUNCTION, FILE::TITLE in TypeScript, or SCENARIO::FAULT for `python -m chaos live`
+# untested: why the text, or a part of it, has no test
+
+README.md:
+  - quotes:
+      - "One replica does the work, another continues it after a crash, and missed or unfinished jobs are reported"
+    reading: A job runs on one of three replicas and survives SIGKILL. Work that did not finish has a visible outcome.
+    tests:
+      - tests/client/jobs/test_worker_sidecar.py::test_three_clients_at_three_sidecars_run_each_due_time_once
+      - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
+      - tests/end_to_end/test_guarantees.py::test_failed_job_stays_partial_until_a_retry
+      - tests/end_to_end/test_guarantees.py::test_outage_of_all_sidecars_leaves_no_gap
+      - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
+      - tests/typescript/test_emails.py::test_every_customer_gets_exactly_one_email
+
+  - quotes:
+      - "Three sidecars form a Raft cluster that replicates leases and a dedup log"
+      - "There is no database to operate"
+    reading: Three bare processes suffice, and leases and records outlive the Raft leader.
+    tests:
+      - tests/client/test_lease_cluster.py::test_leases_survive_a_leaderless_period
+      - tests/end_to_end/test_dev.py::test_dev_cluster_takes_commands_and_cleans_up
+      - chaos/live/scenarios/regression/leader-lost.yaml
+
+  - quotes:
+      - "budgets and a kill switch build on that"
+    reading: A cap holds across concurrent agents, and a kill stops running work.
+    tests:
+      - tests/recipes/test_bill.py::test_concurrent_agents_stay_under_the_cap
+      - tests/end_to_end/test_guarantees.py::test_kill_switch_stops_effects_but_no_blocking_call
+
+  - quotes:
+      - "In a checkout on Linux, with Python 3.11 or later"
+      - "three agents that elect a leader, and a live view"
+    reading: The command `make run` works as pasted, and a newer Python works too.
+    tests:
+      - tests/docs/test_pages.py::test_documented_commands_and_snippets_work
+      - scripts/check_newest.py::main
+
+  - quotes:
+      - "Ctrl-C removes the cluster"
+      - "Ctrl-C stops everything"
+    reading: No data and no process remains, even a frozen or detached one. The checkout keeps its .venv.
+    tests:
+      - tests/end_to_end/test_dev.py::test_no_frozen_or_detached_descendant_survives
+      - tests/end_to_end/test_dev.py::test_dev_cluster_takes_commands_and_cleans_up
+
+  - quotes:
+      - "the fast tests"
+    untested: The duration is a measurement, by `time make test`.
+
+  - quotes:
+      - "The dashboard shows two problems"
+      - "Stop the poller, and save this as"
+      - "Tutorial · Manual"
+    untested: A caption, an instruction and links.
+
+  - quotes:
+      - "Paste this in the checkout to create a project"
+      - "To install from a git URL"
+    reading: The commands work in a fresh copy, and the project still works once that is deleted.
+    tests:
+      - scripts/check_install.py::check_readme
+      - scripts/check_install.py::check_git
+
+  - quotes:
+      - "The function runs on one replica at a time, and is cancelled before its lease can pass on"
+    reading: Under partitions of any shape, an async or a plain function has ended before the next one starts.
+    tests:
+      - chaos/live/scenarios/election/election.yaml::isolate
+      - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
+      - clients/typescript/test/leader.test.ts::leaders and waits outlast a late sidecar and an outage beyond the TTL
+
+  - quotes:
+      - "or after 30 s without a heartbeat. If it is frozen or cannot stop, a standby takes over anyway"
+    reading: This includes a live process that blocks its loop or thread, or swallows its cancellation.
+    tests:
+      - tests/client/election/test_terms.py::test_hung_leader_loses_lease_but_keeps_session
+      - chaos/live/scenarios/regression/sick-replicas.yaml::leader-blocks
+      - clients/typescript/test/sick-replicas.test.ts::a blocked leader with a heartbeat is replaced meanwhile
+      - chaos/live/scenarios/election/election.yaml::agent-pause
+
+  - quotes:
+      - "After about a second, a standby takes over with a higher fencing token"
+    reading: The key kills my leader, and nobody waits for its TTL. The scenario measures the time.
+    tests:
+      - scripts/check_install.py::check_readme
+      - tests/end_to_end/test_guarantees.py::test_killed_leader_is_replaced_before_its_ttl
+      - chaos/live/scenarios/failover/failover.yaml::agent-kill
+
+  - quotes:
+      - "The guide also covers TypeScript and plain commands"
+    reading: Those leaders are replaced too.
+    tests:
+      - tests/typescript/test_package.py::test_election_guides_standby_replaces_killed_leader
+      - tests/end_to_end/test_dev.py::test_faults_replace_the_elected_replica
+
+  - quotes:
+      - "Once the replicas serve it, trigger it from a second terminal"
+      - "Another runs the handler from the top, and emails only Bob and Eve"
+      - "shows who took over"
+    reading: The example works as pasted, and a receiver counts one email each, also from a plain function.
+    tests:
+      - scripts/check_install.py::check_readme
+      - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
+
+  - quotes:
+      - "is the kill switch for a job or a leader. It cannot interrupt a blocking call"
+      - "clears it"
+    reading: Running work stops or is reported, no email follows, and work can start after the resume.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_kill_switch_stops_effects_but_no_blocking_call
+      - tests/end_to_end/test_guarantees.py::test_killed_handler_sends_nothing_during_its_grace
+      - tests/client/election/test_leaders_sidecar.py::test_nobody_is_elected_under_a_switch
+      - tests/cli/switches/test_leaders.py::test_killed_leader_stays_visible_until_resume
+      - clients/typescript/test/worker.test.ts::acknowledges a kill only when the handler has stopped
+
+  - quotes:
+      - "another replica continues its loop without repeating finished model calls or tool calls. An interrupted tool call is held for review"
+    reading: After SIGKILL at every turn and inside every tool, the servers count no repeat, for async, sync and streamed loops.
+    tests:
+      - tests/recipes/loops/test_crashes.py::test_kills_repeat_no_call_and_no_action
+
+  - quotes:
+      - "One line also adapts LangChain and OpenAI's and Vercel's SDKs"
+    reading: An agent that already runs in a job needs only the adapter and its import. Its tools need no decorators.
+    tests:
+      - tests/recipes/test_tools.py::test_crash_repeats_no_turn_and_no_refund
+      - tests/recipes/loops/test_crashes.py::test_kills_repeat_no_call_and_no_action
+      - clients/typescript/test/loop-crashes.test.ts::killed loops neither pay nor act twice
+
+  - quotes:
+      - "Each agent's container shares a Unix socket with its sidecar's"
+      - "in the checkout: three agents elect a leader"
+    reading: Real Docker builds and starts the file, the link works, and a killed container is replaced.
+    tests:
+      - tests/deploy/guest/checks.py::test_docker_compose_example
+
+  - quotes:
+      - "For production, use one machine"
+      - "systemd, Docker and Kubernetes were each tested on one machine"
+    reading: Each setup has been started, not only rendered.
+    tests:
+      - tests/deploy/guest/checks.py::test_systemd_single
+      - tests/deploy/guest/checks.py::test_docker_single
+      - tests/deploy/test_three_hosts.py::test_three_steps_give_mutual_tls_and_backups
+      - tests/deploy/chart/test_pods.py::test_no_effect_repeats_from_install_to_restore
+
+  - quotes:
+      - "Other languages can generate gRPC stubs"
+    reading: Standard generators accept the files, and an agent works without a client library.
+    tests:
+      - scripts/check_generators.py::main
+      - tests/examples/test_other_languages.py::test_stub_only_agent_survives_faults_without_duplicates
+
+  - quotes:
+      - "An election on stubs uses four RPCs and a renewal loop"
+    reading: The guide's program needs no fifth, and survives a kill switch, a partition and a crash.
+    tests:
+      - tests/docs/test_promises.py::test_election_on_stubs_uses_four_rpcs
+      - tests/docs/test_pages.py::test_documented_commands_and_snippets_work
+
+  - quotes:
+      - "A simulator checks the code under seeded faults"
+      - "runs real sidecars and agents under load"
+    reading: Both run the product, and would notice a bug in it.
+    tests:
+      - tests/chaos/sim/test_mutants.py::test_mutant_is_caught
+      - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
+
+  - quotes:
+      - "The leader is (default settings"
+      - "redeployed; killed; partitioned, but still reaching its store"
+      - "lost with its sidecar, as a pod is"
+    reading: The figure is the pause between writes at a store, with the default TTL. No two functions overlap.
+    tests:
+      - chaos/live/scenarios/failover/failover.yaml::agent-deploy
+      - chaos/live/scenarios/failover/failover.yaml::agent-kill
+      - chaos/live/scenarios/failover/failover.yaml::isolate
+      - chaos/live/scenarios/failover/failover.yaml::pod-kill
+
+  - quotes:
+      - "| frozen |"
+      - "hung in a cancellable wait"
+      - "hung in a blocking call"
+    reading: Each is its own fault, and an old leader that resumes really tries to write.
+    tests:
+      - chaos/live/scenarios/failover/failover.yaml::agent-pause
+      - chaos/live/scenarios/failover/failover.yaml::leader-waits
+      - chaos/live/scenarios/failover/failover.yaml::leader-blocks
+
+  - quotes:
+      - "Only a store that checks the fencing token rejects its writes"
+    reading: The documented check suffices, and without distinct fencing tokens a stale write lands.
+    tests:
+      - tests/docs/test_guides.py::test_fenced_update_rejects_lower_token
+      - chaos/live/scenarios/election/election.yaml::agent-pause
+      - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
+
+  - quotes:
+      - "A hung leader is replaced only with `heartbeat_timeout`. A frozen or partitioned one is replaced after its TTL"
+    reading: The option covers every kind of hang, and without it the lease stays.
+    tests:
+      - tests/client/election/test_terms.py::test_hung_leader_loses_lease_but_keeps_session
+      - chaos/live/scenarios/regression/sick-replicas.yaml::leader-blocks
+      - clients/typescript/test/sick-replicas.test.ts::a blocked leader with a heartbeat is replaced meanwhile
+      - tests/client/election/test_terms.py::test_blocked_leader_without_heartbeats_is_only_reported
+      - clients/typescript/test/sick-replicas.test.ts::a blocked loop keeps its lease, and hands new runs back
+      - tests/client/test_lease_cluster.py::test_next_holder_starts_after_stalled_holder_stops
+
+  - quotes:
+      - "Without a majority of the sidecars, leaders stop and nothing starts"
+    reading: This holds even beside the surviving Raft leader.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_work_stops_without_a_majority_and_returns
+
+  - quotes:
+      - "A handler can run again, and nothing is rolled back"
+      - "by default only the past hour's latest occurrence runs"
+      - "An interrupted effect may have happened, so it is held for review"
+    reading: Plain code repeats, an email in flight does not, and an outage causes no burst of old runs.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
+      - tests/end_to_end/test_guarantees.py::test_failed_job_stays_partial_until_a_retry
+      - tests/end_to_end/test_guarantees.py::test_crash_inside_an_email_waits_for_review
+      - tests/duties/test_scheduler.py::test_outage_beyond_history_age_records_every_due_time
+      - tests/scheduling/test_misfires.py::test_latest_policy_ignores_times_outside_window
+
+  - quotes:
+      - "the client observes its requests"
+      - "a later rejection in the same effect repeats such a write"
+    reading: An HTTP write before a rejection happens once, and a write to a file in every attempt.
+    tests:
+      - tests/client/durable/test_observed_requests.py::test_success_before_a_rejection_is_never_repeated
+      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
+
+  - quotes:
+      - "It runs about a hundred lines of pysyncobj"
+      - "which lost acknowledged writes under faults"
+    reading: The replacement keeps those writes, and the library cannot change unnoticed.
+    tests:
+      - tests/consensus/test_log_store.py::test_sigkill_loses_no_acknowledged_entry
+      - tests/consensus/test_raft.py::test_late_duplicate_append_does_not_shorten_log
+      - tests/consensus/test_raft.py::test_other_pysyncobj_version_is_rejected
+    untested: No test counts the lines, or runs the unmodified library under faults.
+
+  - quotes:
+      - "Tenure is not a workflow engine"
+    untested: It promises nothing.
+
+docs/start/guarantees.md:
+  - quotes:
+      - "Read this page before"
+      - "The examples below use a job"
+      - "If one replica is enough"
+    untested: Introductions and advice.
+
+  - quotes:
+      - "| Term |"
+      - "| Agent, replica |"
+      - "| Sidecar, node |"
+      - "| Session |"
+      - "| Lease |"
+      - "| Fencing token |"
+      - "| Job, handler |"
+      - "| Occurrence |"
+      - "| Run, attempt |"
+      - "| Step |"
+      - "| Effect |"
+      - "| Held for review |"
+      - "| Tenant, fleet |"
+    untested: Definitions.
+
+  - quotes:
+      - "One replica holds the lease at a time, and each new leader has a higher fencing token"
+      - "tells it to stop before the cluster elects another"
+    reading: This holds when the old leader hears nothing from the cluster.
+    tests:
+      - tests/client/test_lease_cluster.py::test_next_holder_starts_after_stalled_holder_stops
+      - chaos/live/scenarios/election/election.yaml::deaf
+      - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
+
+  - quotes:
+      - "A crashed leader is replaced"
+      - "It takes up to the TTL if"
+    reading: SIGKILL costs no TTL, but a broken proxy is not taken for a crash.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_killed_leader_is_replaced_before_its_ttl
+      - tests/typescript/test_package.py::test_election_guides_standby_replaces_killed_leader
+      - tests/upgrade/test_forwarders.py::test_a_session_behind_a_failed_forwarder_keeps_its_ttl
+      - chaos/live/scenarios/failover/failover.yaml::pod-kill
+
+  - quotes:
+      - "A hung leader is replaced only if it has a `heartbeat_timeout`"
+    reading: The process lives and renews its session, while its function waits, blocks or ignores its stop.
+    tests:
+      - tests/client/election/test_terms.py::test_hung_leader_loses_lease_but_keeps_session
+      - chaos/live/scenarios/regression/sick-replicas.yaml::leader-blocks
+      - clients/typescript/test/sick-replicas.test.ts::a blocked leader with a heartbeat is replaced meanwhile
+      - tests/client/election/test_terms.py::test_blocked_leader_without_heartbeats_is_only_reported
+      - clients/typescript/test/sick-replicas.test.ts::a blocked loop keeps its lease, and hands new runs back
+
+  - quotes:
+      - "Only your store can reject a replaced leader"
+    reading: A leader that resumes after SIGSTOP writes again, and the documented check rejects that.
+    tests:
+      - tests/docs/test_guides.py::test_fenced_update_rejects_lower_token
+      - chaos/live/scenarios/election/election.yaml::agent-pause
+      - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
+
+  - quotes:
+      - "One agent owns an occurrence at a time"
+      - "the cluster ignores that report"
+    reading: Replicas on different sidecars share one schedule, and a late success does not replace the result.
+    tests:
+      - tests/client/jobs/test_worker_sidecar.py::test_three_clients_at_three_sidecars_run_each_due_time_once
+      - tests/client/jobs/test_worker_sidecar.py::test_partitioned_worker_is_replaced_and_late_report_ignored
+
+  - quotes:
+      - "An interrupted handler starts again from the top"
+    reading: After SIGKILL, another process finishes the job unaided.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
+      - clients/typescript/test/replicas.test.ts::after kill -9, the other replica continues after the last step, with a larger token
+
+  - quotes:
+      - "Retries are limited, and nothing is rolled back"
+    reading: The job shows as failed, and a retry sends only the remaining emails.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_failed_job_stays_partial_until_a_retry
+
+  - quotes:
+      - "Every due time gets a recorded outcome, but not always a run"
+      - "only on the latest due time of the past hour"
+    reading: The history has no gap after all sidecars were killed, even if the outage outlasts its retention.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_outage_of_all_sidecars_leaves_no_gap
+      - tests/duties/test_scheduler.py::test_outage_beyond_history_age_records_every_due_time
+      - tests/scheduling/test_misfires.py::test_latest_policy_ignores_times_outside_window
+
+  - quotes:
+      - "is not restarted after a crash"
+    reading: An idle replica does not take the run over.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_crashed_at_most_once_run_stays_partial
+
+  - quotes:
+      - "A finished effect is not repeated within its occurrence"
+      - "A new occurrence emails all three again"
+    reading: A receiver that removes no duplicates counts one email each, through kills, freezes and deploys.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
+      - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
+      - tests/typescript/test_emails.py::test_every_customer_gets_exactly_one_email
+      - tests/end_to_end/test_guarantees.py::test_kill_switch_stops_effects_but_no_blocking_call
+
+  - quotes:
+      - "An effect in doubt waits for an answer"
+    reading: The email arrived just before SIGKILL. It is not sent again, and the answer lets the job finish.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_crash_inside_an_email_waits_for_review
+      - tests/docs/test_guides.py::test_lookup_settles_refund_in_doubt
+      - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
+      - tests/typescript/test_emails.py::test_every_customer_gets_exactly_one_email
+
+  - quotes:
+      - "Changed code does not silently repeat an effect"
+    reading: A deploy changes the effect's arguments or name halfway through an occurrence.
+    tests:
+      - tests/client/durable/test_path.py::test_code_change_between_attempts_holds_occurrence_until_resolved
+      - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
+
+  - quotes:
+      - "A finished step is reused while its result is stored"
+    reading: The model server charges once for each finished step, and a lost result repeats no effect.
+    tests:
+      - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
+      - tests/typescript/test_emails.py::test_every_customer_gets_exactly_one_email
+      - tests/client/models/loops/test_eviction.py::test_retry_after_eviction_repeats_no_effect
+      - tests/client/durable/test_path.py::test_lost_step_result_holds_occurrence_instead_of_repeating_effect
+
+  - quotes:
+      - "each retry writes the file again"
+      - "Its protection also ends when its record expires"
+    reading: These limits apply with default options.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
+      - tests/core/coordination/test_records.py::test_all_records_expire_at_exact_retention_time
+
+  - quotes:
+      - "The client tells a handler to stop before the cluster reassigns its run, and a replaced attempt starts no new effect"
+      - "The agent freezes for longer than its TTL"
+      - "The handler does not stop after its `timeout`"
+    reading: A handler that never checks for its stop continues, but cannot send even an email that nobody has sent yet.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_replaced_handler_continues_but_sends_nothing
+      - tests/client/jobs/test_worker_sidecar.py::test_partitioned_worker_is_replaced_and_late_report_ignored
+      - tests/client/jobs/test_deadlines.py::test_an_agent_that_wakes_from_a_freeze_starts_no_run_that_it_has_lost
+      - clients/typescript/test/decorators.test.ts::an effect does not start after its run has ended
+
+  - quotes:
+      - "An effect has already begun when the session is lost. It may finish"
+    reading: Its outcome is recorded, and the next attempt does not repeat it.
+    tests:
+      - tests/client/durable/test_late_outcomes.py::test_known_outcome_needs_no_person
+
+  - quotes:
+      - "The handler leaves a thread or a child process behind"
+      - "which stops them"
+    reading: A run ends without them, but a command ends with its timeout or its agent.
+    tests:
+      - tests/client/jobs/test_leftovers.py::test_threads_and_processes_do_not_delay_a_run
+      - tests/client/jobs/commands/test_command_sidecar.py::test_timeout_and_shutdown_stop_only_commands
+      - tests/client/jobs/commands/test_command_sidecar.py::test_command_lives_exactly_as_long_as_its_agent
+
+  - quotes:
+      - "no run, effect or leader of that name starts until you resume it"
+      - "the command names the replica and exits with status 3"
+    reading: This covers plain functions and blocked loops, and the command never reports a stop that has not happened.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_kill_switch_stops_effects_but_no_blocking_call
+      - tests/end_to_end/test_guarantees.py::test_killed_handler_sends_nothing_during_its_grace
+      - tests/client/election/test_leaders_sidecar.py::test_nobody_is_elected_under_a_switch
+      - tests/cli/switches/test_leaders.py::test_killed_leader_stays_visible_until_resume
+      - clients/typescript/test/worker.test.ts::acknowledges a kill only when the handler has stopped
+
+  - quotes:
+      - "Three voters tolerate the loss of one"
+      - "Work continues by itself"
+    reading: Work starts on two sidecars, stops on one, and returns without a restart of the agents.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_work_stops_without_a_majority_and_returns
+      - clients/typescript/test/leader.test.ts::leaders and waits outlast a late sidecar and an outage beyond the TTL
+
+  - quotes:
+      - "show the last known state, marked as stale"
+    reading: The ordinary commands and pages do so, without a flag.
+    tests:
+      - tests/cli/terminal/test_stale.py::test_a_former_leader_shows_its_last_known_state
+      - tests/page/test_stale.py::test_a_banner_gives_the_age_of_the_state_and_actions_are_disabled
+
+  - quotes:
+      - "A sidecar's restart loses nothing that it acknowledged"
+      - "Checksums detect a sidecar that decides differently"
+    reading: This includes SIGKILL, a single node, and a power cut of all nodes under load.
+    tests:
+      - tests/end_to_end/test_restarts.py::test_restart_loses_nothing
+      - chaos/live/scenarios/regression/all-at-once.yaml::power-cut
+      - tests/end_to_end/test_restarts.py::test_follower_with_a_bug_is_repaired
+
+  - quotes:
+      - "A run lasts at most seven days"
+    reading: A week is accepted, and a longer timeout is rejected rather than shortened.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_timeout_is_at_most_seven_days
