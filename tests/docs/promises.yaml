@@ -363,6 +363,7 @@ docs/start/guarantees.md:
     reading: The email arrived just before SIGKILL. It is not sent again, and the answer lets the job finish.
     tests:
       - tests/end_to_end/test_guarantees.py::test_crash_inside_an_email_waits_for_review
+      - tests/docs/test_guides.py::test_lookup_settles_charge_in_doubt
       - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
       - tests/typescript/test_emails.py::test_every_customer_gets_exactly_one_email
 
