@@ -2,14 +2,15 @@
 
 import pytest
 import tenure
-from tenure import testing
+
+from tests.support import sidecars
 
 pytestmark = pytest.mark.process
 
 
 @pytest.fixture(scope="module")
 def address():
-    with testing.sidecar() as sidecar:
+    with sidecars.running_sync() as sidecar:
         yield sidecar.address
 
 
