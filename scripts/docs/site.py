@@ -22,7 +22,6 @@ from scripts.docs.redirects import write_redirects
 from scripts.source_files import list_source_files
 
 ROOT = Path(__file__).resolve().parents[2]
-SECTIONS = ("start", "guide", "operate", "reference", "design")
 IMAGES = {".png", ".svg", ".jpg", ".gif"}
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 LLMS_INTRODUCTION = """\
@@ -44,15 +43,18 @@ class ManualError(Exception):
 
 
 def read_navigation(docs: Path) -> dict[str, list[str]]:
-    """Return the pages of each section, in the order of the index."""
-    links = [each for each in MARKUP.finditer((docs / "README.md").read_text()) if not each["anchor"]]
-    linked = dict.fromkeys(each["path"] for each in links if each["path"])
-    sections = {name: [path for path in linked if path.startswith(f"{name}/")] for name in SECTIONS}
-    pages = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")} - {"README.md"}
-    if missing := pages.difference(*sections.values()):
+    """Return the pages under each heading of the index. A page belongs where its first link without an anchor is."""
+    unlisted = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")} - {"README.md"}
+    sections: dict[str, list[str]] = {}
+    for section in (docs / "README.md").read_text().split("\n## ")[1:]:
+        for link in MARKUP.finditer(section):
+            if link["path"] in unlisted and not link["anchor"]:
+                unlisted.remove(link["path"])
+                sections.setdefault(section.partition("\n")[0], []).append(link["path"])
+    if unlisted:
         raise ManualError(
-            f"not in the navigation: {', '.join(sorted(missing))}. "
-            f"Put each page in one of {', '.join(SECTIONS)}, and link to it from docs/README.md, without an anchor."
+            f"not in the navigation: {', '.join(sorted(unlisted))}. "
+            "Link to each page under a heading of docs/README.md, without an anchor."
         )
     return sections
 
@@ -151,7 +153,7 @@ def prepare(root: Path, build: Path) -> None:
     shutil.rmtree(build, ignore_errors=True)
     Source(root, build / "source").write()
     shutil.copy(Path(__file__).with_name("site.css"), build / "source")
-    entries = "".join(f", {{ {name.capitalize()} = {json.dumps(pages)} }}" for name, pages in sections.items())
+    entries = "".join(f", {{ {json.dumps(name)} = {json.dumps(pages)} }}" for name, pages in sections.items())
     settings = Path(__file__).with_name("zensical.toml").read_text()
     (build / "zensical.toml").write_text(settings.replace("nav = []", f'nav = ["README.md"{entries}]'))
 
@@ -162,7 +164,7 @@ def write_llms_txt(source: Path, site: Path) -> None:
     index = (source / "README.md").read_text()
     lines = [LLMS_INTRODUCTION]
     for section, pages in read_navigation(ROOT / "docs").items():
-        lines += ["", f"## {section.capitalize()}", ""]
+        lines += ["", f"## {section}", ""]
         for page in pages:
             title = re.findall(r"^# (.+)", (source / page).read_text(), re.MULTILINE)[0]
             contents = re.findall(rf"\({re.escape(page)}\)[^|\n]*\| (.+) \|$", index, re.MULTILINE)

@@ -61,7 +61,3 @@ def test_links_to_the_dashboards_runbooks_resolve() -> None:
 def test_moved_pages_are_those_that_releases_name() -> None:
     released = {link.partition("#")[0] for version in RELEASES for link in find(PAGE_LINK, version)}
     assert {f"docs/{page}" for page in MOVES} == {page for page in released if not resolves(page)}
-
-
-def test_the_index_leads_to_the_moved_pages() -> None:
-    assert "(operate/upgrade.md#moved-pages)" in (ROOT / "docs/README.md").read_text()

@@ -10,7 +10,7 @@ import pytest
 
 from scripts.docs.site import ROOT, ManualError, adapt_syntax, prepare, write_llms_txt
 
-INDEX = "# Manual\n\n[How](guide/a.md#how) [B](guide/b.md) [A](guide/a.md) [First](start/first.md)\n"
+INDEX = "# Manual\n## Start\n[How](guide/a.md#how) [First](start/first.md)\n## Guide\n[B](guide/b.md) [A](guide/a.md)\n"
 
 
 def build(root: Path, files: dict[str, str]) -> Path:
