@@ -52,17 +52,17 @@ Other pages have the [modules](python-modules.md) for tests, metering and databa
     "python-modules.md": """\
 # Python API: modules
 
-These modules extend the [main API](python.md). [Rules for agent loops](agent-loops.md) covers `tenure.frameworks`.""",
+These modules extend the [main API](python.md). [Agent loops](../guide/agent-loops.md) covers `tenure.frameworks`.""",
     "python-low-level.md": """\
 # Python API: low level
 
-This page has the clients behind an agent, and the options, values and exceptions that the [main API](python.md) omits.
-[The Python client in detail](python-client.md) describes their behaviour.""",
+This page has the clients behind an agent, and the options, values and exceptions that the
+[main API](python.md) omits.""",
     "python-compatibility.md": """\
 # Python API: compatibility
 
-These forms keep working, but [check less](replay.md#older-forms). In new code, use `tenure.step` and
-`tenure.effect`.""",
+These forms keep working, but [check less](../guide/steps-and-effects.md#older-forms). In new code, use
+`tenure.step` and `tenure.effect`.""",
 }
 
 Member: TypeAlias = griffe.Object | griffe.Alias

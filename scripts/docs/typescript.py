@@ -26,8 +26,8 @@ This page has the options, values and errors that the [main API](typescript.md) 
     "typescript-compatibility.md": """\
 # TypeScript API: compatibility
 
-These forms keep working, but [check less](replay.md#older-forms). In new code, use [`step`](typescript.md#step) and
-[`effect`](typescript.md#effect).""",
+These forms keep working, but [check less](../guide/steps-and-effects.md#older-forms). In new code, use
+[`step`](typescript.md#step) and [`effect`](typescript.md#effect).""",
 }
 # The sections of the first page. An export that is neither here nor in OLDER goes to the low-level page.
 MAIN = {
