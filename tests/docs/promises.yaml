@@ -102,7 +102,7 @@ README.md:
   - quotes:
       - "Once the replicas serve it, trigger it from a second terminal"
       - "Another runs the handler from the top, and emails only Bob and Eve"
-      - "shows who took over"
+      - "shows both attempts"
     reading: The example works as pasted, and a receiver counts one email each, also from a plain function.
     tests:
       - scripts/check_install.py::check_readme

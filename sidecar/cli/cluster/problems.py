@@ -73,10 +73,10 @@ class Problems:
 
     def _nodes(self) -> Iterator[Entry]:
         nodes = self._now.nodes
-        reachable = f"{sum(each.connected for each in nodes)} of {len(nodes)}"
+        reachable = f"now {sum(each.connected for each in nodes)} of {len(nodes)}"
         for node in nodes:
             if not node.connected:
-                sentence = f"Node {node.node_id} is unreachable, which leaves {reachable}; work needs a majority."
+                sentence = f"Node {node.node_id} is unreachable; work continues while a majority is up ({reachable})."
                 note = "Check its machine and network, and start its sidecar."
                 yield Entry(sentence, f"tenure cluster members{self._flags}", note)
             elif node.not_ready_reason and node.node_id != self._now.status.node_id:  # The verdict covers this node.
@@ -125,6 +125,9 @@ class Problems:
         job = group.example
         work = ": ".join(filter(None, (job.name if group.count > 1 else "", job.payload_excerpt)))
         note = f"{'For' if group.occurrences == 1 else 'Such as'} {work}" if work else ""
+        if others := [name for name in group.names if name != job.name]:
+            unnamed = group.count - 1 - len(others)
+            note += f"; also {', '.join(others)}" + (f" and {unnamed} more" if unnamed > 0 else "")
         if job.cause == overview_pb2.JOB_CAUSE_NO_WORKER and not note:
             note = "Start its agent."
         if job.cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED:

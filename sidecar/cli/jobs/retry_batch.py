@@ -93,6 +93,8 @@ async def retry_all(
     if target.json:
         target.print(as_json(items, dry_run=template.dry_run))
     else:
+        if accepted and template.dry_run:
+            output.line("To retry them, replace --dry-run with: --yes --reason 'the cause is fixed'")
         output.line(_summary(items, dry_run=template.dry_run))
     return _exit_status(items)
 

@@ -60,7 +60,7 @@ CASES = {
     "stuck_handler": ("is stuck", "is stuck", ""),
     "stuck_loop": ("is stuck", "mail.py:7", ""),
     "stuck_standby": ("is stuck", "mail.py:7", ""),
-    "lost_node": ("is unreachable, which leaves 2 of 3", "NO", "ATTENTION_KIND_NODES"),
+    "lost_node": ("is unreachable; work continues while a majority is up (now 2 of 3)", "NO", "ATTENTION_KIND_NODES"),
     "pause": ("mail is paused (a move).", "a move", "SWITCH_MODE_PAUSE SWITCH_SCOPE_JOB"),
     "drain": ("Tenant other is draining", "a move", "SWITCH_MODE_DRAIN SWITCH_SCOPE_TENANT"),
     "kill": ("The fleet is killed", "a move", "SWITCH_MODE_KILL SWITCH_SCOPE_FLEET"),
@@ -396,3 +396,13 @@ async def test_deferral_is_no_error(scene):
     await scene.agent.fail(await scene.start(), "no stock", retryable=True, not_now=True, retry_after_ms=300_000)
     text = (await paste("tenure explain mail")).text
     assert "reason    no stock" in text and "error" not in text
+
+
+async def test_group_names_its_jobs_and_leads_to_their_retry(scene):
+    for name in ("to-a", "to-b", "to-c", "to-d"):
+        await scene.define(name)
+        await scene.agent.fail(await scene.start(name), "closed", retryable=False)
+    assert "; also to-b, to-c and 1 more" in (await paste("tenure status")).text
+    preview = await scene.advice("4 jobs failed")
+    flags = (await paste(preview)).text.partition("replace --dry-run with: ")[2].splitlines()[0]
+    assert "4 queued again" in (await paste(preview.replace("--dry-run", flags))).text

@@ -1,4 +1,4 @@
-"""What ``tenure job apply`` tells an operator about jobs that agents can change."""
+"""``tenure job apply`` warns an operator about jobs that agents can change."""
 
 import re
 from pathlib import Path
