@@ -23,6 +23,7 @@ README.md:
     reading: Three bare processes suffice, and leases and records outlive the Raft leader.
     tests:
       - tests/client/test_lease_cluster.py::test_leases_survive_a_leaderless_period
+      - tests/end_to_end/test_restarts.py::test_restart_loses_nothing
       - tests/end_to_end/test_dev.py::test_dev_cluster_takes_commands_and_cleans_up
       - chaos/live/scenarios/regression/leader-lost.yaml
 
@@ -72,8 +73,14 @@ README.md:
     reading: Under partitions of any shape, an async or a plain function has ended before the next one starts.
     tests:
       - chaos/live/scenarios/election/election.yaml::isolate
+      - chaos/live/scenarios/election/election.yaml::one-way
+      - chaos/live/scenarios/election/election.yaml::deaf
+      - chaos/live/scenarios/election/election.yaml::bridge
+      - chaos/live/scenarios/election/election.yaml::flapping
+      - chaos/live/scenarios/election/election.yaml::agent-cut
       - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
       - clients/typescript/test/leader.test.ts::leaders and waits outlast a late sidecar and an outage beyond the TTL
+    untested: The TypeScript test shows that a term ends in an outage, but not that it ends before a successor starts.
 
   - quotes:
       - "or after 30 s without a heartbeat. If it is frozen or cannot stop, a standby takes over anyway"
@@ -121,7 +128,7 @@ README.md:
 
   - quotes:
       - "another replica continues its loop without repeating finished model calls or tool calls. An interrupted tool call is held for review"
-    reading: After SIGKILL at every turn and inside every tool, the servers count no repeat, for async, sync and streamed loops.
+    reading: After SIGKILL at every turn and inside every tool, no finished call repeats in async, sync and streamed loops. An interrupted tool is held unless it is marked as a step.
     tests:
       - tests/recipes/loops/test_crashes.py::test_kills_repeat_no_call_and_no_action
 
@@ -170,6 +177,7 @@ README.md:
     reading: Both run the product, and would notice a bug in it.
     tests:
       - tests/chaos/sim/test_mutants.py::test_mutant_is_caught
+      - tests/chaos/sim/test_simulation.py::test_short_campaign_has_no_violations
       - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
 
   - quotes:
@@ -229,6 +237,7 @@ README.md:
       - tests/end_to_end/test_guarantees.py::test_crash_inside_an_email_waits_for_review
       - tests/duties/test_scheduler.py::test_outage_beyond_history_age_records_every_due_time
       - tests/scheduling/test_misfires.py::test_latest_policy_ignores_times_outside_window
+      - tests/scheduling/test_misfires.py::test_times_older_than_default_window_are_missed
 
   - quotes:
       - "the client observes its requests"
@@ -292,6 +301,7 @@ docs/start/guarantees.md:
       - tests/end_to_end/test_guarantees.py::test_killed_leader_is_replaced_before_its_ttl
       - tests/typescript/test_package.py::test_election_guides_standby_replaces_killed_leader
       - tests/upgrade/test_forwarders.py::test_a_session_behind_a_failed_forwarder_keeps_its_ttl
+      - chaos/live/scenarios/failover/failover.yaml::agent-pause
       - chaos/live/scenarios/failover/failover.yaml::pod-kill
 
   - quotes:
@@ -317,6 +327,7 @@ docs/start/guarantees.md:
       - "the cluster ignores that report"
     reading: Replicas on different sidecars share one schedule, and a late success does not replace the result.
     tests:
+      - tests/docs/test_promises.py::test_replaced_agents_success_is_rejected
       - tests/client/jobs/test_worker_sidecar.py::test_three_clients_at_three_sidecars_run_each_due_time_once
       - tests/client/jobs/test_worker_sidecar.py::test_partitioned_worker_is_replaced_and_late_report_ignored
 
@@ -341,6 +352,14 @@ docs/start/guarantees.md:
       - tests/end_to_end/test_guarantees.py::test_outage_of_all_sidecars_leaves_no_gap
       - tests/duties/test_scheduler.py::test_outage_beyond_history_age_records_every_due_time
       - tests/scheduling/test_misfires.py::test_latest_policy_ignores_times_outside_window
+      - tests/scheduling/test_misfires.py::test_times_older_than_default_window_are_missed
+
+  - quotes:
+      - "By default, the history keeps 100 entries of each outcome for up to 30 days, and held occurrences until you decide"
+    reading: A job needs no option for this, successes cannot push out a failure, and a hold does not expire.
+    tests:
+      - tests/docs/test_promises.py::test_default_history_keeps_100_for_30_days
+      - tests/services/translate/test_job_specs.py::test_omitted_fields_get_defaults
 
   - quotes:
       - "is not restarted after a crash"
@@ -386,10 +405,11 @@ docs/start/guarantees.md:
   - quotes:
       - "each retry writes the file again"
       - "Its protection also ends when its record expires"
-    reading: These limits apply with default options.
+    reading: The write repeats with default options, and a key is free again once its record expires.
     tests:
       - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
       - tests/core/coordination/test_records.py::test_all_records_expire_at_exact_retention_time
+    untested: These tests do not repeat an effect whose record a restore has lost.
 
   - quotes:
       - "The client tells a handler to stop before the cluster reassigns its run, and a replaced attempt starts no new effect"
@@ -446,10 +466,12 @@ docs/start/guarantees.md:
   - quotes:
       - "A sidecar's restart loses nothing that it acknowledged"
       - "Checksums detect a sidecar that decides differently"
-    reading: This includes SIGKILL, a single node, and a power cut of all nodes under load.
+    reading: This includes SIGKILL, a single node, and a power cut that discards unsynced writes (of all nodes in the simulator).
     tests:
       - tests/end_to_end/test_restarts.py::test_restart_loses_nothing
       - chaos/live/scenarios/regression/all-at-once.yaml::power-cut
+      - tests/chaos/sim/test_simulation.py::test_short_campaign_has_no_violations
+      - tests/deploy/guest/checks.py::test_systemd_single
       - tests/end_to_end/test_restarts.py::test_follower_with_a_bug_is_repaired
 
   - quotes:

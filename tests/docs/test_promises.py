@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import yaml
 
+from sidecar.core.commands import CompleteRun
+from sidecar.core.jobs.reasons import Why
+from sidecar.core.jobs.specification import HolderLoss
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.results import Reason
+from tests.core.job_world import DAY_MS, World
 from tests.docs.page import block
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -73,3 +80,40 @@ def test_broken_tie_is_found(text: str, change: dict, problem: str) -> None:
 def test_election_on_stubs_uses_four_rpcs() -> None:
     calls = re.findall(r"await \S+?\.([A-Z]\w+)\(", block("guide/leader-election.md", "AcquireLeaseRequest"))
     assert set(calls) == {"OpenSession", "RenewSession", "AcquireLease", "CloseSession"}
+
+
+def test_default_history_keeps_100_for_30_days() -> None:
+    world = World(level=LEVEL, on_holder_loss=HolderLoss.HOLD_FOR_PERSON)
+
+    def count_outcomes() -> Counter[str]:
+        return Counter(row.state.name for row in world.machine.occurrences("t", "j", None, 1_000))
+
+    world.trigger()
+    world.fail(retryable=False)
+    for _ in range(101):
+        world.trigger()
+        world.complete()
+        world.now_ms += 100  # stay below the start rate
+    world.trigger()
+    world.leave()
+    world.wait(30 * DAY_MS - 60_000)
+    assert count_outcomes() == {"FAILED": 1, "SUCCEEDED": 100, "UNKNOWN": 1}
+    world.wait(120_000)
+    assert count_outcomes() == {"UNKNOWN": 1}
+
+
+def test_replaced_agents_success_is_rejected() -> None:
+    world = World(level=LEVEL)
+    world.trigger()
+    replaced = world.holder
+    world.leave()
+    world.wait(60_000)
+    world.join()
+    assert world.do(CompleteRun(**replaced)).reason in (Reason.RUN_NOT_FOUND, Reason.SESSION_NOT_FOUND)
+    assert (world.row.state.name, world.row.attempt) == ("RUNNING", 2)
+
+
+def test_reference_lists_every_reason_of_an_occurrence() -> None:
+    section = (ROOT / "docs/reference/errors.md").read_text().split("## Reasons of occurrences")[1].split("\n## ")[0]
+    keywords = " ".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE))
+    assert set(re.findall("`(.*?)`", keywords)) == set(Why)
