@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from sidecar.core.commands import CompleteRun
+from sidecar.core.commands import CompleteRun, Request, Stamp
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import HolderLoss
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason
-from tests.core.job_world import DAY_MS, World
+from tests.core.job_world import DAY_MS, EPOCH_MS, World
 from tests.docs.page import block
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -82,8 +82,16 @@ def test_election_on_stubs_uses_four_rpcs() -> None:
     assert set(calls) == {"OpenSession", "RenewSession", "AcquireLease", "CloseSession"}
 
 
+class WorldWithoutTwins(World):
+    """Skips the snapshot after each command, which takes seconds over a long history."""
+
+    def do(self, command, by=None):
+        self.now_ms += 100  # stay below the start rate
+        return self.machine.apply(Stamp(self.now_ms, EPOCH_MS + self.now_ms), Request(command=command, by=by))[0]
+
+
 def test_default_history_keeps_100_for_30_days() -> None:
-    world = World(level=LEVEL, on_holder_loss=HolderLoss.HOLD_FOR_PERSON)
+    world = WorldWithoutTwins(level=LEVEL, on_holder_loss=HolderLoss.HOLD_FOR_PERSON)
 
     def count_outcomes() -> Counter[str]:
         return Counter(row.state.name for row in world.machine.occurrences("t", "j", None, 1_000))
@@ -93,7 +101,6 @@ def test_default_history_keeps_100_for_30_days() -> None:
     for _ in range(101):
         world.trigger()
         world.complete()
-        world.now_ms += 100  # stay below the start rate
     world.trigger()
     world.leave()
     world.wait(30 * DAY_MS - 60_000)
