@@ -233,7 +233,7 @@ def test_guide_commands_work_in_a_new_project():
             steps += [("save", name), ("python", source)]
     steps += [
         ("start", block("guide/django-and-flask.md", "tenure dev --")),
-        ("says", "job receipts, running on"),
+        ("says", "serving receipts"),
         ("terminal", "second"),
         ("sh", block("guide/django-and-flask.md", "tenure job trigger")),
         ("terminal", "first"),

@@ -153,6 +153,14 @@ async def test_two_users_get_separate_private_clusters(machine):
     assert machine.take_token(ANN, f"{ANNS_DATA}/tenure.sock") > first
 
 
+async def test_stopped_trial_points_to_the_system_sidecar(machine):
+    machine.allow_other_users()
+    machine.run(f"mkdir -p {ANNS_DATA}", ANN)
+    assert "second cluster" not in machine.run("tenure status --timeout 1", ANN, status=4)
+    machine.start()
+    assert "second cluster" in machine.run("tenure status --timeout 1", ANN, status=4)
+
+
 async def test_image_runs_as_a_nameless_user(machine):
     machine.allow_other_users()
     dockerfile = (ROOT / "Dockerfile").read_text()

@@ -15,7 +15,7 @@ import click
 
 from sidecar.cli.terminal import advice, dev_cluster, failures, output, stale
 from sidecar.cli.terminal.failures import UsageError
-from sidecar.cli.terminal.options import OutputFormat
+from sidecar.cli.terminal.options import OutputFormat, describe_system_sidecar
 from sidecar.cli.terminal.suggestions import add_suggestions
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
@@ -62,7 +62,8 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
             if failure is None:
                 raise
             todo = advice.complete(failure.todo, target, given.get("job"))
-            failure.todo = "\n".join(filter(None, (todo, dev_cluster.advise(target, context, failure))))
+            other = describe_system_sidecar(target.address) if failure.status == failures.UNREACHABLE else ""
+            failure.todo = "\n".join(filter(None, (todo, other, dev_cluster.advise(target, context, failure))))
             raise failure from None
 
     # commands.Command reads these attributes to build the options and the help.

@@ -68,6 +68,17 @@ def duration(
     return Option(*names, metavar="DURATION", parser=parse, **options)
 
 
+def describe_system_sidecar(unreachable: str) -> str:
+    """Warn against starting this user's single node beside the machine's sidecar. Return "" if there is no risk."""
+    own = default_data_dirs()[0]
+    if own == SYSTEM_DATA_DIR or unreachable != f"unix:{own}/operator.sock" or not os.path.exists(DEFAULT_SOCKET):
+        return ""
+    return (
+        f"this machine has another sidecar at {DEFAULT_SOCKET}, and yours would be a second cluster; "
+        f"to use that one, run this with sudo, or move {own} away"
+    )
+
+
 def local_sidecar() -> str:
     """Return the address of the local operator socket if this user may open it, and otherwise of the agent socket.
 
