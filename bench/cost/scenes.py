@@ -294,6 +294,8 @@ async def cluster_commands(agent: Agent) -> None:
         c.ReportLate(tenant=agent.tenant, name=agent.job, met_ms=0, by_ms=1),
         c.RecordDelivery(number=0, tries=0),
         c.RecordMessage(sent=((0, 0, 1),)),
+        c.ReportCertificates(nodes=("n1",), reason="expires soon"),
+        c.ReportCertificates(nodes=()),
     ):
         await node.command(command)
 
