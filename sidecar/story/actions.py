@@ -134,7 +134,7 @@ def decide(occurrence: Occurrence, verb: str) -> Action:
 
 
 def raise_budget() -> Action:
-    text = "Find the exhausted budget."
+    text = "Raise the budget."
     return Action(kind=story_pb2.NEXT_ACTION_RAISE_BUDGET, name="raise_budget", label="Raise the budget", text=text)
 
 

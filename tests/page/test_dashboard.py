@@ -357,6 +357,7 @@ async def test_alert_links_to_its_runbook_section(browser: Browser, server: Dash
     page = await open_dashboard(browser, server)
     await page.locator("li.problem").get_by_role("link", name="What to do").click()
     await expect(page.locator("h2:focus")).to_have_text("Occurrences failed")
+    await expect(page.locator("article td").first).to_be_visible()
     await page.get_by_role("link", name="Add the result").click()
     await expect(page.locator("h2:focus")).to_have_text("Add a missing result")
     await page.goto(f"http://127.0.0.1:{server.port}/#/runbook/TenureJobFailed")
@@ -364,7 +365,6 @@ async def test_alert_links_to_its_runbook_section(browser: Browser, server: Dash
     await expect(page.locator("article")).not_to_contain_text("<!--")
     await page.get_by_role("link", name="look up the reason").click()
     await expect(page.locator("h2:focus")).to_have_text("Why did it not run?")
-    await expect(page.locator("article td").first).to_be_visible()
     await page.goto(f"http://127.0.0.1:{server.port}/#/cluster/clocks")
     await expect(page.locator("h2:focus")).to_have_text("Clocks")
 
@@ -380,7 +380,7 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     await stubs.limit.HoldLimit(shorter, timeout=DEADLINE_S)
     page = await open_dashboard(browser, server, TOKEN, 375)
     await expect(page.locator(".say")).to_contain_text("1 budget exhausted")
-    await open_details(page, "Budget lab")
+    await open_details(page, 'budget "lab"')
     await page.locator(".attention").get_by_role("link", name="Budgets").click()
     await page.get_by_role("heading", name="Budget lab is exhausted").wait_for()
     await page.locator("li.limit", has_text=HOSTILE).wait_for()
@@ -462,7 +462,7 @@ async def test_actions_are_decided_with_their_full_arguments(browser, server, cl
     stubs = cluster.stubs(local=True)
     await apply(stubs, definition("support", selector=[{"key": "agent", "values": ["helper"]}]))
     arguments = f'{{"order": "A-17", "usd": 250, "note": "{HOSTILE}\u202e {"long " * 40}the end"}}'
-    async with worker(stubs, ["support"], info={"agent": "helper"}) as one:
+    async with worker(stubs, ["support"], info={"agent": "helper"}, ttl_ms=600_000) as one:
         await one.do(2, serve_jobs=job_pb2.ServeJobsRequest(jobs=["support"], slots=1, follows_paths=True))
         await trigger(stubs, "support")
         await one.do(3, **asking(await assigned(one), "ann", "bob", arguments=arguments))

@@ -73,8 +73,8 @@ async def polling_agent(cluster):
     return Agent(stubs.job, await open_session(stubs, ttl_ms=600_000), "default", stubs.dedup)
 
 
-async def succeeded(page):
-    await expect(page.locator(".title .state")).to_have_text("Succeeded")
+async def succeeded(page, caveat=""):
+    await expect(page.locator(".title .state")).to_have_text(f"Succeeded{caveat}")
 
 
 @pytest.mark.parametrize("width", [390, 1_366])
@@ -387,7 +387,7 @@ async def test_success_shows_notices_and_warns_before_retry(cluster, visit):
 
     async with running(cluster, work):
         first = await ended(cluster.stubs(), "work")
-        await succeeded(await visit(await trigger(cluster.stubs(), "work")))
+        await succeeded(await visit(await trigger(cluster.stubs(), "work")), " (identical effects merged)")
         page = await visit(first, token=VIEWER)
         await expect(page.locator(".effect-list")).to_have_count(2)
         assert not re.search(r"secret|\(a value\)", await page.locator("main").inner_html())
@@ -400,7 +400,7 @@ async def test_success_shows_notices_and_warns_before_retry(cluster, visit):
         await page.get_by_role("button", name="Retry…").click()
         await expect(page.get_by_role("dialog")).to_contain_text(re.compile('Later.*secret-b.*scope="job".*fallback'))
         await confirm(page, "Retry", "fixed")
-        await succeeded(page)
+        await succeeded(page, " (identical effects merged)")
     assert Counter(paid) == {"secret-a": 2, "secret-b": 2}
 
 

@@ -153,7 +153,7 @@ async def fetch_story(
 async def suggest_raises(
     target: Target, channel: Channel, response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story]
 ) -> dict[str, str]:
-    """Map each command that would only show an exhausted budget to the one that raises it, and reword its action."""
+    """Map each command that would only show an exhausted budget to the one that raises it."""
     raises = {}
     for occurrence, story in zip(response.occurrences, stories, strict=True):
         for action in (each for each in story.actions if each.name == "raise_budget" and each.subject):
@@ -164,7 +164,6 @@ async def suggest_raises(
             budget = (await fetch_budgets(target, channel, occurrence.tenant)).get((tenant, name))
             # An unconfirmed cost may need settling instead of a raise, and 'budget show' offers both.
             if budget is not None and not any(use.in_doubt for use in budget.uses):
-                action.text = action.label
                 raises[review.command(action, occurrence, target.connection_flags)] = raise_command(target, budget)
     return raises
 
