@@ -101,7 +101,7 @@ async def agent(address: str, name: str = "crawler", tenant: str = "default") ->
     async with grpc.aio.insecure_channel(address) as channel:
         sessions = session_pb2_grpc.SessionServiceStub(channel)
         info = session_pb2.AgentInfo(agent=name, host="host-7")
-        request = session_pb2.OpenSessionRequest(tenant=tenant, info=info, ttl_ms=60_000)
+        request = session_pb2.OpenSessionRequest(tenant=tenant, info=info, ttl_ms=600_000)
         session = (await sessions.OpenSession(request, timeout=10)).session.session_id
         try:
             yield Agent(job_pb2_grpc.JobServiceStub(channel), session, tenant, dedup_pb2_grpc.DedupServiceStub(channel))
