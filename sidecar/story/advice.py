@@ -29,7 +29,7 @@ _UNFINISHED = {
     story_pb2.CAUSE_RUNNING: "Nothing needs to be done. Interrupt the run if it must stop.",
     story_pb2.CAUSE_QUEUED: "It continues by itself.",
     story_pb2.CAUSE_AWAITS_APPROVAL: "Approve or reject the request.",
-    story_pb2.CAUSE_AWAITS_BUDGET: "Raise the budget, or wait for a new window.",
+    story_pb2.CAUSE_AWAITS_BUDGET: "Raise the budget, or wait.",
     story_pb2.CAUSE_AWAITS_COST: f"{_SETTLE} The occurrence then continues by itself.",
     story_pb2.CAUSE_AWAITS_SWITCH: "End the switch that stops the job.",
     story_pb2.CAUSE_AWAITS_WORKER: "No worker can run the job now. Start its agent.",

@@ -60,6 +60,7 @@ class Scene:
             text = (await self.terminal.paste(explain)).out
             if action.name == "raise_budget":
                 [command] = [each for each in text.splitlines() if each.startswith("tenure budget raise ")]
+                command = command.partition(" --address ")[0]  # like the other commands here
             assert command in text
             assert is_wide or (text.count("\n") <= 24 and len(command.replace(self.name, "mail")) <= 120), text
             confirmation = " --yes" * (action.name in ("retry_from_step", "settle_cost"))
