@@ -69,7 +69,7 @@ async def research(run: tenure.Run) -> str:
     return state["text"]
 """
 
-TWO_SDKS = """\
+TWO_SDKS = r"""
 import anthropic
 import openai
 import tenure
