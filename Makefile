@@ -124,7 +124,7 @@ WORKERS ?= 4
 pytest = $(BIN)/python -m pytest -q --dist worksteal
 tier = $(pytest) --ignore tests/examples/test_other_languages.py
 
-test: $(VENV)/.dev  ## the fast tests of every layer, and an election on three real nodes; about two minutes
+test: $(VENV)/.dev  ## the fast tests of every layer, and an election on three real nodes; about three minutes
 	@$(tier) -n 3 -m 'quick or not (process or slow or sim or gate)' $(TESTS)
 
 lint: $(VENV)/.dev  ## ruff: rules and format

@@ -1,4 +1,4 @@
-"""The manual describes today's product. Only the upgrade notes describe earlier ones."""
+"""The manual describes today's product. Only the upgrade page and the changelog describe earlier ones."""
 
 from __future__ import annotations
 
