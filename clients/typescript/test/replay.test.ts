@@ -257,7 +257,6 @@ describe("order and identical steps", { concurrency: 4 }, () => {
       const handler: Handler = async () => {
         const { context } = currentRun.getStore() ?? assert.fail();
         Object.assign(context.connection, { quietMs });
-        context.remainingMs = () => 3_600_000; // Otherwise, a third of the session's TTL ends any wait.
         if (followsStep) await draft("subject");
         await Promise.all(USERS.filter((to) => !accepted.includes(to)).map(async (to) => email(await draft(to))));
       };

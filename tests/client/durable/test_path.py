@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -466,6 +467,24 @@ async def test_thread_pool_inherits_the_run_context(address, mail):
     async with triggered(address, handler) as job:
         assert (await job.reaches("SUCCEEDED")).attempt == 2
     assert sorted(mail.received) == sorted(names)
+
+
+async def test_changed_effect_is_held_before_busy_run_times_out(address, mail):
+    @tenure.effect
+    async def send(to, text):
+        mail.send(to)
+
+    async def handler(run):
+        sending = asyncio.create_task(send("ann", run.attempt))
+        while not sending.done():
+            threading.Event().wait(0.1)  # Synchronous work makes each poll take several times as long.
+            await asyncio.wait([sending], timeout=0)
+        await sending
+        fail_first(run)
+
+    async with triggered(address, handler, quiet_s=(600.0, 600.0), run_timeout=12, attempts_max=2) as job:
+        assert "has not reached" in (await job.doubt()).error
+    assert mail.received == ["ann"]
 
 
 async def test_changed_concurrent_calls_cause_one_hold(address, mail):

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 
 USERS = ("ann", "bob", "eve")
 # With this quiet period, a replay that waits for it misses the test's deadline.
-NEVER_QUIET = {"quiet_s": (600.0, 600.0), "timeout": 3_600}
+NEVER_QUIET = {"quiet_s": (600.0, 600.0), "run_timeout": 3_600}
 with_and_without_key = pytest.mark.parametrize("key", [None, "to"])
 
 

@@ -167,7 +167,7 @@ export class Order {
       const entry = this.#findAwaitedBefore(first.position);
       if (!entry) return first;
       // The wait must leave the run time for its work.
-      const patienceMs = Math.min(this.#patienceMs(entry), this.context.remainingMs() / 3);
+      const patienceMs = Math.min(this.#patienceMs(entry), this.context.untilDeadlineMs() / 3);
       if (this.#quietMs < patienceMs) return undefined;
 
       // The call is overdue. A similar call that waits for its entry may now take it.

@@ -55,7 +55,8 @@ export type Admission = { hold?: string; standsFor?: string };
 interface Wait {
   /** The calls that wait. */
   ids: string[];
-  timeoutMs: number;
+  /** The wait ends when the run has only this much time left. */
+  reserveMs: number;
   isBusy: () => boolean;
   /** Gets the time for which no call has ended or been busy. */
   isOver: (quietMs: number) => boolean;
@@ -139,11 +140,10 @@ export class Path {
 
   /** Waits until the calls other than `ids` have finished or wait too. A step that does not move is given up. */
   windDown(ids: string[], isActing: () => boolean): Promise<void> {
-    const remainingMs = this.context.remainingMs();
     return this.#wait({
       ids,
       // Keep time for the report, but no more than half of what is left.
-      timeoutMs: Math.max(remainingMs / 2, remainingMs - REPORT_MS),
+      reserveMs: Math.min(REPORT_MS, this.context.untilDeadlineMs() / 2),
       isBusy: isActing,
       isOver: (quietMs) => quietMs >= (this.isWorking() ? this.quietMs : TOGETHER_MS),
     });
@@ -153,7 +153,7 @@ export class Path {
   waitUntilQuiet(ms: number, isBusy: () => boolean): Promise<void> {
     return this.#wait({
       ids: [],
-      timeoutMs: Number.POSITIVE_INFINITY,
+      reserveMs: 0,
       isBusy: () => this.isWorking() || isBusy(),
       isOver: (quietMs) => quietMs >= ms,
     });
@@ -164,25 +164,23 @@ export class Path {
     const mustWait = () => decideEffect(this.facts, call, { mayWait: true }).action === "wait";
     await this.#wait({
       ids: [...call.inside, callId(call.key)],
-      timeoutMs: this.context.remainingMs() / 2,
+      reserveMs: this.context.untilDeadlineMs() / 2,
       isBusy: () => this.isWorking(),
       isOver: (quietMs) => quietMs >= this.quietMs || !mustWait(),
     });
     this.context.throwIfEnded();
   }
 
-  /** Polls until `isOver`, `timeoutMs` or the end of the run. Meanwhile the calls in `ids` do not count as working. */
-  async #wait({ ids, timeoutMs, isBusy, isOver }: Wait): Promise<void> {
+  /** Polls until `isOver`, `reserveMs` or the end of the run. Meanwhile the calls in `ids` do not count as working. */
+  async #wait({ ids, reserveMs, isBusy, isOver }: Wait): Promise<void> {
     // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
-    let leftMs = timeoutMs;
     let quietMs = 0;
     addToCounts(this.#blocked, ids, 1);
-    while (leftMs > 0 && this.context.valid && !isOver(quietMs)) {
+    while (this.context.valid && this.context.untilDeadlineMs() > reserveMs && !isOver(quietMs)) {
       const endedBefore = this.#endedCalls;
       await delay(POLL_MS);
       const hasMoved = this.#endedCalls !== endedBefore || this.hasQueuedOutcomes || isBusy();
       quietMs = hasMoved ? 0 : quietMs + POLL_MS;
-      leftMs -= POLL_MS;
     }
     addToCounts(this.#blocked, ids, -1);
   }

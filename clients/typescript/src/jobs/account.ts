@@ -156,7 +156,7 @@ export class Account implements Costs {
   async take(amount: Partial<Amount>, waitMs: number, cancel?: AbortSignal): Promise<void> {
     const context = this.#context;
     // The wait must end before the run times out, because a timeout would use up an attempt.
-    const until = performance.now() + Math.min(waitMs, context.remainingMs() / 2);
+    const until = performance.now() + Math.min(waitMs, context.untilDeadlineMs() / 2);
     const signals = cancel ? [cancel, context.signal] : [context.signal];
     let pauseMs = 50;
     for (;;) {

@@ -109,6 +109,10 @@ export class Attempt implements RunContext {
     return Math.max(leftMs, 0);
   }
 
+  untilDeadlineMs(): number {
+    return this.remainingMs() > 0 ? Math.max(this.#deadline - now(), 0) : 0;
+  }
+
   throwIfEnded(): void {
     this.signal.throwIfAborted();
     if (this.#hasHandlerEnded)

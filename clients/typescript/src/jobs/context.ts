@@ -43,6 +43,8 @@ export interface RunContext {
   readonly valid: boolean;
   /** Returns how long the run is certain to belong to this agent. This includes the grace period of an interrupt. */
   remainingMs(): number;
+  /** Returns how long the run has if its session is renewed. Waits use this, because `remainingMs` is at most a TTL. */
+  untilDeadlineMs(): number;
   /** Throws `RunEnded` unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
   throwIfEnded(): void;
   /** Asks the run to stop before its next new call. */

@@ -7,7 +7,14 @@ import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
 import { DedupService, RecordState, Resolution } from "../../src/base/generated/tenure/v1/dedup_pb.js";
-import { Agent, type Handler, type JobOptions, type Occurrence, type ServeOptions } from "../../src/index.js";
+import {
+  Agent,
+  type AgentOptions,
+  type Handler,
+  type JobOptions,
+  type Occurrence,
+  type ServeOptions,
+} from "../../src/index.js";
 import { connect, PATIENT } from "./connections.js";
 import { KEEP_CONNECTIONS } from "./http.js";
 import { eventually, type Sidecar } from "./sidecar.js";
@@ -42,11 +49,18 @@ export async function startMailServer(t: TestContext, plan: Record<string, Answe
 }
 
 /** Serves a job with an agent of its own. */
-export function serveJob(t: TestContext, sidecar: Sidecar, name: string, handler: Handler, options?: ServeOptions) {
+export function serveJob(
+  t: TestContext,
+  sidecar: Sidecar,
+  name: string,
+  handler: Handler,
+  options?: ServeOptions,
+  agentOptions?: AgentOptions,
+) {
   const lines: string[] = [];
   const write = (line: string): void => void lines.push(line);
   const logger = { info: write, warn: write, error: write };
-  const agent = new Agent("tests", { address: sidecar.address, ...PATIENT, logger });
+  const agent = new Agent("tests", { address: sidecar.address, ...PATIENT, logger, ...agentOptions });
   t.after(() => agent.close());
   agent.job(name, handler);
   const served = agent.run({ handleSignals: false, ...options });

@@ -204,16 +204,16 @@ class Path:
         return placement
 
     # ---- waiting -------------------------------------------------------------------------------------------------
-    # These count their polls instead of reading a clock, so that a frozen process does not use up its quiet period.
+    # A quiet period counts polls, so that a frozen process does not use it up. The run's time follows the clock.
 
     async def _wait_for_replays(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
         """Wait while other tasks may still reach the earlier effects, for at most half of the run's remaining time."""
-        left_s = remaining() / 2
+        reserve_s = remaining() / 2
         quiet_s = 0.0
         ended_before = self._ended_calls
         is_alone = None  # checked once in each quiet period
         with self.blocked(call):
-            while left_s > 0 and self._choose_action(call) is Action.WAIT:
+            while remaining() > reserve_s and self._choose_action(call) is Action.WAIT:
                 if self._working or self._has_moved(ended_before):
                     quiet_s = 0.0
                     ended_before = self._ended_calls
@@ -225,7 +225,6 @@ class Path:
                     if is_alone or quiet_s >= self._long_quiet_s:
                         return
                 await driver.wait(Future(), self._poll_s)
-                left_s = min(left_s - self._poll_s, remaining())
                 quiet_s += self._poll_s
 
     async def wind_down(

@@ -85,7 +85,7 @@ export class ModelCall {
   #waitForLimit(limit: string): Promise<unknown> {
     const { context } = this.run;
     // The wait must end before the run times out, because a timeout would use up an attempt.
-    const wait = Math.min(LIMIT_WAIT_MS, Math.max(context.remainingMs() / 2, 0));
+    const wait = Math.min(LIMIT_WAIT_MS, context.untilDeadlineMs() / 2);
     const signal = this.callerSignal ? AbortSignal.any([this.callerSignal, context.signal]) : context.signal;
     return acquireLimit(context.connection, limit, { tokens: this.request.typical, wait, signal });
   }
