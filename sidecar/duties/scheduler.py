@@ -345,7 +345,7 @@ class Scheduler:
         has_other_tzdata = self.other_rules()
         if has_other_tzdata:
             rules = f"{tzdata_version()}, but the cluster computes due times with {self._machine.tzdata}"
-            found.append(f"this node has time-zone rules {rules}")
+            found.append(f"this node has time-zone rules {rules}. Install the same tzdata on every node")
         if self.held_reason:
             found.append(f"scheduling is paused: {self.held_reason}")
         if self._refused:

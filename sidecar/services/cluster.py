@@ -165,7 +165,8 @@ class Cluster(Resource):
         last = max(ahead, key=lambda row: row.settled_ms)
         return [
             f"{len(ahead)} jobs are already scheduled up to a future time (job {last.tenant}/{last.name}: "
-            f"{durations.utc(last.settled_ms)}) and not due until then: a clock was ahead, or this node's is behind"
+            f"{durations.utc(last.settled_ms)}) and not due until then: a clock was ahead, or this node's is behind. "
+            "Repair NTP, and delete and reapply a job that cannot wait"
         ]
 
     def _old_flags(self, wall_ms: int) -> list[str]:

@@ -60,7 +60,7 @@ def test_remaining_time_allows_for_an_unnoticed_exit() -> None:
     state = validity()
     state.renewed(100.05, 15_000)
     state.disconnected(101.0)
-    assert state.describe_remaining(101.0) == "up to 13.9 s (1.0 s unless the sidecar has exited)"
+    assert state.describe_remaining(101.0) == "1.0 s, or for 13.9 s if the sidecar has exited"
     state.sidecar_gone(101.0)
     assert state.describe_remaining(101.0) == "up to 13.9 s"
 

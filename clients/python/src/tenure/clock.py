@@ -147,11 +147,11 @@ class Validity:
 
     def describe_remaining(self, at: float) -> str:
         """Describe the time left. A sidecar's exit, which lifts the grace period, may be noticed only later."""
-        text = f"up to {max(self._renewed_until - at, 0.0):.1f} s"
+        renewed = f"{max(self._renewed_until - at, 0.0):.1f} s"
         grace_period_ends_first = self.safe_until < self._renewed_until
         if grace_period_ends_first:
-            text += f" ({max(self.safe_until - at, 0.0):.1f} s unless the sidecar has exited)"
-        return text
+            return f"{max(self.safe_until - at, 0.0):.1f} s, or for {renewed} if the sidecar has exited"
+        return f"up to {renewed}"
 
     @property
     def cancel_at(self) -> float:

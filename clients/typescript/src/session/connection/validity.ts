@@ -46,8 +46,8 @@ export class Validity {
   /** Describes the time left. A sidecar's exit, which lifts the grace period, may be noticed only later. */
   describeRemaining(at: number): string {
     const left = (until: number) => `${(Math.max(until - at, 0) / 1_000).toFixed(1)} s`;
-    const grace = this.safeUntil < this.renewedUntil ? ` (${left(this.safeUntil)} unless the sidecar has exited)` : "";
-    return `up to ${left(this.renewedUntil)}${grace}`;
+    if (this.safeUntil >= this.renewedUntil) return `up to ${left(this.renewedUntil)}`;
+    return `${left(this.safeUntil)}, or for ${left(this.renewedUntil)} if the sidecar has exited`;
   }
 
   /** Makes the session invalid permanently. */

@@ -312,7 +312,7 @@ def advice(address: Address, error: OSError) -> str:
         return f"{address}: {error.strerror or error}"
     if error.errno == errno.ENOENT:
         directory = Path(path).parent
-        hint = "" if directory.is_dir() else f" (a container must mount {directory})"
+        hint = "" if directory.is_dir() else f" (if this runs in a container, mount {directory})"
         return (
             f"{address}: there is no such socket{hint}; start the sidecar, or set its address with {ADDRESS_VARIABLE}. "
             "'tenure serve --single' prints its address, and 'tenure dev -- COMMAND' sets it for a trial"
