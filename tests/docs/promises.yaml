@@ -80,7 +80,7 @@ README.md:
       - chaos/live/scenarios/election/election.yaml::agent-cut
       - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
       - clients/typescript/test/leader.test.ts::leaders and waits outlast a late sidecar and an outage beyond the TTL
-    untested: The TypeScript test shows that a term ends in an outage, but not that it ends before a successor starts.
+      - clients/typescript/test/leader.test.ts::a partitioned leader has stopped before its successor starts
 
   - quotes:
       - "or after 30 s without a heartbeat. If it is frozen or cannot stop, a standby takes over anyway"
@@ -272,7 +272,6 @@ docs/start/guarantees.md:
       - "| Term |"
       - "| Agent, replica |"
       - "| Sidecar, node |"
-      - "| Session |"
       - "| Lease |"
       - "| Fencing token |"
       - "| Job, handler |"
@@ -283,6 +282,12 @@ docs/start/guarantees.md:
       - "| Held for review |"
       - "| Tenant, fleet |"
     untested: Definitions.
+
+  - quotes:
+      - "| Session |"
+    reading: A client without options gets this TTL from a sidecar without settings.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_default_ttl_is_15_seconds
 
   - quotes:
       - "One replica holds the lease at a time, and each new leader has a higher fencing token"
@@ -409,7 +414,7 @@ docs/start/guarantees.md:
     tests:
       - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
       - tests/core/coordination/test_records.py::test_all_records_expire_at_exact_retention_time
-    untested: These tests do not repeat an effect whose record a restore has lost.
+      - tests/client/durable/test_operations.py::test_new_occurrence_repeats_effect_lost_in_restore
 
   - quotes:
       - "The client tells a handler to stop before the cluster reassigns its run, and a replaced attempt starts no new effect"

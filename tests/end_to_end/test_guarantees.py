@@ -11,8 +11,10 @@ import time
 from urllib.request import urlopen
 from uuid import uuid4
 
+import grpc
 import pytest
 import tenure
+from tenure.v1 import session_pb2, session_pb2_grpc
 
 from sidecar.dev.processes import base_environment
 from tests.client.conftest import address as address
@@ -213,6 +215,13 @@ async def test_unseen_write_repeats_after_a_rejection(shop, client, tmp_path):
         await shop.run_until("rejected/email/ann")
         await shop.reaches("failed")
     assert (tmp_path / "orders").read_text() == "ann\n" * 3
+
+
+async def test_default_ttl_is_15_seconds(address):
+    async with tenure.connect(address) as client, grpc.aio.insecure_channel(address) as channel:
+        request = session_pb2.GetSessionRequest(tenant="default", session_id=client.session_id)
+        response = await session_pb2_grpc.SessionServiceStub(channel).GetSession(request, timeout=WAIT_S)
+    assert response.session.ttl_ms == 15_000
 
 
 async def test_timeout_is_at_most_seven_days(client):

@@ -143,7 +143,7 @@ async def test_example_outlasts_outage_of_default_socket(example: list[str], tmp
         node.start()
         async with await asyncio.start_unix_server(hang_up, tmp_path / "down.sock"):
             await agent.start()
-            # With gRPC's default backoff, so many attempts take five minutes.
+            # With gRPC's default backoff, twelve attempts would take five minutes.
             await eventually(lambda: attempts >= 12 or not agent.running, PATIENCE_S)
         assert agent.running, agent.log_tail(20)
         await node.ready()

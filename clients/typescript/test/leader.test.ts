@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { EventEmitter, once } from "node:events";
+import { connect, createServer, type Socket } from "node:net";
 import { join } from "node:path";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -283,6 +284,38 @@ test("in development, a new agent replaces the one with the same leader", async 
   const next = candidate(t, "edited");
   process.env = env;
   await Promise.all([old.running, next.term(0)]);
+});
+
+test("a partitioned leader has stopped before its successor starts", async (t) => {
+  const sockets: Socket[] = [];
+  let isPartitioned = false;
+  const proxy = createServer((near) => {
+    const far = connect(sidecar.address.slice("unix:".length));
+    for (const [from, to] of [
+      [near, far],
+      [far, near],
+    ] as const) {
+      sockets.push(from.on("data", (bytes) => isPartitioned || to.write(bytes)).on("error", () => {}));
+    }
+  });
+  const path = join(sidecar.directory, "proxy.sock");
+  await once(proxy.listen(path), "listening");
+  t.after(() => {
+    proxy.close();
+    for (const socket of sockets) socket.destroy();
+  });
+  const events: string[] = [];
+  const lead = (who: string) => (lease: Lease) => {
+    events.push(`${who} starts`);
+    return obey(lease).finally(() => events.push(`${who} stops`));
+  };
+  await candidate(t, "partition", lead("old"), { address: `unix:${path}`, ttl: "6s", timeout: "1s" }).term(0);
+  const standby = candidate(t, "partition", lead("new"));
+  await reaches("partition", 1, 1);
+
+  isPartitioned = true;
+  await standby.term(0);
+  assert.deepEqual(events, ["old starts", "old stops", "new starts"]);
 });
 
 test("leaders and waits outlast a late sidecar and an outage beyond the TTL", async (t) => {

@@ -58,6 +58,35 @@ async def test_in_doubt_lookup_is_called_after_restore(folder, style, mail):
     assert mail.received == ["ann", "bob", "eve"]
 
 
+async def test_new_occurrence_repeats_effect_lost_in_restore(folder, style, mail):
+    send = style.effect(mail.send, key="to", scope="job")
+    customers = ["ann"]
+
+    async def handler(run):
+        for to in customers:
+            await send(to)
+
+    async def run_once(address):
+        async with serving(address, "mail", style.handler(handler)) as job:
+            await job.client.apply_job("mail", **OPTIONS)
+            await job.client.trigger_job("mail")
+            await job.reaches("SUCCEEDED")
+
+    (folder / "new").mkdir()
+    async with running(sidecars.one(folder)) as address:
+        await run_once(address)
+        await command("backup", "save", folder / "backup", address=address)
+        customers.append("bob")
+        await run_once(address)
+    assert mail.received == ["ann", "bob"]
+    restored = sidecars.one(folder / "new", cluster_id="c2", bootstrap="false")
+    await command("backup", "restore", folder / "backup", **restored.settings)
+    async with running(restored) as address:
+        await command("resume", "--fleet", "--reason", "restored", "--yes", address=address)
+        await run_once(address)
+    assert mail.received == ["ann", "bob", "bob"]
+
+
 async def test_resolved_occurrence_waits_for_pause_to_end(address, start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
