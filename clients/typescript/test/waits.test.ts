@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { now } from "../src/base/clock.js";
 import { Agent, effect, type Handler, type JobOptions, Retry, type Run, step } from "../src/index.js";
+import { currentRun } from "../src/jobs/current.js";
 import { PATIENT } from "./support/connections.js";
 import { JOB, serveJob, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -64,6 +65,30 @@ describe("work that outlasts the TTL", { concurrency: true }, () => {
       if (run.attempt === 1) throw new Retry();
     });
     assert.deepEqual([(await ended()).state, winners], ["succeeded", ["timer", "timer"]]);
+  });
+
+  test("a timer around several steps wins its replay", async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const email = effect("email", send, { key: (to) => to });
+    let isAsking = false;
+    let timeoutMs = 0;
+    const ask = step("ask", () => {
+      isAsking = true;
+      return eventually(() => accepted.length).then(() => "answer");
+    });
+    const { ended } = await startWithShortTtl(t, "steps", async (run) => {
+      Object.assign(currentRun.getStore()?.context.connection ?? assert.fail(), { quietMs: 1_000 });
+      const startedAt = now();
+      const work = step("search", () => outlastTtl(run))().then(() => ask());
+      // The first attempt finds out which timeout ends during the second step.
+      const timer = eventually(() => isAsking && now() - startedAt >= timeoutMs).then(() => "apology");
+      const winner = await Promise.race([work, timer]);
+      timeoutMs = now() - startedAt;
+      await email(winner);
+      await work;
+      if (run.attempt === 1) throw new Retry();
+    });
+    assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["apology"]]);
   });
 
   test("a reservation waits for an open one", async (t) => {

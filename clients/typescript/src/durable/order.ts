@@ -166,8 +166,9 @@ export class Order {
     for (;;) {
       const entry = this.#findAwaitedBefore(first.position);
       if (!entry) return first;
-      // The wait must leave the run time for its work.
-      const patienceMs = Math.min(this.#patienceMs(entry), this.context.untilDeadlineMs() / 3);
+      // The wait leaves the run at least as much time as it takes.
+      const leftMs = this.context.untilDeadlineMs();
+      const patienceMs = Math.min(this.#patienceMs(entry), entry.elapsed_ms + leftMs / 3, leftMs);
       if (this.#quietMs < patienceMs) return undefined;
 
       // The call is overdue. A similar call that waits for its entry may now take it.
@@ -211,7 +212,8 @@ export class Order {
     const followedPlainAwait = entry.late_ms > 0;
     // The call may need the outcome of the retry, which this wait delays.
     if (this.#followsRetry(entry)) return followedPlainAwait ? entry.late_ms + shortMs : 0;
-    if (followedPlainAwait) return entry.late_ms + longMs;
+    // A timeout may also cover earlier calls, which have now returned at once.
+    if (followedPlainAwait) return Math.max(entry.late_ms, entry.elapsed_ms) + longMs;
     // The handler has already skipped a call, so its code or its work list has changed.
     if (this.#hasMissed) return 0;
     // An `await` that a cache had answered at once can take a moment in a new process.

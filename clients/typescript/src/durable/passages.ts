@@ -137,6 +137,9 @@ export class Passage implements OpenCall {
     // A recorded delay stays, because a replay is faster than the first attempt. 0 would mean "not late".
     if (trail.isLate) entry.late_ms ||= Math.max(overlapMs ?? 0, 1);
     else entry.late_ms = 0;
+    if (trail.isLate && overlapMs !== undefined) {
+      entry.elapsed_ms = Math.max(entry.elapsed_ms, Math.round(now() - this.state.context.receivedAt));
+    }
     entry.inside = this.#scope.inside.join("/");
     for (const each of this.#ancestors) each.#lastInnerStartEvent = this.#startEvent;
   }

@@ -10,6 +10,7 @@ Rules
   * An outcome waits for the recorded ones before it, and a new outcome for all recorded ones.
   * The code or the work list may have changed, so a recorded call may never come. It is given up as soon as no other
     task can run. If that cannot be known, all missing calls are given up after one quiet period.
+  * A handler's timer starts again in a replay, so a call that it may have started gets its recorded time as well.
   * A task gets a moment to use its outcome before the next is handed out. Otherwise the handler could see two outcomes
     in another order than the journal has.
 """
@@ -30,6 +31,7 @@ from typing import Any
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.runtime.host_process.waits import ThreadState, is_loop_at_rest, thread_states
 from tenure._base.runtime.spawned import count_running_calls, has_runnable_task
+from tenure._durable.journal.entries import Entry
 from tenure._durable.path import Path
 
 __all__ = ["Order", "Position", "Rank"]
@@ -74,7 +76,7 @@ class Order:
         self._queue: list[_Waiter] = []
         self._tasks_behind: set[asyncio.Task[Any] | None] = set()  # known to wait, so they need no inspection
         self._expected: OrderedDict[int, None] = OrderedDict()  # positions in the journal
-        self._timed: set[int] = set()
+        self._starts: dict[int, Entry] = {}
         self._open_loads = 0
         self._moves = 0
         self._polls = 0
@@ -84,12 +86,9 @@ class Order:
         self.delivered = 0
         self.in_use = ""  # the label of the last outcome, until its task makes its next call
 
-    def expect(self, positions: Iterable[int], timed: Iterable[int]) -> None:
-        """Set the positions of the journal that later outcomes wait for.
-
-        ``timed`` has the starts that followed a timeout of the handler. They may still come while all tasks wait.
-        """
-        self._timed = set(timed)
+    def expect(self, positions: Iterable[int], starts: dict[int, Entry]) -> None:
+        """Set the positions of the journal that later outcomes wait for, and the calls that start at some of them."""
+        self._starts = starts
         self._expected = OrderedDict.fromkeys(positions)
 
     def forget(self, position: int | None) -> None:
@@ -185,8 +184,8 @@ class Order:
                     return
                 continue
 
-            # After a quiet period, give up all missing calls. The period must not use up the run's remaining time.
-            if quiet_s >= min(self._quiet_s, remaining() / 4):
+            # After a quiet period, give up all missing calls.
+            if quiet_s >= self._patience_s(remaining()):
                 self._give_up_before((Rank.NEW,))
                 return
 
@@ -204,6 +203,16 @@ class Order:
             has_moved = moves_before != self._moves
             quiet_s = 0.0 if has_moved else quiet_s + pause_s
             idle_s = idle_s + pause_s if is_stuck and not has_moved else 0.0
+
+    def _patience_s(self, remaining_s: float) -> float:
+        """Return how long nothing may move. The wait leaves the run at least as much time as it takes."""
+        start = self._find_awaited_start()
+        timer_s = 0.0 if start is None else start.elapsed_ms / 1000
+        return min(timer_s + min(self._quiet_s, remaining_s / 4), remaining_s)
+
+    def _find_awaited_start(self) -> Entry | None:
+        with self._lock:
+            return self._starts.get(next(iter(self._expected), -1))
 
     async def _wait_behind(self, driver: Driver, waiter: _Waiter) -> None:
         task = None if driver is IN_THREAD else asyncio.current_task()
@@ -234,8 +243,9 @@ class Order:
 
     async def _is_stuck(self, driver: Driver) -> bool:
         """Return whether no other task of the handler can run."""
-        with self._lock:
-            awaits_timer = next(iter(self._expected), None) in self._timed
+        # A start that followed a timeout of the handler may still come while all tasks wait.
+        start = self._find_awaited_start()
+        awaits_timer = start is not None and start.timed_out
         if awaits_timer or self._can_others_run(driver):
             return False
         if driver is not IN_THREAD:

@@ -246,14 +246,20 @@ class Passage:
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
             replay.open_passages += 1
-            self._note_concurrency(call)
+            # Any open call other than this one and those around it runs in parallel.
+            overlaps = replay.open_passages > sum(each.has_passage for each in call.with_parents())
+            if overlaps and not was_woken_by_outcome:
+                self._note_elapsed()
+            self._note_concurrency(overlaps)
 
-    def _note_concurrency(self, call: Call) -> None:
+    def _note_elapsed(self) -> None:
+        """Record the attempt's age. A higher one stays, because a replay is faster than the first attempt."""
+        age_ms = round((self._run.session.clock() - self._run.active.received_at) * 1000)
+        self.entry.elapsed_ms = max(self.entry.elapsed_ms, age_ms)
+
+    def _note_concurrency(self, overlaps: bool) -> None:
         """Mark the journal as concurrent if this call shows that, and note when its task has last started a call."""
         replay = self._replay
-        # Any open call other than this one and those around it runs in parallel.
-        own_passages = sum(each.has_passage for each in call.with_parents())
-        overlaps = replay.open_passages > own_passages
         if self._is_in_loop:  # Frameworks also start tasks for work that is sequential.
             self._journal.is_concurrent |= overlaps
         elif self._is_decorated:
@@ -343,7 +349,9 @@ class Passage:
         """Wait for the handler to cancel the call, as it did in an earlier attempt. If it does not, try the call."""
         await self._load_changes(driver)
         self._pass_children()
-        wait_s = 2 * self.entry.duration_ms / 1000 + CANCEL_MARGIN_S
+        # The timeout may also cover earlier calls, which have now returned at once.
+        timer_s = min(self.entry.elapsed_ms / 1000, self._patience_s() / 2)
+        wait_s = max(2 * self.entry.duration_ms / 1000, timer_s) + CANCEL_MARGIN_S
         try:
             await driver.wait(Future(), min(wait_s, self._patience_s()))
         except asyncio.CancelledError:
@@ -462,6 +470,7 @@ class Passage:
             # From this duration, a replay derives how long it waits for the handler to cancel the call again.
             started_at = self.timed_since or self._opened_at
             entry.duration_ms = round((self._run.session.clock() - started_at) * 1000)
+            self._note_elapsed()
 
     def _absorb_inner_errors(self, error: BaseException) -> None:
         """Discard the recorded errors of the inner calls that have ended this call's function.

@@ -92,8 +92,8 @@ class Replay:
             self.overcome = set(journal.find_overcome())
             # A sequential handler repeats its order by itself.
             if journal.is_concurrent:
-                timed = (at for entry, at in journal.start_positions.items() if entry.timed_out)
-                self.order.expect(journal.list_expected_positions(), timed)
+                starts = {at: entry for entry, at in journal.start_positions.items()}
+                self.order.expect(journal.list_expected_positions(), starts)
         self._is_loaded = True
 
     def _copy_to_facts(self) -> None:

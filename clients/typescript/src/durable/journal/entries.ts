@@ -57,6 +57,8 @@ export function newEntry(label: string, group: string) {
     site: "",
     /** Set if the call followed a plain `await`: how long another call had been running by then, and at least 1. */
     late_ms: 0,
+    /** Set if a timer may have started the call: the attempt's age by then, which that timer cannot have exceeded. */
+    elapsed_ms: 0,
     /** True for a step without arguments. */
     bare: false,
     /** True for a model request that a metered `fetch` records, and once the handler has got the start of its response. */

@@ -126,6 +126,7 @@ export class Journal {
       success.task = entry.task;
       success.site = entry.site;
       success.late_ms = entry.late_ms;
+      success.elapsed_ms = entry.elapsed_ms;
       if (success.token === entry.token) success.started = entry.started;
       heirs.set(entry.label, success.label);
       this.entries.delete(entry.label);

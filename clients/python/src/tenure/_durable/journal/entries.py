@@ -40,6 +40,8 @@ class Entry:
     site: str = ""  # the `Site` of a step
     handling: bool = False  # True if it was called in an `except` block
     timed_out: bool = False  # True if its task had stopped waiting for the tasks that it started
+    # Set if a timer may have started or cancelled it: the attempt's age by then, which that timer cannot have exceeded.
+    elapsed_ms: int = 0
     bare: bool = False  # True for a step without arguments
     request: bool = False  # True for a model request that a metered client records
     answered: bool = False  # True once the handler has got the start of that request's response
