@@ -120,7 +120,10 @@ def read_backup(file: Path) -> tuple[Header, Machine]:
     try:
         return read(file)
     except BackupError as error:
-        raise CliError(str(error), reason="BACKUP", todo="use another backup; this file was not changed") from error
+        todo = "use another backup; this file was not changed"
+        if isinstance(error.__cause__, OSError):
+            todo = "check the path, and that this user may read the file. '-' reads it from standard input"
+        raise CliError(str(error), reason="BACKUP", todo=todo) from error
 
 
 def summarize_backup(header: Header, machine: Machine) -> dict[str, Any]:

@@ -182,4 +182,5 @@ def test_damaged_backup_is_rejected(
         assert run(["backup", command, str(file)]) == 1
         told = capsys.readouterr().err
         assert said in told and "data folder" not in told and "data directory" not in told
+        assert ("use another backup" if damage else "may read the file") in told
     assert not (tmp_path / "data").exists()
