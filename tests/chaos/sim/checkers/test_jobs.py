@@ -48,8 +48,12 @@ from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobsApplied
 from sidecar.duties.scheduler import Scheduler
 from sidecar.scheduling.schedules import compile_schedule
 
+# The usual rate is reached only by chance, in a few seeds.
+LOW_START_RATE = dataclasses.replace(
+    PROFILES["jobs"], shape=dataclasses.replace(PROFILES["jobs"].shape, starts_per_second=3)
+)
 # Profiles, and how many seeds of each come to all the places below.
-JOBS = {"jobs": 6, "jobs-clock": 6, "jobs-wrong-clock": 4, "jobs-kill": 16}
+JOBS = {"jobs": 6, "jobs-clock": 6, "jobs-wrong-clock": 4, "jobs-kill": 16, LOW_START_RATE: 2}
 
 # ---- the product --------------------------------------------------------------------------------------
 
