@@ -352,6 +352,36 @@ async def test_tools_of_a_turn_may_replay_in_another_order(result):
     assert (await tenure.testing.run(handler, attempts=2)).json() == 2
 
 
+@KINDS
+@pytest.mark.parametrize("last", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("second", [(0, 1), (1,)], ids=["after a replay", "before a replay"])
+@pytest.mark.parametrize("counts", [True, False])
+async def test_counts_of_two_attempts_add_up_or_hold(kind, counts, second, last):
+    """A tool's thread can finish before its neighbour has replayed, and a crash can then prevent the hold."""
+
+    async def handler(run):
+        cart = Cart()
+        loop = Loop.start(FRAMEWORK, "shop", [], state={"deps": cart})
+
+        async def add(index):
+            cart.items.append(index)
+            cart.total += counts
+
+        for index in [(0,), second, last][run.attempt - 1]:
+            await loop.tool(
+                IN_LOOP, index, "add", {}, Kind.STEP if index else kind, functools.partial(add, index), repr
+            )
+        if run.attempt < 3:
+            raise ValueError("a later failure")
+        return [sorted(cart.items), cart.total]
+
+    ended = await tenure.testing.run(handler, attempts=3)
+    if counts and second == (1,):
+        assert ended.state == "held", ended.result
+    else:
+        assert ended.json() == [[0, 1], 2 * counts]
+
+
 async def test_error_that_middleware_tells_keeps_its_changes():
     async def work():
         cart = Cart()

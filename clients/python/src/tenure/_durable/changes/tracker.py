@@ -122,6 +122,7 @@ class Watch:
     ended_tools: dict[str, list[Change]]  # of its turn, by their keys
     stored_as: str  # differs from the key if a step runs again
     changes: dict[Change, bool] = field(default_factory=dict)  # True for its own, False for those beside it
+    known_labels: set[str] = field(default_factory=set)  # of the changes that it or an inner call had stored
     open_children: int = 0
     has_loop: bool = False
     has_failed: bool = False  # True also if its result or its changes could not be stored

@@ -279,6 +279,8 @@ class CallChanges:
             return ""
         with self._tracker.lock:
             self._tracker.collect(self._watch)
+            for watch in self._watch.with_parents():
+                watch.known_labels.update(each.label for each in changes)
             # Restoring a change marks its label as done, so choose all due changes first.
             rooted = [(each, self._roots[each.root]) for each in changes if each.root in self._roots]
             due = [(each, root) for each, root in rooted if not self._is_done(each, root)]
@@ -294,7 +296,7 @@ class CallChanges:
         # All paths refer to the state before the change.
         routes = [follow(root.value, each.path) for each in change.edits]
         done = {id(each.get()) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
-        beside = _find_footprint_beside(watch, root)
+        beside = _find_footprint_beside(watch, root, change)
         edit = change.edits[0]  # An error before the loop is reported at the first edit.
         try:
             values = decode_values(change.values or "[]", [_find(root, each) for each in change.links])
@@ -359,15 +361,25 @@ def _find(root: Root, path: Path) -> object:
     return route[-1]
 
 
-def _find_footprint_beside(watch: Watch, root: Root) -> Footprint:
-    """Return what the calls that have run beside a replayed one have already changed."""
+def _find_footprint_beside(watch: Watch, root: Root, stored: StoredChange) -> Footprint:
+    """Return what the calls beside a replayed one have already changed, without ``stored`` having built on it."""
     footprint = Footprint()
     running = [change for other in filter(watch.is_beside, root.watches) for change in other.changes]
     for change in running + watch.list_ended_changes():
-        if change.is_restored or any(each.is_wrapper for each in change.owners):
+        is_known = change.is_restored and _has_known(watch, stored, change.label)
+        if is_known or any(each.is_wrapper for each in change.owners):
             continue
         footprint.add(change.edits.get(root, ()))
     return footprint
+
+
+def _has_known(watch: Watch, stored: StoredChange, label: str) -> bool:
+    """Return whether a stored change has a recorded order with the one of this label ("TOKEN.NUMBER").
+
+    It has none if a call ran before its neighbour was replayed. Both may then have counted from the same value.
+    """
+    is_same_attempt = label.partition(".")[0] == stored.label.partition(".")[0]
+    return is_same_attempt or any(label in each.known_labels for each in watch.with_parents())
 
 
 def _was_there_at_first(root: Root, target: object, edit: Edit, value: Any) -> bool:
