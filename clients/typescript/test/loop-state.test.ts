@@ -289,7 +289,8 @@ test("a getter that no identity needs is not called", async (t) => {
 });
 
 test("finished loops release their contexts", async () => {
-  setFlagsFromString("--expose-gc");
+  // The optimizing compilers work in the background, and keep alive the objects of whichever calls started them.
+  setFlagsFromString("--expose-gc --no-turbofan --no-maglev");
   const { results } = await runAgain(async () => {
     const carts: WeakRef<Cart>[] = [];
     for (let count = 0; count < 12; count++) {
