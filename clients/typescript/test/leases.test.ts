@@ -93,13 +93,14 @@ test("a cancellation that races with the grant leaves no lease, and spares the n
   const two = agent(t);
   await one.session();
   for (let round = 0; round < 20; round++) {
-    const options = { wait: "60s", signal: AbortSignal.timeout(round) };
+    const options = { wait: "1h", signal: AbortSignal.timeout(round) };
     await acquireLease(one, "race", options).then(
       (lease) => lease.release(),
       (error) => assert.equal(error.name, "TimeoutError"),
     );
     const next = await acquireLease(round % 2 ? one : two, "race", { wait: "30s" });
-    assert.equal(await counts(one, "race"), "1 holding, 0 waiting");
+    // The cancelled request is undone in the background, so the other agent can overtake it.
+    await eventually(async () => (await counts(one, "race")) === "1 holding, 0 waiting");
     assert.equal(await next.release(), true);
   }
 });

@@ -145,7 +145,8 @@ for (const level of [5, 6]) {
       closing.stop.abort();
       const standby = candidate(t, "closing");
       await outlastStalledLeader(t, "closing-later", "5s");
-      assert.ok(beating.terms[0]?.valid);
+      const lease = await beating.term(0);
+      assert.deepEqual([lease.valid, causeOf(lease)], [true, undefined]);
       await showsStall("closing", undefined);
       assert.equal(standby.terms.length, 0);
       closing.recover();
