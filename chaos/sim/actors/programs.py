@@ -22,7 +22,7 @@ from tenure._base.runtime import forks, stalls
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import CallbackThread, Mailbox
 from tenure._durable import steps
-from tenure._jobs import active_run, worker
+from tenure._jobs import active_run, call_log, effect_durations, worker
 from tenure._session.connection import addresses, connection, jitter
 from tenure._session.connection.session import Session
 from tenure._session.leases import leases
@@ -132,6 +132,8 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         put(jitter, _random=rng)
         put(records, time=time)
         put(steps, time=time)
+        put(call_log, time=time)
+        put(effect_durations, time=time)
         put(active_run, _active={})
         put(leases, time=time)
         put(lease_state, time=time)
