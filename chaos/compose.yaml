@@ -23,7 +23,7 @@ include: [../examples/compose.yaml]
 services:
   chaos:
     build: {context: .., target: chaos}
-    image: tenure-chaos:0.6.0
+    image: tenure-chaos:0.7.0
     profiles: [load]
     depends_on:
       n1: {condition: service_healthy}

@@ -1,7 +1,7 @@
 apiVersion: v2
 name: tenure
 description: Scheduled jobs, leases and budgets for replicated agents. Voters, certificates, and agents with their sidecars.
-version: 0.6.0
-appVersion: 0.6.0
+version: 0.7.0
+appVersion: 0.7.0
 # Native sidecar containers are on by default from 1.29.
 kubeVersion: ">=1.29.0-0"

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 import msgspec
 
 # The release that introduced each feature level. LEVEL is the highest level that this version supports.
-RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0"}
+RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0", 7: "0.7.0"}
 LEVEL = max(RELEASES)
 
 
@@ -126,6 +126,8 @@ class Feature(IntEnum):
     REPLICA_BACKOFF = 6
     ZONE_UPDATES = 6
     STALLS = 6
+    # Release 0.7.0
+    VOTER_ALERTS = 7
 
 
 T = TypeVar("T", bound=msgspec.Struct)

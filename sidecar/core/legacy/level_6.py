@@ -1,0 +1,5 @@
+"""Feature level 6, of release 0.6.0.
+
+Features that level 6 lacks
+  * VOTER_ALERTS: no webhook is notified of a voter that is lost or has stopped making progress.
+"""
