@@ -26,6 +26,7 @@ from cryptography import x509
 
 from sidecar.tls import issue
 from sidecar.tls.contexts import WARN_BEFORE, CertificateError, identity_uri
+from sidecar.tls.https import https_context
 from sidecar.tls.ownership import SUBJECT_PREFIX, load_certificates, signed_by, uris_of
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -79,13 +80,18 @@ class Secrets:
 
     def _call(self, method: str, namespace: str, name: str, body: bytes | None) -> Secret:
         try:
-            context = ssl.create_default_context(cafile=self._account / "ca.crt")
+            context = https_context(self._account / "ca.crt")
             token = (self._account / "token").read_text().strip()
             headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
             with closing(HTTPSConnection(self._host, self._port, timeout=TIMEOUT_S, context=context)) as connection:
                 connection.request(method, f"/api/v1/namespaces/{namespace}/secrets/{name}", body, headers)
                 response = connection.getresponse()
                 answer = response.read()
+        except ssl.SSLCertVerificationError as error:
+            raise CertificateError(
+                f"cannot call Kubernetes at {self._host}, port {self._port}: {error}. What to do: check that the API "
+                f"server's certificate is valid for that address, and signed by {self._account / 'ca.crt'}"
+            ) from error
         except (OSError, HTTPException) as error:
             raise CertificateError(
                 f"cannot call Kubernetes at {self._host}, port {self._port}: {error}. What to do: check that this pod "

@@ -138,6 +138,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.proposer",
             "sidecar.scheduling",
             "sidecar.duties",
+            "sidecar.tls.https",
             "sidecar.text.certificates",
             "sidecar.text.elections",
             "sidecar.text.money",

@@ -24,6 +24,7 @@ from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.options import duration
 from sidecar.cli.terminal.stubs import limit_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.tls.https import system_context
 
 WAITING = "vllm:num_requests_waiting"
 CACHE = "vllm:kv_cache_usage_perc"
@@ -104,7 +105,7 @@ def _print_state(target: Target, name: str, state: str, reason: str) -> None:
 
 
 def _poll_metrics(url: str) -> tuple[list[float], list[float]]:
-    with urllib.request.urlopen(url, timeout=READ_TIMEOUT_S) as answer:
+    with urllib.request.urlopen(url, timeout=READ_TIMEOUT_S, context=system_context()) as answer:
         return parse_metrics(answer.read(READ_BYTES_MAX).decode(errors="replace"))
 
 

@@ -13,7 +13,6 @@ import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from http import HTTPStatus
 from urllib.parse import SplitResult
 
@@ -22,6 +21,7 @@ import h11
 from sidecar.duties.host_lookups import HostLookups
 from sidecar.duties.proxies import Proxy
 from sidecar.duties.webhook_urls import port_of
+from sidecar.tls.https import system_context
 
 # From the DNS lookup to the end of the final response's headers.
 RESPONSE_TIMEOUT_S = 10.0
@@ -110,7 +110,7 @@ class _Connection:
     async def start_tls(self, url: SplitResult) -> None:
         """Switch to TLS if ``url`` uses HTTPS."""
         if url.scheme == "https":
-            await self._writer.start_tls(await asyncio.to_thread(_tls), server_hostname=url.hostname)
+            await self._writer.start_tls(await asyncio.to_thread(system_context), server_hostname=url.hostname)
 
     async def open_tunnel(self, url: SplitResult, proxy: Proxy) -> None:
         """Ask the proxy for a tunnel to the host of ``url``. Raise HttpError if it rejects the request."""
@@ -166,11 +166,6 @@ class _Connection:
     def close(self) -> None:
         self._writer.close()
         self._tcp.abort()  # Otherwise a server that does not read could keep the socket open.
-
-
-@cache
-def _tls() -> ssl.SSLContext:
-    return ssl.create_default_context()
 
 
 def _describe_error(error: Exception) -> str:

@@ -21,6 +21,7 @@ import uvloop
 
 from sidecar.duties import http_client
 from sidecar.duties.webhooks import Attempt, Message, Webhooks
+from sidecar.tls.https import system_context
 from sidecar.tls.issue import write_certificates
 from tests.services.translate.test_webhooks import verified
 
@@ -244,7 +245,7 @@ def with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callab
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "n.pem", tmp_path / "n.key")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
-    http_client._tls.cache_clear()
+    system_context.cache_clear()
 
     def wrap(handler: Handler) -> Handler:
         def handle(connection: socket.socket) -> None:
@@ -254,7 +255,7 @@ def with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callab
         return handle
 
     yield wrap
-    http_client._tls.cache_clear()
+    system_context.cache_clear()
 
 
 class Proxy:
