@@ -30,6 +30,8 @@ class Feature(IntEnum):
     DETAILED_REPORTS = 1
     STEPS = 3
     EFFECT_NAMES = 3
+    # No voter shortens a session for a resumed stream that the client has not used, whatever relay is in between.
+    HARMLESS_ATTACHES = 3
     CALL_REPORTS = 4
     COST_CAUSES = 4
     PATHS = 4

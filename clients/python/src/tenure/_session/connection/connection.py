@@ -11,7 +11,8 @@ Rules (numbered requirements refer to docs/reference/protocol.md):
 * One stream carries the session. When the stream breaks, the session resumes on a new stream, within milliseconds if
   the sidecar is up. Otherwise the client retries forever with bounded, jittered backoff, trying each address in turn.
 * A stream that stops answering stays open while a second stream is dialed. The second stream takes over once it has
-  attached (requirement 11).
+  attached (requirement 11). Until then nothing but the attach is sent on it, so from feature level 3 its end cannot
+  start the grace period (requirement 10).
 * When the session ends, a new session is opened for later calls. Nothing that the old session held becomes valid again.
   If the client's own clock expired the session, the client also closes it in the cluster to release its leases.
 * All of this runs on the I/O thread (_base/runtime/loop.py, requirement 2). Calls may come from any event loop.
@@ -507,7 +508,11 @@ class Connection:
         if not attempt.done():
             attempt.cancel()
             await asyncio.wait({attempt})
-        return None if attempt.cancelled() else attempt.result()
+        replacement = None if attempt.cancelled() else attempt.result()
+        if replacement is not None and session.ended is not None:  # It must not carry the next session.
+            await replacement.close()
+            return None
+        return replacement
 
     def _end_replacing(self, _: object) -> None:
         self._replacing = False
@@ -527,14 +532,18 @@ class Connection:
         if isinstance(stream.error, errors.SessionLost):
             session.end(causes.SESSION_ENDED)
         elif stream.error is not None and stream.error.reason == TAKEN_OVER:
-            # A takeover is expected while this client dials a replacement. Otherwise an abandoned dial has attached
-            # late, and the end of that dial's stream may start the grace period.
-            if not self._replacing:
+            if not self._is_takeover_harmless(stream, session):
                 self._mark_disconnected(address=None, session=session)
         elif stream.keeps_ttl:
             session.on_disconnect(self.options.clock(), shortened=False)
         else:
             self._mark_disconnected(stream.address if stream.direct else None, session)
+
+    def _is_takeover_harmless(self, stream: Stream, session: Session) -> bool:
+        """Return whether the session has moved to a stream of this client that has not started the grace period."""
+        if session.attach_may_shorten:
+            return self._replacing  # Otherwise an abandoned dial has attached late, and its stream has ended.
+        return stream.generation < session.streams
 
     def _mark_disconnected(self, address: addresses.Address | None, session: Session) -> None:
         """Start the disconnect grace period.
@@ -645,7 +654,7 @@ class Connection:
         *,
         direct: bool,
     ) -> tuple[Stream, session_pb2.Attached]:
-        """Dial and send the attach request. If that fails after the request was sent, start the grace period."""
+        """Dial and send the attach request. If it gets no answer, an old sidecar may start the grace period."""
         options = self.options
         sent = False
 
@@ -656,7 +665,7 @@ class Connection:
         try:
             return await Stream.dial(address, options.credentials, attach, timeout, options.clock, on_send)
         except (errors.ConnectError, asyncio.CancelledError) as error:
-            if sent and session.id and session.ended is None:
+            if sent and session.id and session.ended is None and session.attach_may_shorten:
                 # The attach request was sent, so the sidecar may have moved the session to this failed stream. The
                 # sidecar would then treat the session as disconnected, so the client must assume that too.
                 broke = isinstance(error, errors.ConnectError) and error.reason == "DISCONNECTED"

@@ -28,6 +28,7 @@ class Stream:
         self.address = address
         self.node_id = ""
         self.attach_sent_at = 0.0
+        self.generation = 0
         self.direct = False  # True if the other end is known to be the sidecar's process, and not a forwarder.
         # The response to the attach request. It can also contain pushes and results.
         self.first = session_pb2.ConnectResponse()
@@ -82,6 +83,7 @@ class Stream:
 
     async def _attach(self, attach: session_pb2.Attach) -> session_pb2.Attached:
         self.attach_sent_at = self._clock()
+        self.generation = attach.generation
         try:
             await self._call.write(session_pb2.ConnectRequest(attach=attach))
             answer = await self._call.read()
@@ -118,7 +120,8 @@ class Stream:
             self._tasks.append(task)
 
     def supersede(self) -> None:
-        """Ignore further responses. A newer stream has attached the session, so they may be out of date."""
+        """Ignore further responses, and the stream's end. A newer stream has attached the session."""
+        self.on_end = lambda: None
         self._superseded = True
 
     async def _write(self, session: Session) -> None:
