@@ -202,7 +202,7 @@ class Handover:
         for peer, progress in sorted(raft.progress.items()):
             # Judge the peer by its slowest write, not by its median, because its disk may have just become slow too.
             slowest_s = progress.writes.slowest_s
-            if not may_lead(raft, peer) or slowest_s is None:
+            if not may_lead(raft, peer) or progress.writes.usual_s is None:
                 continue
             # Choose only a peer that responded recently. The limit scales with this leader's write time, because the
             # leader processes no responses during a write.

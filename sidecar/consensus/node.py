@@ -301,8 +301,7 @@ class Node:
         )
         self._compaction.held = self._digests.is_open
         self._changes = Changes(self._raft, clock, self._handover, wake, self._complete)
-        # The peers whose messages are accepted. Never iterate over this set, because set order differs between
-        # processes.
+        # The peers whose messages are accepted. Never iterated unsorted, because set order differs between processes.
         self._admitted_peers = set(settings.peers)
         # Receives the peers that the transport should connect to. It is called within a cycle, before that cycle's disk
         # sync.
@@ -534,8 +533,6 @@ class Node:
             self._digests.on_request(peer, body)
         elif isinstance(body, ComparisonRequest):
             self.mismatches.on_request(peer, body)
-        elif isinstance(body, Broadcast):
-            self.on_broadcast(peer, body.payload)
         elif isinstance(body, Change):
             self._changes.on_request(peer, body)
         elif isinstance(body, ChangeReply):
@@ -663,13 +660,6 @@ class Node:
 
         If the inbox is full, the frame is dropped to bound memory use. Raft recovers from lost messages.
         """
-        if (
-            len(self._inbox) >= self.settings.inbox_frames_max
-            or self._inbox_bytes + len(frame) > self.settings.inbox_bytes_max
-        ):
-            self.frames_dropped += 1
-            _log_rarely(self.frames_dropped, "the inbox is full; dropped a frame from %s (%d so far)%s", peer, "")
-            return
         try:
             envelope = decode(frame, self.settings.frame_bytes_max(), self.settings.protocols)
         except MalformedFrame as error:
@@ -683,6 +673,17 @@ class Node:
             self._leader_is_idle = not body.entries and body.commit_index == body.previous_index
         elif isinstance(body, Appended) and self._needs_no_cycle(peer, envelope.term, body):
             self._raft.on_answer(peer, envelope, now_s)
+            return
+        elif isinstance(body, Broadcast):
+            if peer in self._admitted_peers:
+                self.on_broadcast(peer, body.payload)
+            return
+        if (
+            len(self._inbox) >= self.settings.inbox_frames_max
+            or self._inbox_bytes + len(frame) > self.settings.inbox_bytes_max
+        ):
+            self.frames_dropped += 1
+            _log_rarely(self.frames_dropped, "the inbox is full; dropped a frame from %s (%d so far)%s", peer, "")
             return
         self._inbox_bytes += len(frame)
         self._enqueue(_Message(peer, envelope, now_s))
@@ -797,6 +798,9 @@ class Node:
         raft = self._raft
         if trouble := self.other_clusters.second_cluster or self.describe_difference():
             return trouble
+        writing_s = now - self._writes_since_s if self._cycle is not None else 0.0
+        if writing_s > raft.settings.election_max_s:
+            return f"a disk write has not finished after {writing_s:.1f} s"
         if raft.leader() is None:
             return self._describe_missing_leader()
         if raft.incoming is not None:
@@ -808,26 +812,22 @@ class Node:
                 return f"catching up: applied {raft.applied_index()}, and waiting for the leader to commit a new entry"
             return f"catching up: applied {raft.applied_index()} of {raft.commit_index()} or more"
         if raft.leads():
-            return "" if self.is_leader() else self._describe_lost_quorum(now)
+            slow_write = self._describe_slow_write(writing_s or self.write_s())
+            return "" if self.is_leader() else slow_write or "a quorum has not responded recently"
 
         seen_s = raft.leader_seen_s()
         is_leader_silent = seen_s is None or now - seen_s > self.settings.election_max_ms / 1000
         if is_leader_silent:
-            return "the leader is silent"
+            return self._describe_slow_write(writing_s) or "the leader is silent"
         if self.settings.node_id not in raft.roster.voters:
             return f"not a voter yet: waiting for 'tenure cluster promote {self.settings.node_id} --reason ...'"
         # A node that started with an empty store serves agents before it can vote. Report it as not ready until then,
         # so that a rolling restart waits for it.
         return "" if raft.is_voter() else "not a voter yet: it lost its store (or is new) and is catching up"
 
-    def _describe_lost_quorum(self, now: float) -> str:
-        """Return why this leader has lost contact with a quorum. Its own slow disk may be the cause."""
-        usual_s = self._raft.writes.usual_s or 0.0
-        is_writing = self._cycle is not None
-        write_s = now - self._writes_since_s if is_writing else usual_s
-        if is_slow(write_s, self._raft):
-            return f"a disk write takes {write_s:.1f} s"
-        return "a quorum has not responded recently"
+    def _describe_slow_write(self, write_s: float) -> str:
+        """Describe a write that is slow enough to explain why this node has read no message, or return ""."""
+        return f"a disk write takes {write_s:.1f} s" if is_slow(write_s, self._raft) else ""
 
     def _describe_missing_leader(self) -> str:
         """Return what a node that knows no leader is waiting for."""
@@ -846,16 +846,14 @@ class Node:
         return f"the store is empty and no leader is known: {hint}"
 
     def is_leader(self) -> bool:
-        """Return True if this node is the leader and a quorum has responded within the minimum election timeout.
+        """Return True if this node is the leader and a quorum has responded within ``Raft.quorum_timeout_s``.
 
         A node that runs a second cluster does none of a leader's work, such as appending entries or sending webhooks.
         """
         raft = self._raft
         if self.other_clusters.second_cluster:
             return False
-        return (
-            raft.leads() and self._clock.monotonic_s() - raft.quorum_contact_s() < self.settings.election_min_ms / 1000
-        )
+        return raft.leads() and self._clock.monotonic_s() - raft.quorum_contact_s() < raft.quorum_timeout_s()
 
     def is_current_leader(self) -> bool:
         """Return True if this node is the leader, and has applied all entries of earlier leaders.
@@ -879,9 +877,16 @@ class Node:
         return True
 
     def broadcast(self, payload: bytes) -> None:
-        """Send a best-effort message, outside the log, to all connected peers in the next cycle."""
-        for peer in sorted(self._raft.connected_peers):
-            self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, Broadcast(payload)))
+        """Send a best-effort message, outside the log, to all connected peers.
+
+        It bypasses the cycles at both ends, so that a node can report that its disk hangs. That is safe because the
+        message is no part of Raft: it does not even carry the term.
+        """
+        for peer in sorted(self._admitted_peers):
+            protocol = self._versions.protocol_with(peer)
+            if self._transport.connected(peer) and protocol >= first_protocol(Broadcast):
+                self._transport.send(peer, encode(0, 0, self._clock.wall_ms(), Broadcast(payload), protocol))
+        self._transport.flush()
 
     def write_s(self) -> float:
         """Return the median duration of this node's recent disk writes, or 0 if there were too few."""
@@ -890,8 +895,7 @@ class Node:
     def clock_offsets_ms(self) -> Sequence[tuple[str, int]]:
         """Return each connected voter's wall clock minus this node's. The result is empty on a follower.
 
-        Offsets are measured on heartbeats and corrected by half the round-trip time. A jump of this node's own clock
-        shows at once.
+        Offsets are measured on the responses to appends. A jump of this node's own clock shows at once.
         """
         own_base_ms = self._clock.wall_ms() - self._clock.monotonic_s() * 1000
         return [

@@ -40,8 +40,9 @@ class WriteDurations:
         return sorted(self._took_s)[WRITES_REMEMBERED // 2] if len(self._took_s) == WRITES_REMEMBERED else None
 
     @property
-    def slowest_s(self) -> float | None:
-        return max(self._took_s) if len(self._took_s) == WRITES_REMEMBERED else None
+    def slowest_s(self) -> float:
+        """The longest duration, however few samples there are."""
+        return max(self._took_s, default=0.0)
 
 
 class Transfer:

@@ -99,6 +99,8 @@ APPLY_ENTRIES_PER_CYCLE = 512
 APPLY_BYTES_PER_CYCLE = 256 << 10
 # A small entry can take long too, such as a tick that ends many occurrences. So a cycle also stops after this time.
 APPLY_S_PER_CYCLE = 0.05
+# A response can wait for a write on each node, and a write with a checkpoint takes three syncs.
+PATIENCE_WRITES = 4
 ROUNDS_REMEMBERED = 4_096
 NO_ANSWER = 0  # round number of a message that only carries the commit index and needs no response
 # Longest delay before a follower receives a new commit index. It usually arrives sooner, with the next entry.
@@ -200,6 +202,7 @@ class Raft(Library):
         self.progress: dict[str, Progress] = {}
         self.writes = WriteDurations()  # latency of this node's own disk
         self.round = 0
+        self._sent_round = 0
         self._rounds_sent_s: deque[tuple[int, float]] = deque(maxlen=ROUNDS_REMEMBERED)
         self._heartbeat_due = False
         self._round_wanted = False
@@ -313,7 +316,8 @@ class Raft(Library):
         if not self._rounds_sent_s:
             return
         latest_round, _ = self._rounds_sent_s[-1]
-        if latest_round == self.round:
+        if latest_round == self.round != self._sent_round:
+            self._sent_round = self.round
             self._rounds_sent_s[-1] = (self.round, self._now())
 
     def _send(self, peer: str, body: Body, round_number: int = 0) -> None:
@@ -418,6 +422,7 @@ class Raft(Library):
             # This node has just become a voter. Campaign after a random delay, or at once if it is the only voter.
             wait_s = self.rng.random() * self.settings.election_min_s if self.members else -math.inf
             self.election_deadline_s = self._now() + wait_s
+        self.conf.leaderFallbackTimeout = self.quorum_timeout_s()
         # pysyncobj's tick calls ``may_campaign``, ``apply_committed`` and ``append_next``.
         self.doTick(0)
         if self._elect_self:
@@ -426,6 +431,17 @@ class Raft(Library):
         self._transfer_campaign = False
         self._note_joined()
         self.replicate()
+
+    def patience_s(self) -> float:
+        """Return how much longer a leader and its followers wait for each other, because this node's disk is slow.
+
+        Never add this to ``election_timeout_s``: a campaign must end within ``election_max_s`` (see bootstrap.py).
+        """
+        return PATIENCE_WRITES * min(self.writes.slowest_s, self.settings.election_min_s)
+
+    def quorum_timeout_s(self) -> float:
+        """Return how long this node remains the leader without a response from a quorum."""
+        return self.settings.election_min_s + self.patience_s()
 
     def restart_election_timer(self) -> None:
         """Restart the election timer after this process was paused.
@@ -692,7 +708,7 @@ class Raft(Library):
         # Keep the election deadline if the leader asked this node to take over earlier in this cycle. Restarting the
         # timer would postpone that election.
         if not self._transfer_campaign:
-            self.election_deadline_s = now + self.election_timeout_s()
+            self.election_deadline_s = now + self.election_timeout_s() + self.patience_s()
 
     # ---- elections: pre-vote, leader stickiness, one vote per voter (holes f, h, o) --------------------------------
 
@@ -1116,8 +1132,8 @@ class Raft(Library):
     def _note_contact(self, peer: str, progress: Progress, envelope: Envelope, arrived_s: float) -> None:
         """Record when a follower responded, and measure its write latency and clock offset.
 
-        After a response arrives, the leader considers itself in contact with the follower for one election timeout.
-        That period ends no later than two election timeouts after the leader sent the request. A leader that was paused
+        After a response arrives, the leader considers itself in contact with the follower for ``quorum_timeout_s``.
+        That period starts no later than one election timeout after the leader sent the request. A paused leader
         therefore cannot stay the leader by reading a backlog of old responses.
         """
         progress.answered_s = arrived_s
@@ -1126,14 +1142,24 @@ class Raft(Library):
             return
         if progress.carried_entries(envelope.round):
             progress.writes.record(arrived_s - sent_s)
-        # Assume that the follower read its wall clock halfway through the round trip.
-        midpoint_s = (sent_s + arrived_s) / 2
-        progress.wall_base_ms = envelope.wall_ms - midpoint_s * 1000
+        self._measure_clock(progress, envelope.wall_ms, sent_s, arrived_s)
         if progress.standing is VotingStatus.VOTER and peer in self.members:
             member = self.members[peer]
             contact_s = min(arrived_s, sent_s + self.settings.election_min_s)
             answered_s = self.answered_s
             answered_s[member] = max(answered_s[member], contact_s)
+
+    def _measure_clock(self, progress: Progress, wall_ms: int, sent_s: float, arrived_s: float) -> None:
+        """Update the estimate of a follower's wall clock, which showed ``wall_ms`` at some time in a round trip."""
+        lowest_ms = wall_ms - arrived_s * 1000
+        highest_ms = wall_ms - sent_s * 1000
+        if arrived_s - sent_s <= self.settings.heartbeat_s:
+            progress.wall_base_ms = (lowest_ms + highest_ms) / 2
+            return
+        # A sync or a queue delays only one direction, so move the estimate no further than this response proves.
+        if progress.wall_base_ms is None:
+            progress.wall_base_ms = self.clock.wall_ms() - self._now() * 1000
+        progress.wall_base_ms = min(max(progress.wall_base_ms, lowest_ms), highest_ms)
 
     def _round_sent_s(self, round_number: int) -> float | None:
         """Return when a round was sent, or None if it is not remembered. Remembered rounds are consecutive."""

@@ -15,7 +15,6 @@ from sidecar.consensus.messages import (
     Append,
     Appended,
     Body,
-    Broadcast,
     Envelope,
     Forward,
     HandOver,
@@ -953,7 +952,7 @@ def test_a_node_that_has_never_met_a_leader_reports_no_contact() -> None:
 
 
 def test_inbox_drops_and_counts_frames_beyond_its_size() -> None:
-    frame = encode(0, 0, 0, Broadcast(b"x"))
+    frame = encode(0, 0, 0, Forward(b"x"))
     node = Cluster(boot=False)["n1"].boot(inbox_bytes_max=2 * len(frame))
     dropped = []
     for _ in range(4):

@@ -87,7 +87,7 @@ def test_the_usual_write_time_is_the_median_of_the_last_five():
     writes = WriteDurations()
     for seconds in (9.0, 0.1, 0.3, 8.0):
         writes.record(seconds)
-    assert (writes.usual_s, writes.slowest_s) == (None, None)
+    assert (writes.usual_s, writes.slowest_s) == (None, 9.0)
     writes.record(0.2)
     assert (writes.usual_s, writes.slowest_s) == (0.3, 9.0)
 

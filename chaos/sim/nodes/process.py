@@ -21,7 +21,7 @@ from chaos.sim.world.raft_invariants import State
 from chaos.sim.world.world import Host, ProcessStopped, World
 from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
-from sidecar.consensus.messages import Append, Change, Envelope, Roster, Vote, VoteRequest, decode
+from sidecar.consensus.messages import Append, Broadcast, Change, Envelope, Roster, Vote, VoteRequest, decode
 from sidecar.consensus.node import Cycle, Node, StateCapture
 from sidecar.consensus.ports import SILENT_RELEASE, Application, Introduction, PeerEvents, Role, StoreError
 
@@ -33,7 +33,7 @@ class SimPeerTransport:
     """A simulated ``PeerTransport``. It checks that a frame reports only state that is already durable.
 
     A leader may send entries before they are on its own disk, because sending an entry does not claim
-    that it is durable.
+    that it is durable. A health report without a term contains no Raft state.
     """
 
     def __init__(
@@ -50,8 +50,11 @@ class SimPeerTransport:
     def send(self, peer: str, frame: bytes) -> bool:
         world = self._host.world
         if in_doubt := self._store.in_doubt:
-            replicates = isinstance(decode(frame, len(frame)).body, Append)
-            self._checkers.on_send(self._host.name, self._store.votes_in_doubt if replicates else in_doubt)
+            envelope = decode(frame, len(frame))
+            if isinstance(envelope.body, Append):
+                self._checkers.on_send(self._host.name, self._store.votes_in_doubt)
+            elif envelope.term or not isinstance(envelope.body, Broadcast):
+                self._checkers.on_send(self._host.name, in_doubt)
         if len(frame) < _SHORT_BYTES_MAX:
             envelope = decode(frame, _SHORT_BYTES_MAX)
             self._note_vote(peer, envelope)
