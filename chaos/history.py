@@ -55,6 +55,8 @@ GIVEN_UP = "given up"  # the error of an operation whose client stopped waiting 
 # Kinds of faults that the suite observed but did not inject: a node was unreachable, or reachable without a majority.
 DOWN, CUT_OFF = SEEN = ("down", "cut-off")
 ELECTED = "leader"  # the lease for which the replicas of an election compete
+# A requirement for the duration of one fault. See checking/expectations.py.
+Expectation = Literal["same-leader", "new-leader", "sessions-kept", "runs-finish"]
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="type", tag=str.lower):
@@ -198,6 +200,7 @@ class Fault(Record, frozen=True, kw_only=True):
     about: str  # a description for the report
     hit_leader: bool = False
     hit_holder: str = ""  # the lease or job (as "lease/N" or "job/J") whose holder the fault hit, if any
+    expect: tuple[Expectation, ...] = ()
 
 
 class Process(Record, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chaos.checking import election, grants, guarantees, measures, nodes, sickness
+from chaos.checking import election, expectations, grants, guarantees, measures, nodes, sickness
 from chaos.checking.models import LeaseModel, RecordModel, SwitchModel, answered_calls, last_signs_of_life
 from chaos.checking.search import EFFORT_MAX, Call, Model, Stuck, TooHard, is_read, order
 from chaos.formatting import format_operation
@@ -56,6 +56,7 @@ def check_history(history: History) -> Verdict:
     findings += guarantees.check_due_times(history)
     findings += election.check_election(history)
     findings += sickness.check_sick_replicas(history)
+    findings += expectations.check_expectations(history)
     findings += nodes.check_nodes(history)
     if failure := history.header.failed_check:
         findings.append(Finding(kind="own-check", count="other", subject="agents", at_us=history.end_us, text=failure))

@@ -13,7 +13,17 @@ from chaos.history import History, Process, Sample
 from chaos.verdict import Finding
 
 # Finding kinds that report a delay or a leak, not a violated safety guarantee.
-LIVENESS = ("not-recovered", "needless-election", "standstill", "unanswered", "no-end", "unread", "left-over", "grows")
+LIVENESS = (
+    "not-recovered",
+    "needless-election",
+    "standstill",
+    "unanswered",
+    "unexpected",
+    "no-end",
+    "unread",
+    "left-over",
+    "grows",
+)
 
 # If one request in ten is sent this late, the test machine counts as overloaded. An idle machine sends each request
 # within a few milliseconds of its scheduled time.

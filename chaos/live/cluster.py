@@ -212,11 +212,12 @@ class Cluster:
     def _sidecar(self, name: str) -> Sidecar:
         command: Sequence[str] = TAMPERED if MUTANT_VARIABLE in os.environ else SERVE
         variables = dict(self._settings)
+        peers = self.network.peers(name)
         for each in self.equipment.values():
             command = each.command(command)
             variables |= each.variables(name)
+            peers = {peer: at if peer == name else each.peer_address(at) for peer, at in peers.items()}
         command = [*self.network.inside(name), *command]
-        peers = self.network.peers(name)
         return Sidecar(name, CLUSTER_ID, peers, self.folder, self._on_exit, variables, command)
 
     def _on_exit(self, process: Process) -> None:

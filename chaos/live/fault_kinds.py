@@ -32,6 +32,7 @@ import grpc.aio
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from chaos.live.cluster import Cluster
+from chaos.live.election import large_steps
 from chaos.live.election.replicas import Replicas
 from chaos.live.launcher import BLOCK_BOTH, BLOCK_FROM_AGENTS, BLOCK_TO_AGENTS, DROP_CONNECTIONS, OwnDisks
 from chaos.sickness import DESCRIPTIONS, Sickness
@@ -41,6 +42,7 @@ from sidecar.dev.links import Direction, LinkConditions
 TRANSFER_TIMEOUT_S = 5.0
 MEMBER_TIMEOUT_S = 120.0
 MEMBER_RETRY_S = 0.1
+HANG_MS = 1 << 40  # a delay that only the end of its fault ends
 ONSET_S = 0.3  # the time for a standby to notice its sickness
 
 
@@ -237,14 +239,44 @@ async def _loss(at: Strike, *, percent: int = 10) -> AsyncIterator[None]:
     yield
 
 
-@fault("names", "DNS lookups fail on {targets}, and peer connections are reset", "leader",
-       equipment="name servers")  # fmt: skip
-async def _names(at: Strike, *, after_ms: int = 500) -> AsyncIterator[None]:
+@fault("large-steps", "the replica of {targets} stores {count} steps of {kbytes} kB over links of {kbytes_per_s} kB/s",
+       "follower")  # fmt: skip
+async def _large_steps(
+    at: Strike, *, count: int = 8, kbytes: int = 800, kbytes_per_s: int = 1_250, latency_ms: int = 15
+) -> AsyncIterator[None]:
+    narrow = LinkConditions(kbytes_per_s=kbytes_per_s, latency_ms=latency_ms)
+    await at.shape(dict.fromkeys(between(at.cluster.nodes, at.cluster.nodes), narrow))
+    await at.each(lambda node: large_steps.run(at.cluster.address(node), node, [kbytes * 1_000] * count))
+    yield
+
+
+@asynccontextmanager
+async def _reconnect_with_lookups(at: Strike, delay_ms: int) -> AsyncIterator[None]:
     servers = at.cluster.equipment["name servers"]
-    await at.each(lambda node: servers.set(node, max(after_ms, 1)))
+    await at.each(lambda node: servers.set(node, delay_ms))
     await at.cluster.network.reset(between(at.targets, at.cluster.nodes))
     yield
     await at.each(lambda node: servers.set(node, 0))
+
+
+@fault("names", "DNS lookups fail on {targets}, and peer connections are reset", "leader",
+       equipment="name servers")  # fmt: skip
+async def _names(at: Strike, *, after_ms: int = 500) -> AsyncIterator[None]:
+    async with _reconnect_with_lookups(at, -max(after_ms, 1)):
+        yield
+
+
+@fault("slow-names", "DNS lookups take {delay_ms} ms on {targets}, and peer connections are reset", "all",
+       equipment="name servers")  # fmt: skip
+async def _slow_names(at: Strike, *, delay_ms: int = 5_000) -> AsyncIterator[None]:
+    async with _reconnect_with_lookups(at, delay_ms):
+        yield
+
+
+@fault("hung-names", "DNS lookups hang on {targets}, and peer connections are reset", "all", equipment="name servers")
+async def _hung_names(at: Strike) -> AsyncIterator[None]:
+    async with _reconnect_with_lookups(at, HANG_MS):
+        yield
 
 
 @fault("certificates", "all certificates expire and all peer connections are reset; renewed when the fault ends", "all",
@@ -436,6 +468,11 @@ async def _slow_disk(at: Strike, *, delay_ms: int = 300) -> AsyncIterator[None]:
     await at.each(lambda node: disks.set(node, delay_ms))
     yield
     await at.each(lambda node: disks.set(node, 0))
+
+
+@fault("hung-disk", "every disk sync on {targets} hangs until the fault ends", "leader", equipment="slow disks")
+def _hung_disk(at: Strike) -> AsyncIterator[None]:
+    return _slow_disk(at, delay_ms=HANG_MS)
 
 
 @fault("disk-full", "disk full on {targets}", "leader", equipment="own disks")

@@ -36,7 +36,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from chaos.history import Fault, Writer
+from chaos.history import Expectation, Fault, Writer
 from chaos.live.cluster import Cluster
 from chaos.live.fault_kinds import KINDS, Agents, Kind, Strike
 from chaos.live.launcher import EQUIPMENT
@@ -124,7 +124,13 @@ class Faults:
         self._over = asyncio.Event()
 
     async def strike(
-        self, name: str, target: str = "", *, lasting_s: float = 3.0, options: Mapping[str, str | int] | None = None
+        self,
+        name: str,
+        target: str = "",
+        *,
+        lasting_s: float = 3.0,
+        options: Mapping[str, str | int] | None = None,
+        expect: tuple[Expectation, ...] = (),
     ) -> Fault:
         """Inject a fault and return once it is active. The fault ends automatically after ``lasting_s``.
 
@@ -135,7 +141,8 @@ class Faults:
         targets = await self._choose(kind, target or kind.target) if kind.target else []
         self._number += 1
         injected: asyncio.Future[Fault] = asyncio.get_running_loop().create_future()
-        task = asyncio.create_task(self._run_fault(self._number, kind, targets, chosen, lasting_s, injected))
+        line = replace(self._describe(self._number, kind, targets, chosen), expect=expect)
+        task = asyncio.create_task(self._run_fault(line, kind, targets, chosen, lasting_s, injected))
         self._active.add(task)
         either: list[asyncio.Future[Any]] = [task, injected]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -168,7 +175,7 @@ class Faults:
 
     async def _run_fault(
         self,
-        number: int,
+        line: Fault,
         kind: Kind,
         targets: Sequence[str],
         options: Mapping[str, int],
@@ -176,12 +183,12 @@ class Faults:
         injected: asyncio.Future[Fault],
     ) -> None:
         """Inject a fault, wait for its duration, and undo it. Record its start and end in the history."""
+        number = line.number
 
         async def shape(conditions: Mapping[Direction, LinkConditions]) -> None:
             self._conditions[number] = conditions
             await self._cluster.network.shape(merge_conditions(self._conditions.values()))
 
-        line = self._describe(number, kind, targets, options)
         async with kind.strike(Strike(targets, self._cluster, self._agents, self._rng, shape), **options):
             self._writer.write(line)
             injected.set_result(line)

@@ -65,6 +65,10 @@ class Equipment:
     def variables(self, node: str) -> Mapping[str, str]:
         return {}
 
+    def peer_address(self, address: str) -> str:
+        """Return how a node's settings name the peer at ``address``."""
+        return address
+
     async def set(self, node: str, amount: int) -> None:
         """Set the control value for one node. The value 0 restores normal operation."""
 
@@ -111,9 +115,12 @@ class SlowDisks(_Tampering):
 
 
 class NameServers(_Tampering):
-    """Makes a node's DNS lookups fail after a delay. The control value is the delay in milliseconds."""
+    """Gives peers host names, and delays lookups by the control value in milliseconds. If it is negative, they fail."""
 
-    VARIABLE = tampered.NO_NAMES
+    VARIABLE = tampered.LOOKUP_DELAY
+
+    def peer_address(self, address: str) -> str:
+        return address.replace(":", f"{tampered.DOMAIN}:")
 
 
 class ShortWrites(_Tampering):

@@ -188,7 +188,11 @@ class Run:
                 break
             leader = agents.holder() if self._replicas else ""
             fault = await injector.strike(
-                strike.kind, strike.target, lasting_s=strike.lasts_ms / 1_000, options=strike.options
+                strike.kind,
+                strike.target,
+                lasting_s=strike.lasts_ms / 1_000,
+                options=strike.options,
+                expect=strike.expect,
             )
             self._progress(fault.about)
             if self._replicas:

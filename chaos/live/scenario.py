@@ -28,6 +28,7 @@ Users can also run their own scenario files. A file has these keys:
       - {kind: kill, target: leader, at: 5s, lasts: 3s}          # once
       - {kind: isolate, target: leader, at: 12s, every: 8s, lasts: 4s}
       - {any_of: [pause, reset], target: random, every: 5s, lasts: 2s}   # chosen by the seed
+      - {kind: hung-disk, at: 30s, lasts: 8s, expect: [new-leader]}      # see chaos.checking.expectations
 
 ``python -m chaos live --faults`` lists the faults with their options and defaults.
 """
@@ -42,6 +43,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from chaos.history import Expectation
 from chaos.live import faults
 from chaos.live.election.replicas import ElectionPlan
 from chaos.live.fault_kinds import SICKNESS_FAULTS
@@ -82,6 +84,7 @@ class FaultPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     until: Milliseconds | None = None
     lasts: Milliseconds = Milliseconds(3_000)
     options: dict[str, int] = {}
+    expect: tuple[Expectation, ...] = ()
 
     def kinds(self) -> tuple[str, ...]:
         return self.any_of or (self.kind,)
@@ -118,6 +121,7 @@ class Strike(msgspec.Struct, frozen=True):
     target: str
     lasts_ms: int
     options: dict[str, int]
+    expect: tuple[Expectation, ...] = ()
 
 
 def strikes(scenario: Scenario, seed: int) -> list[Strike]:
@@ -130,7 +134,7 @@ def strikes(scenario: Scenario, seed: int) -> list[Strike]:
         end_ms = min(scenario.duration, plan.until or scenario.duration)
         while at_ms < end_ms:
             kind = rng.choice(plan.kinds())
-            found.append(Strike(at_ms, kind, plan.target, plan.lasts, plan.options))
+            found.append(Strike(at_ms, kind, plan.target, plan.lasts, plan.options, plan.expect))
             if not every_ms:
                 break
             # Randomly chosen faults also get random intervals, so that they do not synchronize with periodic activity.
@@ -187,7 +191,11 @@ def _problem(scenario: Scenario) -> str:
             return f"{place} needs a time: at, every, or both"
         if (plan.at or plan.every or 0) >= scenario.duration:
             return f"{place} would start after the run ends: duration is {write_duration(scenario.duration)}"
+        if "sessions-kept" in plan.expect and scenario.workload.plain_clients:
+            return f"{place}: plain clients abandon sessions; for sessions-kept, add workload: {{plain_clients: 0}}"
         for kind in plan.kinds():
+            if kind == "large-steps" and not scenario.election:
+                return f"{place}: {kind} needs replicas; add election: {{ttl_ms: 15000}}"
             if kind in SICKNESS_FAULTS and not (scenario.election and scenario.election.heartbeat_ms):
                 return f"{place}: {kind} needs replicas with heartbeats; add election: {{heartbeat_ms: 2000}}"
             if kind in SICKNESS_FAULTS and (plan.target or scenario.cluster.nodes == 1):

@@ -5,8 +5,11 @@
 * A sync delay in milliseconds. Every fsync and every COMMIT of the log store still happens, but returns late, as on a
   slow disk. Reads and unsynced writes are not delayed.
 * A wall clock offset in milliseconds, for all Python code. The monotonic clock and OpenSSL's clock are not affected.
-* A DNS delay in milliseconds, after which each lookup fails.
+* A DNS delay in milliseconds, for which each lookup of a name in ``DOMAIN`` blocks its thread. If the value is
+  negative, the lookup then fails.
 * A flag for short writes, which makes each write call write only half of its data.
+
+A delay ends early if its value is lowered, so a very long one is a hang that ends with its fault.
 
 The faults are patched into Python because the alternatives have drawbacks. A tracer that delays one system call also
 stops the process at every other system call. A throttled block device needs root and a dedicated device. A preloaded
@@ -35,10 +38,12 @@ from chaos.live import mutants
 
 SYNC_DELAY = "CHAOS_SYNC_DELAY_FILE"
 CLOCK_OFFSET = "CHAOS_CLOCK_OFFSET_FILE"
-NO_NAMES = "CHAOS_NO_NAMES_FILE"
+LOOKUP_DELAY = "CHAOS_LOOKUP_DELAY_FILE"
 SHORT_WRITES = "CHAOS_SHORT_WRITES_FILE"
 RENEWALS = "CHAOS_PROBES_BETWEEN_RENEWALS"  # how many 100 ms probes pass between certificate checks
 NUMBER = struct.Struct("<q")
+DOMAIN = ".chaos.test"  # an IP address with this suffix is a host name for that address
+POLL_S = 0.1
 
 
 def control(variable: str) -> Callable[[], int]:
@@ -51,23 +56,25 @@ def control(variable: str) -> Callable[[], int]:
     return lambda: int(NUMBER.unpack_from(view)[0])
 
 
-def slow_down_syncs(delay_ms: Callable[[], int]) -> None:
-    def delay() -> None:
-        if late_ms := delay_ms():
-            threading.Event().wait(late_ms / 1000)
+def _block(delay_ms: Callable[[], int]) -> None:
+    began_s = time.monotonic()
+    while (left_s := began_s + abs(delay_ms()) / 1000 - time.monotonic()) > 0:
+        threading.Event().wait(min(left_s, POLL_S))
 
+
+def slow_down_syncs(delay_ms: Callable[[], int]) -> None:
     class LateConnection(sqlite3.Connection):
         def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
             cursor = super().execute(sql, *parameters)
             if sql == "COMMIT":
-                delay()
+                _block(delay_ms)
             return cursor
 
     sync = os.fsync
 
     def late_sync(descriptor: int) -> None:
         sync(descriptor)
-        delay()
+        _block(delay_ms)
 
     os.fsync = late_sync  # type: ignore[assignment]
     sqlite3.connect = functools.partial(sqlite3.connect, factory=LateConnection)  # type: ignore[assignment]
@@ -90,14 +97,24 @@ def shorten_writes(short: Callable[[], int]) -> None:
     os.pwrite = lambda descriptor, data, offset: pwrite(descriptor, half(data), offset)
 
 
-def fail_dns_lookups(after_ms: Callable[[], int]) -> None:
-    class Loop(uvloop.Loop):
+def slow_down_lookups(delay_ms: Callable[[], int]) -> None:
+    look_up = socket.getaddrinfo
+
+    def late_lookup(host: Any, *arguments: Any, **options: Any) -> Any:
+        if str(host).endswith(DOMAIN):
+            _block(delay_ms)
+            if delay_ms() < 0:
+                raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+            host = host.removesuffix(DOMAIN)
+        return look_up(host, *arguments, **options)
+
+    class Loop(uvloop.Loop):  # uvloop calls the C library directly
         async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-            if late_ms := after_ms():
-                await asyncio.sleep(late_ms / 1000)
-                raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+            if str(host).endswith(DOMAIN):
+                return await asyncio.to_thread(late_lookup, host, port, **options)
             return await super().getaddrinfo(host, port, **options)
 
+    socket.getaddrinfo = late_lookup
     uvloop.Loop = Loop  # type: ignore[misc]
 
 
@@ -106,8 +123,8 @@ def main() -> None:
         slow_down_syncs(control(SYNC_DELAY))
     if CLOCK_OFFSET in os.environ:
         offset_clock(control(CLOCK_OFFSET))
-    if NO_NAMES in os.environ:
-        fail_dns_lookups(control(NO_NAMES))
+    if LOOKUP_DELAY in os.environ:
+        slow_down_lookups(control(LOOKUP_DELAY))
     if SHORT_WRITES in os.environ:
         shorten_writes(control(SHORT_WRITES))
     # import after patching, because modules may keep references to the functions

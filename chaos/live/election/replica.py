@@ -20,6 +20,7 @@ from tenure.sync import SyncLease
 
 from chaos.history import ELECTED, Leadership, StoreWrite, Writer
 from chaos.live import mutants
+from chaos.live.election import large_steps
 from chaos.live.election.symptoms import Symptoms
 from chaos.sickness import Sickness
 
@@ -38,6 +39,7 @@ JOB: tenure.jobs.HandlerOptions = {
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     name: str
+    node: str
     is_sync: bool
     ttl_ms: int
     heartbeat_ms: int
@@ -121,6 +123,7 @@ def main(settings: Settings) -> None:
             job(replica.handle_sync)
         else:
             job(replica.handle)
+    large_steps.serve(agent, settings.node)
     asyncio.run(serve(agent, settings))
 
 

@@ -47,6 +47,7 @@ class Replicas:
         fault_file.touch()
         settings = replica.Settings(
             name=name,
+            node=node,
             is_sync=list(self._addresses).index(node) % 2 == 1,
             ttl_ms=self._plan.ttl_ms,
             heartbeat_ms=self._plan.heartbeat_ms,

@@ -10,6 +10,7 @@ import pytest
 import uvloop
 
 from chaos.live import tampered
+from chaos.live.fault_kinds import HANG_MS
 from chaos.live.launcher import OwnDisks
 from sidecar.dev.state_dir import StateDir
 
@@ -42,15 +43,19 @@ async def test_power_cut_keeps_only_synced_data(tmp_path: Path) -> None:
         await disks.close()
 
 
-def test_dns_fault_delays_then_fails_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dns_fault_hangs_or_fails_only_names(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uvloop, "Loop", uvloop.Loop)  # put back afterwards
-    after_ms = [0]
-    tampered.fail_dns_lookups(lambda: after_ms[0])
+    monkeypatch.setattr(socket, "getaddrinfo", socket.getaddrinfo)
+    name = f"127.0.0.1{tampered.DOMAIN}"
+    delays_ms = [HANG_MS, HANG_MS, 0]
+    tampered.slow_down_lookups(lambda: delays_ms.pop(0) if len(delays_ms) > 1 else delays_ms[0])
+    assert socket.getaddrinfo(name, 80) == socket.getaddrinfo("127.0.0.1", 80)
+    assert delays_ms == [0], "the lookup lasts until the fault ends"
+    delays_ms[0] = -1
     loop = uvloop.new_event_loop()
     try:
         assert loop.run_until_complete(loop.getaddrinfo("127.0.0.1", 80, type=socket.SOCK_STREAM))
-        after_ms[0] = 1
         with pytest.raises(socket.gaierror):
-            loop.run_until_complete(loop.getaddrinfo("127.0.0.1", 80, type=socket.SOCK_STREAM))
+            loop.run_until_complete(loop.getaddrinfo(name, 80, type=socket.SOCK_STREAM))
     finally:
         loop.close()
