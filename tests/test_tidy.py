@@ -44,7 +44,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
         (*CORE_LAYERS[:3], *(f"sidecar.core.{each}" for each in ["commands", "legacy", "reads", "wiring"])),
     ),
     ("sidecar.core", ("sidecar.core",)),
-    ("sidecar.consensus", ("sidecar.consensus", "sidecar.lock_files")),
+    ("sidecar.consensus", ("sidecar.consensus", "sidecar.host_lookups", "sidecar.lock_files")),
     (
         "sidecar.config",
         ("sidecar.config", "sidecar.core", "sidecar.data_dirs", "sidecar.text.decoding", "sidecar.text.packages"),
@@ -132,6 +132,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     (
         "sidecar.duties",
         (
+            "sidecar.host_lookups",
             "sidecar.core",
             "sidecar.consensus.ports",
             "sidecar.consensus.versions",
@@ -156,6 +157,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.consensus",
             "sidecar.core",
             "sidecar.duties",
+            "sidecar.host_lookups",
             "sidecar.lock_files",
             "sidecar.observability",
             "sidecar.proposer",

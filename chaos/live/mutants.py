@@ -106,7 +106,7 @@ def _one_try() -> None:
 
     async def dial_once(self: TcpPeerTransport, link: Link) -> Any:
         try:
-            await self.loop.getaddrinfo(*link.addresses[0], type=socket.SOCK_STREAM)
+            await self._lookups.addresses(link.addresses[0][0], self.settings.connect_timeout_s)
         except OSError:
             await asyncio.Event().wait()
         return await dial(self, link)

@@ -86,9 +86,14 @@ class Link:
         self.hurry = asyncio.Event()
         self.seen = b""
         self.failures = 0
+        self.failure = ""  # why the latest dial failed; empty while connected
         # The first and the latest time at which this peer rejected this node, in the current series of rejections. Both
         # are -inf if there is no such series.
         self.displaced_since = self.displaced_at = float("-inf")
+
+    def note_failure(self, why: str) -> None:
+        if self.current is None:
+            self.failure = why
 
 
 class ConnectionOwner(Protocol):

@@ -7,6 +7,10 @@ Membership changes
   ``set_contacts`` sets the peers to dial and accept (see members.py). A peer may have one address in the roster and
   another in the settings; dials alternate between them.
 
+Host names
+  Each dial looks the name up, and waits ``connect_timeout_s`` for the answer. If no name server has answered by then,
+  it uses the last known addresses, which a late answer updates. The handshake still identifies the peer.
+
 Keepalives
   Each side sends a keepalive when it has sent nothing for ``sign_of_life_s``. A peer that is silent for ``doubt_s`` is
   reported to the node. The node extends both intervals while the cluster is idle, and between two followers.
@@ -38,6 +42,7 @@ from sidecar.consensus.connection import LENGTH_BYTES, Connection, Link, Transpo
 from sidecar.consensus.handshake import Handshake
 from sidecar.consensus.members import Contacts
 from sidecar.consensus.ports import Introduction, PeerEvents
+from sidecar.host_lookups import HostLookupError, HostLookups
 
 _ADDRESSES_MAX = 4  # maximum number of a host name's IP addresses that one dial tries
 _LOG_INTERVAL_S = 10.0
@@ -61,6 +66,7 @@ class TcpPeerTransport:
         server_tls: ssl.SSLContext | None = None,
         client_tls: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
+        lookups: HostLookups | None = None,
     ) -> None:
         """Create the transport in a running event loop. Raise TransportError if the settings are invalid.
 
@@ -74,6 +80,7 @@ class TcpPeerTransport:
         self._server_tls = server_tls
         self._client_tls = client_tls
         self._rng = rng or random.Random()
+        self._lookups = lookups or HostLookups()
         self.links = {peer: Link(peer, [address]) for peer, address in settings.peers.items()}
         self._events: PeerEvents | None = None
         self._listeners: list[socket.socket] = []
@@ -122,7 +129,12 @@ class TcpPeerTransport:
         """Bind the listeners and return the port, or raise TransportError. Connections are accepted after ``start``."""
         host, port = self.settings.listen
         try:
-            found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+            # A sidecar looks the name up before it starts, so that the event loop does not wait for a name server here.
+            found = [
+                each
+                for known in self._lookups.last_known(host) or [host]
+                for each in socket.getaddrinfo(known or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+            ]
             addresses = [(family, str(socket_address[0])) for family, *_, socket_address in found]
             for family, address in dict.fromkeys(addresses):
                 self._check_plaintext_allowed(address)
@@ -250,6 +262,11 @@ class TcpPeerTransport:
         link = self.links.get(peer)
         return link is not None and link.current is not None
 
+    def describe_unreachable(self, peer: str) -> str:
+        """Return why the latest attempt to reach a peer failed, or "" if none has since it was last connected."""
+        link = self.links.get(peer)
+        return link.failure if link is not None else ""
+
     def flush(self) -> None:
         for link in self.links.values():
             if link.current is not None:
@@ -320,22 +337,28 @@ class TcpPeerTransport:
         """Connect to the peer's next address in turn. On failure, log a warning and return None."""
         # ``failures`` already counts this dial, so the first dial uses the first address.
         host, port = link.addresses[(link.failures - 1) % len(link.addresses)]
-        reason: Exception = OSError("the name has no address")
+        lookup_problem = ""
         try:
-            async with asyncio.timeout(self.settings.connect_timeout_s):
-                # Resolve the host name on every dial, because the peer's IP address may have changed.
-                found = await self.loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError) as error:
-            found = []
-            reason = error
-        for family, _, protocol, _, address in found[:_ADDRESSES_MAX]:
+            # Resolve the host name on every dial, because the peer's IP address may have changed.
+            found = await self._lookups.addresses(host, self.settings.connect_timeout_s)
+        except HostLookupError as error:
+            lookup_problem = str(error)
+            found = self._lookups.last_known(host)
+            if found:
+                self.warn("lookup", link.peer, f"dialling {link.peer} at its last known address: {error}")
+        if link.current is not None:
+            return None  # The peer has dialled this node during the lookup.
+        failure = ""
+        for address in found[:_ADDRESSES_MAX]:
             try:
-                self._check_plaintext_allowed(str(address[0]))
-                return await self._connect(link, socket.socket(family, socket.SOCK_STREAM, protocol), address)
+                self._check_plaintext_allowed(address)
+                family, socket_address = _to_socket_address(address, port)
+                return await self._connect(link, socket.socket(family, socket.SOCK_STREAM), socket_address)
             except (OSError, TransportError) as error:
-                reason = error
+                failure = _describe_dial_error(error, self.settings)
         self.counters.dials_failed += 1
-        why = str(reason) or type(reason).__name__  # a timeout has no text
+        why = ", and ".join(filter(None, (failure, lookup_problem)))
+        link.note_failure(f"{host}:{port}: {why}" if failure else why)
         self.warn("dial", link.peer, f"cannot reach {link.peer} at {host}:{port}: {why}")
         return None
 
@@ -496,6 +519,7 @@ class TcpPeerTransport:
         self._pending_handshakes.pop(connection, None)
         connection.use()
         link.current = connection
+        link.failure = ""
         link.seen = connection.nonce
         # Older releases send no incarnation, which reads as 0.
         is_new_incarnation = connection.incarnation not in (0, self.met.get(link.peer))
@@ -599,6 +623,8 @@ class TcpPeerTransport:
         who = connection.link.peer if connection.link is not None else "an unknown host"
         if reason != "ended":  # do not log connections that merely closed, as port probes routinely do
             self.warn(reason, who, f"rejected a connection with {who}: {message}")
+        if connection.dialed is not None:
+            connection.dialed.note_failure(f"the connection failed: {message}")
         task = self._pending_handshakes.pop(connection, None)
         if task is not None and connection.transport is None and task is not asyncio.current_task(self.loop):
             task.cancel()  # there is no transport to close yet, so abort the TLS handshake
@@ -616,6 +642,20 @@ class TcpPeerTransport:
             return
         self._logged_at[reason, who] = (now, 0)
         _log.warning("%s%s", message, f" ({withheld} more like this)" if withheld else "")
+
+
+def _to_socket_address(address: str, port: int) -> tuple[int, Any]:
+    """Return the family and the socket address for an IP address. This asks no name server."""
+    family, *_, found = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
+    return family, found
+
+
+def _describe_dial_error(error: Exception, settings: TransportSettings) -> str:
+    if isinstance(error, ConnectionRefusedError):
+        return "Connection refused"  # Each event loop has its own text.
+    if isinstance(error, TimeoutError):
+        return f"no answer within {settings.connect_timeout_s:g} s"
+    return str(error) or type(error).__name__
 
 
 @contextlib.contextmanager

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -18,12 +17,14 @@ from urllib.parse import SplitResult
 
 import h11
 
-from sidecar.duties.host_lookups import HostLookups
 from sidecar.duties.proxies import Proxy
 from sidecar.duties.webhook_urls import port_of
+from sidecar.host_lookups import HostLookupError, HostLookups
 from sidecar.tls.https import system_context
 
-# From the DNS lookup to the end of the final response's headers.
+# A resolver waits 5 s for each dead name server. That time is not taken from the receiver.
+LOOKUP_TIMEOUT_S = 30.0
+# From connecting to the end of the final response's headers.
 RESPONSE_TIMEOUT_S = 10.0
 # The body only adds details to the status, so it gets little time and is truncated.
 BODY_TIMEOUT_S = 1.0
@@ -72,8 +73,10 @@ class HttpClient:
         was_sent = False
         error_prefix = "the proxy in HTTPS_PROXY: " if proxy else ""
         try:
+            first_hop = proxy.url if proxy else url
+            addresses = await self._lookups.addresses(first_hop.hostname or "", LOOKUP_TIMEOUT_S)
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                connection = await self._connect(proxy.url if proxy else url)
+                connection = await self._connect(addresses, port_of(first_hop))
                 if proxy is not None:
                     await connection.start_tls(proxy.url)
                     await connection.open_tunnel(url, proxy)
@@ -89,12 +92,12 @@ class HttpClient:
             if connection is not None:
                 connection.close()
 
-    async def _connect(self, url: SplitResult) -> _Connection:
-        """Connect to the first address of the URL's host that accepts the connection."""
+    async def _connect(self, addresses: Sequence[str], port: int) -> _Connection:
+        """Connect to the first address that accepts the connection."""
         failure: Exception = HttpError("the host has no address")
-        for address in await self._lookups.addresses(url.hostname or ""):
+        for address in addresses:
             try:
-                return _Connection(*await asyncio.open_connection(address, port_of(url)))
+                return _Connection(*await asyncio.open_connection(address, port))
             except OSError as error:
                 failure = error
         raise failure
@@ -170,7 +173,7 @@ class _Connection:
 
 def _describe_error(error: Exception) -> str:
     match error:
-        case HttpError():
+        case HttpError() | HostLookupError():
             return str(error)
         case TimeoutError():
             return f"no answer within {RESPONSE_TIMEOUT_S:.0f} s"
@@ -180,8 +183,6 @@ def _describe_error(error: Exception) -> str:
             return f"the certificate is not trusted ({error.verify_message}); SSL_CERT_FILE can name a private CA"
         case ssl.SSLError():
             return f"TLS failed ({error.reason})"
-        case socket.gaierror():
-            return f"the DNS lookup failed ({error.strerror})"
         case OSError():
             return f"the connection failed ({os.strerror(error.errno) if error.errno else 'closed by the server'})"
     return "the host name is not valid"

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
+FLUSH_TIMEOUT_S = 5.0
 _NS_PER_MS = 1_000_000
 
 
@@ -83,8 +85,10 @@ class Spans:
         span.end(max(from_ms, until_ms) * _NS_PER_MS)
 
     def stop(self) -> None:
-        """Flush the queued spans and stop the exporter."""
-        self._provider.shutdown()
+        """Flush the queued spans and stop the exporter. Give up after a while, because its DNS lookup can hang."""
+        flushing = threading.Thread(target=self._provider.shutdown, name="span-flush", daemon=True)
+        flushing.start()
+        flushing.join(FLUSH_TIMEOUT_S)
 
 
 def _parse(traceparent: str) -> tuple[int, int, int]:

@@ -33,6 +33,7 @@ from sidecar.duties.scheduler import Scheduler, SchedulerSettings
 from sidecar.duties.timer import AlignedTimer, DutyTimer
 from sidecar.duties.vitals import VitalsDuty
 from sidecar.duties.webhooks import Webhooks
+from sidecar.host_lookups import HostLookups
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
 from sidecar.proposer import AsyncProposer, ProposerSettings
@@ -70,6 +71,7 @@ class Assembly:
         self.settings = settings
         self.metrics = metrics or Metrics()
         self.clock = SystemClock()
+        self.lookups = HostLookups()
         self.peer_port = 0
         self.why_closed = ""  # If this is set before ``build``, the peer port waits for ``open_peer_port``.
         self._cleanup = contextlib.AsyncExitStack()
@@ -213,6 +215,7 @@ class Assembly:
             ),
             tls.server if tls else None,
             tls.client if tls else None,
+            lookups=self.lookups,
         )
         transport.on_met = store.set_met
         transport.is_empty = lambda: store.amnesiac_term == NOT_A_VOTER_YET

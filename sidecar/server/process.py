@@ -44,6 +44,7 @@ from sidecar.server.cert_reload import CertReload
 from sidecar.server.exit_when_idle import ExitWhenIdle
 from sidecar.server.expired_start import require_single
 from sidecar.server.grpc_servers import GrpcServers
+from sidecar.server.listener_names import look_up_listeners
 from sidecar.server.listeners import ListenError, TcpCertificates
 from sidecar.server.occurrence_spans import OccurrenceSpans, start_export
 from sidecar.server.sampler import Sampler
@@ -122,6 +123,8 @@ class Sidecar:
         try:
             for mismatch in describe_stale_listeners(self.settings):
                 log.warning("a listener differs from this node's address", why=mismatch)
+            if not await look_up_listeners(self.settings, self._assembly.lookups, self._ending):
+                raise StartError(Status.STOPPED, "stopped while waiting for a DNS lookup")
             self._build()
             # Announce this at once. If a later step fails, the next start may already find data.
             if self.settings.single and self._node.began_empty:

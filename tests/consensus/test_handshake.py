@@ -1,6 +1,5 @@
 """Rules at the top of handshake.py that depend on the order of frames. The connections here have no sockets."""
 
-import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -98,7 +97,7 @@ async def test_rejected_node_keeps_running_if_it_may_be_added(one, no_member):
 
 
 async def test_dials_alternate_between_roster_and_configured_addresses(one, monkeypatch):
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", looked_up := AsyncMock(return_value=[]))
+    monkeypatch.setattr(one._lookups, "addresses", looked_up := AsyncMock(return_value=[]))
     one.set_contacts(Contacts({JUNIOR: ""}, FOUNDERS, 5), {JUNIOR: ("roster.invalid", 1)})
     link = one.links[JUNIOR]
     for _ in range(4):

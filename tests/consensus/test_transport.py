@@ -31,6 +31,7 @@ from sidecar.consensus.node import RELEASE_LENGTH_MAX
 from sidecar.consensus.ports import SILENT_RELEASE, Introduction
 from sidecar.consensus.transport import TcpPeerTransport, TransportError
 from sidecar.tls import contexts, issue
+from tests.support.name_server import name_server
 from tests.support.waiting import eventually
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
@@ -319,24 +320,58 @@ def test_peer_is_found_at_its_new_address(run: Run, authorities: dict[str, Path]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux answers at 127.0.0.2 by default")
-def test_a_name_is_resolved_again_at_each_dial() -> None:
+async def test_a_name_is_resolved_again_at_each_dial() -> None:
+    with name_server() as names:
+        names.answer = "127.0.0.2"
+        async with transport("n2", ["n1"]) as (other, _), transport("n1", ["n2"]) as (one, _):
+            one.set_address("n2", ("h2.test", port(other)))
+            await eventually(lambda: one.describe_unreachable("n2") == f"h2.test:{port(other)}: Connection refused")
+            names.answer = "127.0.0.1"
+            await eventually(lambda: one.connected("n2"))
+
+
+def test_slow_lookup_is_named_and_still_connects(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    slow = "the DNS lookup of h2.test has taken more than 0.05 s"
+
     async def scenario() -> None:
-        loop = asyncio.get_running_loop()
-        resolved: list[str] = []
-        real = loop.getaddrinfo
+        async with transport("n2", ["n1"]) as (other, _), transport("n1", ["n2"], connect_timeout_s=0.05) as (one, _):
+            one.set_address("n2", ("h2.test", port(other)))
+            await eventually(lambda: bool(names.asked) and one.describe_unreachable("n2").startswith(slow))
+            names.release_running()
+            await eventually(lambda: one.connected("n2"))
+            assert one.describe_unreachable("n2") == one.describe_unreachable("n9") == ""
 
-        async def getaddrinfo(host: str, port: int, **options: Any) -> Any:
-            resolved.append(host)
-            return await real("127.0.0.1" if len(resolved) > 2 else "127.0.0.2", port, **options)
+            # All further lookups hang.
+            connection = one.links["n2"].current
+            assert connection is not None
+            one.drop(connection, "silent", reset=False)
+            await eventually(lambda: one.connected("n2"))
 
-        async with transport("n2", ["n1"]) as (other, _):
-            loop.getaddrinfo = getaddrinfo  # type: ignore[method-assign, assignment]
-            async with transport("n1", ["n2"]) as (one, _):
-                one.set_address("n2", ("peer.example", port(other)))
-                await eventually(lambda: one.connected("n2"))
-            assert resolved.count("peer.example") >= 2
+    with name_server("h2.test") as names:
+        run(scenario())
+    assert f"dialling n2 at its last known address: {slow}" in caplog.text
 
-    asyncio.run(scenario())
+
+def test_hung_lookups_block_no_new_address_and_no_exit(run: Run) -> None:
+    peers = [f"n{number}" for number in range(2, 42)]  # more than the threads of any event loop's pool
+
+    async def scenario() -> None:
+        async with transport("n1", peers, connect_timeout_s=0.05) as (one, _):
+            for peer in peers:
+                one.set_address(peer, (f"{peer}.test", 1))
+            await eventually(lambda: len(names.asked) == len(peers))
+            await asyncio.to_thread(int)
+            one.set_address("n2", ("works.test", 1))
+            await eventually(lambda: one.describe_unreachable("n2") == "works.test:1: Connection refused")
+
+    with name_server(*(f"{peer}.test" for peer in peers)) as names:
+        run(scenario())
+
+
+async def test_failed_handshake_is_named_as_the_cause() -> None:
+    async with transport("n2", ["n1"], cluster_id="cluster-b") as (other, _), transport("n1", ["n2"]) as (one, _):
+        one.set_address("n2", ("127.0.0.1", port(other)))
+        await eventually(lambda: "cluster-b" in one.describe_unreachable("n2"))
 
 
 def test_blackholed_link_is_detected_and_reconnected(run: Run, authorities: dict[str, Path]) -> None:
@@ -1211,12 +1246,12 @@ def test_a_name_that_does_not_exist_is_only_a_failed_dial(run: Run) -> None:
 def test_dial_timeout_is_logged_with_a_reason(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with transport() as (one, _):
-            with patch.object(one.loop, "getaddrinfo", side_effect=TimeoutError):
+            with patch.object(one.loop, "sock_connect", side_effect=TimeoutError):
                 one.set_address("n2", ("127.0.0.1", 1))
                 await dials_failed(one, 1)
 
     run(scenario())
-    assert "cannot reach n2 at 127.0.0.1:1: TimeoutError" in caplog.text
+    assert "cannot reach n2 at 127.0.0.1:1: no answer within 2 s" in caplog.text
 
 
 def test_listener_survives_descriptor_exhaustion(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

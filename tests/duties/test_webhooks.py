@@ -24,6 +24,7 @@ from sidecar.duties.webhooks import Attempt, Message, Webhooks
 from sidecar.tls.https import system_context
 from sidecar.tls.issue import write_certificates
 from tests.services.translate.test_webhooks import verified
+from tests.support.name_server import name_server
 
 WAIT_S = 30
 OK = b"HTTP/1.1 204 No Content\r\n\r\n"
@@ -162,6 +163,14 @@ def test_a_receiver_that_never_answers_times_out(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(http_client, "RESPONSE_TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         assert attempt(f"http://127.0.0.1:{silent.getsockname()[1]}").error.startswith("no answer within")
+
+
+def test_hung_lookup_is_named_and_has_its_own_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_client, "RESPONSE_TIMEOUT_S", 0)
+    monkeypatch.setattr(http_client, "LOOKUP_TIMEOUT_S", 0.05)
+    with name_server("pager.test"):
+        result = attempt("http://pager.test:1")
+    assert result == Attempt("the DNS lookup of pager.test has taken more than 0.05 s; check this host's name servers")
 
 
 def test_response_sent_before_request_body_is_read_is_still_used(serve: Serve) -> None:
