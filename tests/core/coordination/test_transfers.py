@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from sidecar.core.commands import SwitchMode, TermEnd
+from sidecar.core.commands import SwitchMode, TermEnd, Tick
 from tests.core.coordination.campaign import Campaign
 
 
@@ -62,3 +62,17 @@ def test_older_holder_is_replaced_at_once() -> None:
     assert e.transfer(e.b).token and e.leader == e.b
     e.acquire(e.b)
     assert e.transfer(e.a).token == 0
+
+
+@pytest.mark.parametrize("stop_timeout_ms", [5_000, 20_000], ids=["holder-is-late", "holder-expires"])
+@pytest.mark.parametrize("now_ms", [11_000, 12_000])
+def test_expired_target_is_granted_nothing(stop_timeout_ms: int, now_ms: int) -> None:
+    """One late tick ends the hold first, while the target's session is overdue but still stored."""
+    e = Campaign()
+    holder, target = e.open("h", ttl_ms=10_000), e.open("t", ttl_ms=11_000)
+    token = e.acquire(holder).token
+    e.acquire(e.a)
+    e.transfer(target, stop_timeout_ms=stop_timeout_ms)
+    e.now_ms = now_ms
+    e.do(Tick())
+    assert (e.leader, e.machine.last_token) == (e.a, token + 1)
