@@ -7,9 +7,10 @@ the members that were added later. For the same reason an empty node must be abl
 from __future__ import annotations
 
 from sidecar.config.settings import LOG_FILE, Settings
+from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.ports import NOT_A_VOTER_YET, StoreError
 from sidecar.server.second_cluster import MARKER
-from sidecar.server.stored_members import open_log, read_contacts
+from sidecar.server.stored_members import read_contacts, read_log
 from sidecar.tls.contexts import CertificateError, CertificateExpired
 
 _MUST_LISTEN = "it must first listen for an existing cluster, because its data directory is {}"
@@ -30,8 +31,11 @@ def _find_obstacle(settings: Settings, may_be_running: bool) -> str:
         return _MUST_LISTEN.format("empty")
     if (settings.data_dir / MARKER).exists():
         return _MUST_LISTEN.format("that of a second cluster")
-    with open_log(settings, as_copy=may_be_running) as store:
-        if not len(store) or store.amnesiac_term == NOT_A_VOTER_YET:
-            return _MUST_LISTEN.format("empty or restored")
-        others = read_contacts(settings, store).addresses
+    return read_log(settings, lambda store: _find_stored_obstacle(settings, store), may_be_running=may_be_running)
+
+
+def _find_stored_obstacle(settings: Settings, store: SqliteLogStore) -> str:
+    if not len(store) or store.amnesiac_term == NOT_A_VOTER_YET:
+        return _MUST_LISTEN.format("empty or restored")
+    others = read_contacts(settings, store).addresses
     return f"its cluster also has {', '.join(sorted(others))}" if others else ""

@@ -6,6 +6,7 @@ import contextlib
 import os
 import shlex
 import sys
+from collections.abc import Collection
 
 from sidecar.config.settings import DEFAULT_SOCKET, LOG_FILE, Settings
 from sidecar.consensus.files import ForeignStore, LockedStore, write_all
@@ -13,7 +14,7 @@ from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.members import Contacts
 from sidecar.consensus.ports import StoreError
 from sidecar.server.second_cluster import MARKER
-from sidecar.server.stored_members import open_log, read_contacts
+from sidecar.server.stored_members import BusyStore, read_contacts, read_log
 
 NO_PEERS = (
     "this node runs with --single, so it has no peer address or certificate. What to do: restart it with files from "
@@ -23,8 +24,12 @@ NO_PEERS = (
 
 def require_alone(settings: Settings, store: SqliteLogStore, contacts: Contacts) -> None:
     """Raise StoreError if the data shows that this node has peers. Call this before the store is written."""
+    _reject_peers(settings, store.met, contacts)
+
+
+def _reject_peers(settings: Settings, met: Collection[str], contacts: Contacts) -> None:
     # Once the log lists the members, a node that this one has met may have been removed.
-    others = contacts.addresses if contacts.index else store.met
+    others = contacts.addresses if contacts.index else met
     if others:
         raise _rejection(settings, f"a cluster that also has {', '.join(sorted(others))}")
     if (settings.data_dir / MARKER).exists():
@@ -33,12 +38,15 @@ def require_alone(settings: Settings, store: SqliteLogStore, contacts: Contacts)
 
 def check_data(settings: Settings) -> None:
     """Raise StoreError if a start would reject the data. Data that this user cannot read is not checked."""
-    if os.access(settings.data_dir / LOG_FILE, os.R_OK):
-        try:
-            with open_log(settings, as_copy=True) as store:
-                require_alone(settings, store, read_contacts(settings, store))
-        except ForeignStore as error:
-            raise explain(settings, error) from error
+    if not os.access(settings.data_dir / LOG_FILE, os.R_OK):
+        return
+    try:
+        met, contacts = read_log(settings, lambda log: (log.met, read_contacts(settings, log)), may_be_running=True)
+    except BusyStore:
+        return  # The next start checks it.
+    except ForeignStore as error:
+        raise explain(settings, error) from error
+    _reject_peers(settings, met, contacts)
 
 
 def explain(settings: Settings, error: ForeignStore | LockedStore) -> StoreError:
