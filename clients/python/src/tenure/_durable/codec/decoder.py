@@ -14,7 +14,7 @@ from tenure._durable.codec.django_models import fill_model, is_django_model, is_
 from tenure._durable.codec.error_state import create_error
 from tenure._durable.codec.library_objects import find_result_form
 from tenure._durable.codec.loaded_classes import ClassFinder, ClassReference, as_reference, find_loaded
-from tenure._durable.codec.rows import find_generated_tuple, row_builder
+from tenure._durable.codec.rows import find_named_tuple, row_builder
 from tenure._durable.codec.stand_in import StandIn, Stored
 from tenure._durable.codec.standard_types import BY_TAG
 
@@ -77,9 +77,7 @@ class Decoder:
         """Rebuild an object from its base type's parts and its attributes. ``names`` are a named tuple's fields."""
         tag, parts, state, *names = stored.parts
         base = BY_TAG[tag]
-        cls = self._finder.find(stored.reference)
-        if names:
-            cls = find_generated_tuple(stored.reference, names, cls)
+        cls = find_named_tuple(self._finder, stored.reference, names) if names else self._finder.find(stored.reference)
         if cls is None:
             return self._substitute_instance(stored)
 

@@ -130,18 +130,19 @@ class ClassFinder:
 
     def __init__(self, hint: Any) -> None:
         self._hint = hint
-        self._found: dict[ClassReference, Any] = {}
+        self._found: dict[tuple[ClassReference, tuple[str, ...]], Any] = {}
 
-    def find(self, reference: ClassReference) -> Any:
-        """Return the class, or None if it is not loaded."""
-        if reference not in self._found:
-            self._found[reference] = self._resolve(reference)
-        return self._found[reference]
+    def find(self, reference: ClassReference, fields: tuple[str, ...] = ()) -> Any:
+        """Return the class, or None if it is not loaded. ``fields`` chooses among named tuples of one name."""
+        key = (reference, fields)
+        if key not in self._found:
+            self._found[key] = self._resolve(reference, fields)
+        return self._found[key]
 
-    def _resolve(self, reference: ClassReference) -> Any:
+    def _resolve(self, reference: ClassReference, fields: tuple[str, ...]) -> Any:
         """Find a class by its name. For a generic pydantic model, prefer the variant with the stored type arguments."""
         module, name, *arguments = reference
-        cls = self._find_by_name(module, name)
+        cls = self._find_by_name(module, name, fields)
         if cls is None or not arguments or _GENERICS not in vars(cls):
             return cls
         for each in self._hinted_classes:
@@ -173,7 +174,7 @@ class ClassFinder:
             return cls
         return GenericAlias(cls, tuple(map(self._build_type_argument, arguments)))
 
-    def _find_by_name(self, module: str, name: str) -> Any:
+    def _find_by_name(self, module: str, name: str, fields: tuple[str, ...]) -> Any:
         """Search the hinted classes, then the module's attributes, and then all classes. Return None if none fits."""
         for each in self._hinted_classes:
             if _name_of(each) == (module, name):
@@ -187,11 +188,13 @@ class ClassFinder:
         # No class was found under the stored module name, so search by class name alone. The class may have moved, or
         # its module may have run as a script in one process and been imported in the other.
         moved = [each for each in self._hinted_classes if each.__name__ == name.rpartition(".")[2]]
-        return moved[0] if len(moved) == 1 else self._find_latest(module, name)
+        return moved[0] if len(moved) == 1 else self._find_latest(module, name, fields)
 
-    def _find_latest(self, module: str, name: str) -> type | None:
+    def _find_latest(self, module: str, name: str, fields: tuple[str, ...]) -> type | None:
         """Return the latest definition of a name, which is the right one for a class that each attempt defines."""
-        namesakes = self._classes_by_name.get((module, name))
+        namesakes = self._classes_by_name.get((module, name), [])
+        if fields:
+            namesakes = [each for each in namesakes if getattr(each, "_fields", None) == fields]
         if not namesakes:
             return None
         if any(_list_traits(each) != _list_traits(namesakes[-1]) for each in namesakes[:-1]):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tenure._durable.codec import sqlalchemy_rows
 from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.codec.object_state import has, is_model
 
@@ -29,11 +30,13 @@ def is_promise(cls: type) -> bool:
 
 
 def find_orm_obstacle(value: Any, cls: type) -> str | None:
-    """Return why a query, a lazy text or a SQLAlchemy model cannot be stored, or None for any other value."""
+    """Return why a query, a lazy text or a SQLAlchemy object cannot be stored, or None for any other value."""
     if is_promise(cls):
         return "is lazy, so its value depends on when it is read. Convert it first, for example with str()"
     if is_query(cls):
         return "is a query or a cursor. Return primary keys or plain rows, in a list"
+    if sqlalchemy_rows.is_outdated(cls):
+        return "needs SQLAlchemy 2.0.11 or later to be stored. Upgrade it, or return dicts or tuples"
     is_mapped = has(cls, "_sa_class_manager")
     if is_mapped and is_model(cls):
         # SQLModel's objects are stored like other pydantic models, where defaults would replace unloaded columns.

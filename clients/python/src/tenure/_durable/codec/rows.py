@@ -14,9 +14,9 @@ from contextlib import closing
 from typing import Any
 
 from tenure._durable.codec import sqlalchemy_rows
-from tenure._durable.codec.loaded_classes import ClassReference, find_loaded, require_loaded
+from tenure._durable.codec.loaded_classes import ClassFinder, ClassReference, find_loaded, require_loaded
 
-__all__ = ["RowSplitter", "find_generated_tuple", "row_builder"]
+__all__ = ["RowSplitter", "find_named_tuple", "row_builder"]
 
 _ASYNCPG = "asyncpg.protocol.protocol"
 _ASYNCPG_UUID = ("asyncpg.pgproto.pgproto", "UUID")
@@ -40,7 +40,9 @@ class RowSplitter:
             return ("asyncpg.Record", json.dumps(list(value.keys()))), tuple(value)
         if cls is find_loaded(*_ASYNCPG_UUID):  # This compiled type is in most of asyncpg's rows.
             return ("asyncpg.UUID", "[]"), (str(value),)
-        if cls.__module__ in (sqlalchemy_rows.MODULE, sqlalchemy_rows.__name__):
+        if cls.__module__ in (sqlalchemy_rows.MODULE, sqlalchemy_rows.__name__) and not sqlalchemy_rows.is_outdated(
+            cls
+        ):
             return self._split_sqlalchemy(value)
         return None
 
@@ -94,16 +96,19 @@ def _asyncpg_builder(names: list[str]) -> Callable[..., Any]:
     return functools.partial(require_loaded(_ASYNCPG, "_create_record"), _Positions(names))
 
 
-def find_generated_tuple(reference: ClassReference, names: list[str], found: type | None) -> Any:
-    """Return the class for a named tuple that was generated for a query's columns, or else ``found``.
+def find_named_tuple(finder: ClassFinder, reference: ClassReference, names: list[str]) -> Any:
+    """Return the class of a named tuple, or None if it is not loaded.
 
-    A new process lacks that class, or has one of the same name for another query.
+    A class that was generated for a query's columns is generated again, because a new process lacks it.
     """
-    is_declared = found is not None and find_loaded(found.__module__, found.__qualname__) is found
-    if is_declared or reference[1] not in _GENERATED_NAMES:
-        return found
+    if reference[1] not in _GENERATED_NAMES:
+        return finder.find(reference)
     if reference[0] == "django.db.models.utils" and (create := find_loaded(reference[0], "create_namedtuple_class")):
         return create(*names)
+    found = finder.find(reference, tuple(names))
+    is_declared = found is not None and find_loaded(found.__module__, found.__qualname__) is found
+    if is_declared:
+        return found
     return found if getattr(found, "_fields", None) == tuple(names) else _generate_tuple(*reference[:2], *names)
 
 

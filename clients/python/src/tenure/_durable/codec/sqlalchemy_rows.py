@@ -13,10 +13,16 @@ from typing import Any
 
 from tenure._durable.codec.loaded_classes import require_loaded
 
-__all__ = ["MODULE", "describe_columns", "row_builder"]
+__all__ = ["MODULE", "describe_columns", "is_outdated", "row_builder"]
 
 MODULE = "sqlalchemy.engine.row"
 _ANONYMOUS = "%("  # in a generated name, which contains an address
+
+
+def is_outdated(cls: type) -> bool:
+    """Return whether this is a row class of a SQLAlchemy whose rows cannot be rebuilt."""
+    is_row = cls.__module__ == MODULE and cls.__name__ in ("Row", "LegacyRow", "RowMapping")
+    return is_row and not hasattr(cls, "_key_to_index")
 
 
 def describe_columns(row: Any) -> list[Any]:
