@@ -30,6 +30,8 @@ _PART_ROWS = 1_000
 _DIGEST_BYTES = 32
 # A row's ``result`` of at least this size becomes a piece by itself, so that an encoded state holds no copy of it.
 _SHARED_BYTES_MIN = 1_024
+# The level of the last release that encodes a table in full even below its ``in_full_from``.
+_LAST_ALWAYS_IN_FULL = 6
 
 T = TypeVar("T")
 Row = TypeVar("Row")
@@ -41,12 +43,17 @@ class SnapshotError(ValueError):
 
 
 class Table(Generic[Row]):
-    """The declaration of a replicated table. ``since`` is the feature level that added it; below that, it is empty."""
+    """The declaration of a replicated table. ``since`` is the feature level that added it; below that, it is empty.
 
-    def __init__(self, place: int, rows: type[list[Row]], since: int = 1) -> None:
+    ``in_full_from`` is for a table whose added fields some releases encode even while they hold their defaults. It is
+    the level of the first such release. Below it they are omitted, as the releases before that one expect.
+    """
+
+    def __init__(self, place: int, rows: type[list[Row]], since: int = 1, in_full_from: int = 0) -> None:
         self.place = place
         self.rows = rows
         self.since = since
+        self.in_full_from = in_full_from
 
 
 class Value(Generic[T]):
@@ -110,6 +117,11 @@ class Captured:
             digest.update(piece)
         return digest.hexdigest()
 
+    def list_incomparable_levels(self) -> set[int]:
+        """Return the highest levels of the releases that compute another digest for this same state."""
+        firsts = (table.in_full_from for table, rows in self._tables if self._level < table.in_full_from and len(rows))
+        return {level for first in firsts for level in range(first, _LAST_ALWAYS_IN_FULL + 1)}
+
     def _pieces(self, give_way: Callable[[], object], *, share_results: bool) -> Iterator[bytes]:
         """Yield the encoded snapshot. ``share_results`` avoids copying large results, and gives the same bytes."""
         values = list(self._values)
@@ -122,7 +134,7 @@ class Captured:
         for table, rows in tables:
             part_count = (len(rows) + _PART_ROWS - 1) // _PART_ROWS  # rounded up
             yield array_start(part_count)
-            for part, encodable in _parts(table, rows, give_way):
+            for part, encodable in _parts(table, rows, self._level, give_way):
                 pieces = _share_results(part, encodable) if share_results else [_ENCODER.encode(encodable)]
                 yield from as_bytes(pieces)
 
@@ -137,12 +149,14 @@ def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
     return found
 
 
-def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], object]) -> Iterator[tuple[Any, Any]]:
+def _parts(
+    table: Table[Any], rows: Iterable[object], level: int, give_way: Callable[[], object]
+) -> Iterator[tuple[Any, Any]]:
     """Split the rows into chunks, and yield (chunk, its form to encode). Other threads can run after a full chunk."""
     left = iter(rows)
     # ``table.rows`` is a type such as ``list[Row]``. Only rows with ``Since`` fields need converting (levels.py).
     row_types = [kind for kind in getattr(table.rows, "__args__", ()) if isinstance(kind, type)]
-    has_added = any(map(has_added_fields, row_types))
+    has_added = level < table.in_full_from or any(map(has_added_fields, row_types))
     while part := list(islice(left, _PART_ROWS)):
         encodable = omit_added_defaults(part) if has_added else part
         yield part, encodable

@@ -10,8 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.portions import PORTIONS, Booked, Portion
+from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel import snapshot
+from sidecar.core.kernel.levels import LEVEL, FeatureLevel
 from sidecar.core.kernel.results import Result
 from sidecar.core.machine import Machine, SnapshotError
 from tests.core.derived import check_derived, restored
@@ -155,3 +158,16 @@ def test_a_specification_is_stored_once() -> None:
     assert job is not None and job.spec == spec
     assert latest.spec is job.spec
     assert first.spec == earlier
+
+
+@pytest.mark.parametrize("level", range(3, LEVEL + 1))
+def test_portions_have_the_bytes_of_their_levels_release(level: int) -> None:
+    empty = dict(Machine().collect_state()) | {snapshot.FEATURE: FeatureLevel(level=level)}
+    row = ("run", Portion(("t", "team"), Window.DAY, Booked()))
+    booked = [[0, 0], [0, 0]] if level == 3 else [[0, 0], [0, 0], []]
+    released = ["run", [["t", "team"], Window.DAY, booked]]
+    captured = snapshot.Captured(empty | {PORTIONS: [row]})
+    assert captured.digest() == snapshot.Captured(empty | {PORTIONS: [released]}).digest()
+    assert snapshot.Stored(b"".join(captured.encode())).rows(PORTIONS) == [row]
+    assert captured.list_incomparable_levels() == ({4, 5, 6} if level == 3 else set())
+    assert not snapshot.Captured(empty).list_incomparable_levels()

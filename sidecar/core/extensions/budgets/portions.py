@@ -50,7 +50,7 @@ class Portion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     booked: Booked
 
 
-PORTIONS = Table(32, list[tuple[str, Portion]], since=Feature.COST_LEDGER)
+PORTIONS = Table(32, list[tuple[str, Portion]], since=Feature.COST_LEDGER, in_full_from=Feature.COST_CAUSES)
 
 
 class Portions:
