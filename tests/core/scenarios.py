@@ -1,8 +1,8 @@
 """Records the logs of the directed tests, which reach rules that the random histories of history.py do not.
 
-``python -m tests.core.scenarios 0_4`` runs the tests of tests/core that use ``job_world.World``, and stores the logs
-that reach the highest feature level. Run it once for each release, in a checkout of that release. The tests may change
-afterwards, but the file never does.
+``python -m tests.core.scenarios 0_4 [PATH...]`` runs tests, and records what they apply in a method named ``do``, as
+``job_world.World`` has one. It stores the logs that reach the highest feature level. Run it once for each release, in a
+checkout of that release. The tests may change afterwards, but the file never does.
 
 test_scenarios.py names each addition of the level that no log uses. Write a test with ``World`` for it, at the shipped
 thresholds, and copy that test into the checkout before you record.
@@ -23,7 +23,6 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
-from tests.core.job_world import EPOCH_MS, World
 
 DATA = Path(__file__).parent / "testdata"
 DIGEST_DIGITS = 12
@@ -71,32 +70,32 @@ def _take_snapshot(machine: Machine) -> bytes:
     return b"".join(machine.capture().encode())
 
 
-def _record_tests() -> list[Scenario]:
+def _record_tests(paths: list[str]) -> list[Scenario]:
     scenarios: list[Scenario] = []
-    do = World.do
+    apply = Machine.apply
 
-    def record(world: World, command: c.Command, by: Any = None) -> Any:
-        before = _take_snapshot(world.machine)
-        result = do(world, command, by)
+    def record(machine: Machine, stamp: c.Stamp, request: c.Request) -> Any:
+        if sys._getframe(1).f_code.co_name != "do":  # a twin, or a test that fills a table
+            return apply(machine, stamp, request)
+        before = _take_snapshot(machine)
+        outcome = apply(machine, stamp, request)
         # A change that bypasses the log, such as the restore of a backup, starts a new scenario.
         if not scenarios or scenarios[-1].after != before:
             scenarios.append(Scenario(os.environ["PYTEST_CURRENT_TEST"].rpartition(" ")[0], before, []))
-        stamp = c.Stamp(world.now_ms, EPOCH_MS + world.now_ms)
-        digest = world.machine.digest()[:DIGEST_DIGITS]
-        scenarios[-1].entries.append(Entry(stamp, c.Request(command=command, by=by), digest))
-        scenarios[-1].after = _take_snapshot(world.machine)
-        return result
+        scenarios[-1].entries.append(Entry(stamp, request, machine.digest()[:DIGEST_DIGITS]))
+        scenarios[-1].after = _take_snapshot(machine)
+        return outcome
 
-    folders = [str(DATA.parent / name) for name in ("coordination", "extensions", "jobs")]
-    with patch.object(World, "do", record):
-        status = pytest.main(["-q", "-m", "not (slow or sim or process)", "-k", "not test_history.py", *folders])
+    paths = paths or [str(DATA.parent / name) for name in ("coordination", "extensions", "jobs", "../duties")]
+    with patch.object(Machine, "apply", record):
+        status = pytest.main(["-q", "-m", "not (slow or sim or process)", "-k", "not test_history.py", *paths])
     assert status == pytest.ExitCode.OK
     return scenarios
 
 
-def main(release: str) -> None:
+def main(release: str, *paths: str) -> None:
     kept = []
-    for scenario in _record_tests():
+    for scenario in _record_tests(list(paths)):
         if len(scenario.entries) > ENTRIES_MAX or restore(scenario.after).level < LEVEL:
             continue
         if difference := find_difference(scenario):
@@ -108,4 +107,4 @@ def main(release: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

@@ -64,7 +64,7 @@ def list_definitions(statements: list[ast.stmt]) -> Iterator[str]:
             for target in node.targets:
                 stored = (each for each in ast.walk(target) if isinstance(each, ast.Name))
                 yield from (each.id for each in stored if isinstance(each.ctx, ast.Store))
-                if ast.unparse(target) == "__all__":
+                if ast.unparse(target) == "__all__" and isinstance(node.value, ast.List | ast.Tuple):
                     yield from ast.literal_eval(node.value)
         elif isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
             yield from list_definitions(node.orelse)

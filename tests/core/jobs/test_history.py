@@ -47,6 +47,11 @@ RELEASES = {
     "0_5_budgets": Expected("7628f98f33affd195eae7a4ab3bd02b27054ae915c093ef42e146e421eb4d006", 494, 58),
     "0_5_limits": Expected("c6ce9c8ce79b59c90fcf8ded3eecc6cb955f468361b72ffa0bad9758c44a4066", 642, 69),
     "0_5_effects": Expected("02a0ca41bd0758ef7c7fcecdbf575a76f71de27b85b1bc8cdc0bd244fcdd708e", 526, 60),
+    "0_6": Expected("54de1af07947c4fab238023f214f0772ed44aed8921b64783d3947fbc73b5da5", 1309, 204),
+    "0_6_jobs": Expected("8a5573113f48bd3065e8b5fde6d9bc6b8fcbf8435023072fb4a6beee564e9833", 3162, 211),
+    "0_6_budgets": Expected("6eb340d104face88da7a31d4e08ef6ede6e86b36bd0c7d05359c3fae36e3f98f", 581, 77),
+    "0_6_limits": Expected("f127821442876cc9be2ef3e7624ccffd6f84d750765f2e0360db9031ef18f125", 767, 95),
+    "0_6_effects": Expected("812a4f2bb7a6227647f5feda72506ac28e295a784ee921014c66e2515cf5c998", 805, 81),
 }
 
 
@@ -57,10 +62,8 @@ UNRECORDED = {
     Reason.ELECTION_IN_USE,
     Reason.ELECTION_NOT_FOUND,
     Reason.APPROVAL_NOT_FOUND,
-    Reason.APPROVAL_PROTECTED,
     Reason.APPROVAL_TARGET_MISMATCH,
     Reason.OCCURRENCE_PROTECTED,
-    Reason.JOB_DELETED,
     Reason.JOB_PROTECTED,
     Reason.BUDGET_IN_USE,
     Reason.BUDGET_NOT_FOUND,
@@ -98,6 +101,6 @@ def test_recorded_logs_cover_all_events_and_reasons() -> None:
                 result, events = machine.apply(batch.stamp, request)
                 kinds.extend(event.kind for event in events)
                 reasons.append(getattr(result, "reason", None))
-    assert [kind for kind in Kind if kind not in kinds] == [Kind.LEASE_CHANGED]  # No release has it yet.
+    assert [kind for kind in Kind if kind not in kinds] == []
     never = {reason for reason in Reason if reason not in reasons and not reason.name.endswith("_FULL")}
     assert never == UNRECORDED
