@@ -9,7 +9,8 @@ Each change appends a new roster (members.py) to the log.
 3. A request names the roster that it is based on, so a delayed or duplicate request has no effect.
 4. A majority of the new voters must respond to the leader after the request has arrived. These voters must hold every
    entry that was committed when it arrived. If the change promotes a learner (a non-voting member), the learner must be
-   one of them.
+   one of them. It must also have applied those entries without a mismatch, because new voters could otherwise outvote
+   the only correct state.
 5. A leader never removes itself. It transfers leadership, and the request is retried with the new leader.
 """
 
@@ -199,10 +200,9 @@ class Changes:
         """
         node = pending.change.node
         missing = [voter for voter in roster.voters if not self._is_caught_up(pending, voter)]
-        if pending.change.action is Action.PROMOTE and node in missing:
-            if node in self._raft.connected_peers:
-                return ChangeOutcome.LATER, f"{node} is catching up: {self._describe_lag(pending, node)}"
-            return ChangeOutcome.LATER, f"the leader cannot reach {node} at {roster.addresses[node]}. Is it running?"
+        is_promotion = pending.change.action is Action.PROMOTE and node not in self._raft.roster.voters
+        if is_promotion and (obstacle := self._check_learner(pending, node)):
+            return obstacle
         has_majority = 2 * len(missing) < len(roster.voters)
         if has_majority:
             return None
@@ -211,10 +211,29 @@ class Changes:
             f"and these are unreachable or behind: {', '.join(missing)}. Bring them back, or remove them first"
         )
 
+    def _check_learner(self, pending: _Pending, node: str) -> tuple[ChangeOutcome, str] | None:
+        """Return None if the learner may become a voter (rule 4). Otherwise return a verdict and a reason."""
+        raft = self._raft
+        progress = raft.progress[node]
+        if node not in raft.connected_peers:
+            address = raft.roster.addresses[node]
+            return ChangeOutcome.LATER, f"the leader cannot reach {node} at {address}. Is it running?"
+        has_applied = progress.applied is None or progress.applied >= pending.commit_index
+        if progress.mismatch and has_applied:
+            return ChangeOutcome.REFUSED, (
+                f"the state of {node} differs from the leader's: the checksum of entry {progress.mismatch} does not "
+                f"match. Start {node} with an empty data directory and without bootstrap, and promote it again"
+            )
+        if has_applied and self._is_caught_up(pending, node):
+            return None
+        return ChangeOutcome.LATER, f"{node} is catching up: {self._describe_lag(pending, node)}"
+
     def _describe_lag(self, pending: _Pending, node: str) -> str:
         progress = self._raft.progress[node]
         if progress.match < pending.commit_index:
             return f"it has {progress.match} of {pending.commit_index} entries"
+        if progress.applied is not None and progress.applied < pending.commit_index:
+            return f"it has applied {progress.applied} of {pending.commit_index} entries"
         if progress.standing is not VotingStatus.VOTER:
             return "it has all entries, but a node that started empty must wait a few seconds before it may vote"
         return "it has all entries, but has not responded to the leader in time"

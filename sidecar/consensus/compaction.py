@@ -91,6 +91,7 @@ class Compaction:
         self._wanted: list[SnapshotTaken] = []  # callers that wait for the next snapshot
         self._waiters: list[SnapshotTaken] = []  # callers that wait for the snapshot that is being written
         self._retry_s = 0.0  # the earliest time of another attempt after a failed write
+        self._error = ""  # why the last write failed
         self._cooldown_until_s = 0.0
         self._catching_up_until_s = 0.0
         self._work_at_snapshot = 0  # the application's ``work_applied`` when the last snapshot was stored
@@ -110,12 +111,13 @@ class Compaction:
         self._shrink_if_short()
 
     def start_if_due(self) -> None:
-        """Start writing a snapshot if one was requested or the log is too long."""
+        """Start writing a snapshot if one was requested, the stored one is outdated, or the log is too long."""
         if self._writing:
             return
-        if not self._wanted and not self._log_is_long():
-            return
         raft = self._raft
+        is_needed = raft.needs_snapshot() and self._clock.monotonic_s() >= self._retry_s
+        if not (self._wanted or is_needed or self._log_is_long()):
+            return
         snapshot = self._store.snapshot
         index = raft.applied_index()
         # This snapshot serves the requests so far. A later request waits for the next one.
@@ -207,6 +209,8 @@ class Compaction:
         self._writing = False
         if isinstance(result, StoreError | OSError):
             logger.error("cannot write the snapshot: %s", result)
+            self._error = str(result)
+            self._raft.empty_node_index = 0  # Send the stored snapshot, so that a cluster can move off a full disk.
             self._retry_s = self._clock.monotonic_s() + self._raft.settings.election_max_s
             self._shrink_if_short()
             self._end(index=0, size_bytes=0, error=str(result))
@@ -214,6 +218,7 @@ class Compaction:
         if isinstance(result, BaseException):
             raise result
         assert isinstance(result, SnapshotMeta)
+        self._error = ""
 
         if replacements != self._raft.replacements:
             self._retain_due = True  # ``retain`` deletes the file with the diverged state.
@@ -236,6 +241,12 @@ class Compaction:
         self._waiters = []
         for done in waiters:
             self._complete(lambda done=done: done(index, size_bytes, error))  # type: ignore[misc]
+
+    def warnings(self) -> list[str]:
+        if not (self._error and self._raft.needs_snapshot()):
+            return []
+        node = self._raft.settings.node_id
+        return [f"{node} cannot replace its outdated snapshot, and keeps trying. Do not restart it yet: {self._error}"]
 
     # ---- the leader's snapshots ------------------------------------------------------------------------------------
 

@@ -87,6 +87,10 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, tag=2):
     match: Count
     retry_from: Count  # in a rejection, the index from which the leader should resend
     standing: VotingStatus
+    # The follower's applied index, and the entry of its mismatch or 0 (mismatches.py). They decide a learner's
+    # promotion. Releases before 0.7.0 neither send nor read them.
+    applied: Count | None = None
+    mismatch: Count = 0
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -5,8 +5,8 @@ The node works in *cycles*. One cycle does the following:
 1. Wait for a frame, a proposal or the next timer.
 2. Pass the received frames and one batch of proposals to Raft, and run its tick.
 3. On a leader, send the commit index before applying a large entry, so that followers apply it in parallel.
-4. On a leader, send new entries immediately, so that the followers' disks write in parallel with its own. Then respond
-   to the clients whose entries were applied.
+4. On a leader, send new entries immediately, so that the followers' disks write in parallel with its own. Then, on a
+   follower too, respond to the clients whose entries were applied.
 5. Sync the log store, outside the event loop, if it has unsynced writes (group commit).
 6. Send the remaining messages, and respond to clients unless step 4 already did.
 
@@ -242,6 +242,7 @@ class Node:
         self.frames_dropped = 0
 
         self._cycle: Cycle | None = None
+        self._synced = (store.term, store.snapshot)  # as on disk at the end of the last cycle
         self._failed: BaseException | None = None
         # When the last cycle started, when its disk sync started, and when the next cycle is due.
         self._began_s = self._writes_since_s = self._promised_s = clock.monotonic_s()
@@ -300,6 +301,8 @@ class Node:
             self._versions.protocol_with,
         )
         self._compaction.held = self._digests.is_open
+        self._raft.expects_repair = self._digests.expects_repair
+        self._raft.mismatch_index = lambda: self.mismatches.index
         self._changes = Changes(self._raft, clock, self._handover, wake, self._complete)
         # The peers whose messages are accepted. Never iterated unsorted, because set order differs between processes.
         self._admitted_peers = set(settings.peers)
@@ -366,13 +369,15 @@ class Node:
             sends_before_sync = durable is not None and self._only_replicates()
             if sends_before_sync:
                 self._send_all()
-                # Respond to clients before the disk sync, because the committed entries are already durable.
+            answers_before_sync = sends_before_sync or (durable is not None and self._only_follows())
+            if answers_before_sync:
+                # Respond to clients before the disk sync, because a majority has the committed entries on disk.
                 self._answer()
         except BaseException as error:
             self._failed = error
             raise
         self._writes_since_s = self._clock.monotonic_s()
-        self._cycle = Cycle(durable, answered=sends_before_sync)
+        self._cycle = Cycle(durable, answered=answers_before_sync)
         return self._cycle
 
     def end_cycle(self, cycle: Cycle) -> float:
@@ -382,6 +387,7 @@ class Node:
         """
         assert cycle is self._cycle, "this is not the current cycle"
         self._cycle = None
+        self._synced = (self._store.term, self._store.snapshot)
         if cycle.durable is not None:
             self._raft.writes.record(self._clock.monotonic_s() - self._writes_since_s)
         try:
@@ -554,6 +560,11 @@ class Node:
         if raft.outbox and is_sole_voter and not raft.commits_in_own_term():
             return False  # Until its first commit, the new term may not be on disk.
         return raft.leads() and all(isinstance(message.body, Append) for message in raft.outbox)
+
+    def _only_follows(self) -> bool:
+        """Return True if this node follows a leader, and its term and snapshot are on disk."""
+        follows = self._raft.leader() is not None and not self._raft.leads()
+        return follows and self._synced == (self._store.term, self._store.snapshot)
 
     def _send_all(self) -> None:
         """Encode and send the outbox. Skip the messages that their receiver's protocol version lacks."""
@@ -787,6 +798,9 @@ class Node:
         """Return how this node's state differs from its peers' or from the log's checksums, or ""."""
         return self._digests.differs or self.mismatches.describe()
 
+    def warnings(self) -> list[str]:
+        return [*self.mismatches.warnings(), *self._compaction.warnings()]
+
     def describe_distrust(self) -> str:
         """Return why this node must not answer from its state, or "" if it may."""
         if self._raft.can_be_trusted():
@@ -910,8 +924,8 @@ class Node:
         """Wait until a linearizable read is safe, using Raft's ReadIndex protocol.
 
         ``done(True)`` means that this node has applied everything that was committed before this call. ``done(False)``
-        means that this could not be confirmed within an election timeout. ``done`` is called at the end of a cycle,
-        never from within this call.
+        means that this could not be confirmed within an election timeout plus ``read_delay_s``. ``done`` is called at
+        the end of a cycle, never from within this call.
         """
         self._wake()
         if self._raft.state_is_wrong:
@@ -919,6 +933,9 @@ class Node:
         else:
             # The entries that the read waits for may reveal a mismatch.
             self._reads.ask(lambda is_current: done(is_current and self._raft.can_be_trusted()))
+
+    def read_delay_s(self) -> float:
+        return self._reads.delay_s()
 
     def transfer_leadership(self, to: str | None, done: Callable[[str | None], None]) -> None:
         """Transfer leadership to node ``to``, or to the most up-to-date voter if ``to`` is None.

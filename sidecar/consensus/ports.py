@@ -48,6 +48,9 @@ class Application(Protocol):
     def apply(self, index: int, payload: bytes) -> None:
         """Apply a committed entry. Entries arrive in log order, once per process. An exception stops the node."""
 
+    def feature_level(self) -> int:
+        """Return the feature level of the applied state."""
+
     def work_applied(self) -> int:
         """Return the number of requests that this process has applied, plus the events that they have caused."""
 

@@ -24,6 +24,9 @@ Rules
    the cluster has not confirmed (restored.py).
 8. Runs are deterministic. The clock and the random generator are injected, and pysyncobj's sets iterate in the same
    order on every machine.
+9. Old entries may give another state when they are applied again, because a feature level keeps its bugs. So a node
+   replaces a snapshot from before the current level (``needs_snapshot``), and an empty node gets a new snapshot of the
+   leader's state. Only a leader without a snapshot, whose state comes from its whole log, sends that log instead.
 
 bootstrap.py describes how a node becomes a voter, and members.py describes membership changes.
 
@@ -99,6 +102,8 @@ APPLY_ENTRIES_PER_CYCLE = 512
 APPLY_BYTES_PER_CYCLE = 256 << 10
 # A small entry can take long too, such as a tick that ends many occurrences. So a cycle also stops after this time.
 APPLY_S_PER_CYCLE = 0.05
+# A follower postpones applying only if its writes are faster than this, because its clients wait for that write.
+POSTPONE_WRITE_MAX_S = 0.002
 # A response can wait for a write on each node, and a write with a checkpoint takes three syncs.
 PATIENCE_WRITES = 4
 ROUNDS_REMEMBERED = 4_096
@@ -216,6 +221,11 @@ class Raft(Library):
         self.wanted_state: tuple[int, int] | None = None
         self.state_is_wrong = False  # this node's state differs from the majority's
         self.awaits_verdict = False  # either this node's state or a leader's is wrong; see mismatches.py
+        self.mismatch_index: Callable[[], int] = lambda: 0
+        self.expects_repair: Callable[[], bool] = lambda: False
+        # A snapshot from before either of these entries is outdated (rule 9).
+        self._level_index = 0  # the entry that raised the feature level
+        self.empty_node_index = 0  # the applied index when an empty node needed this leader's state
         self.replacements = 0  # number of times that a diverged state was replaced
         self._applied_before = 0  # highest index that was applied before a diverged state was replaced
         self.joined = False  # True once this node has caught up with a leader for the first time
@@ -475,8 +485,8 @@ class Raft(Library):
     def apply_committed(self) -> None:
         """Apply a bounded batch of committed entries.
 
-        The bound lets a node keep responding to its leader while it replays a long log. A follower that has just
-        received entries postpones applying by one cycle, so that the leader gets the acknowledgement sooner.
+        The bound lets a node keep responding to its leader while it replays a long log. A follower with a fast disk
+        that has just received entries postpones applying by one cycle, so that its acknowledgement leaves sooner.
 
         pysyncobj's own version applies an entry twice if one of its callbacks raises.
         """
@@ -486,7 +496,8 @@ class Raft(Library):
             return
         # Never postpone twice in a row. Otherwise a follower that keeps receiving entries would apply none.
         was_postponed = self._applies_later
-        self._applies_later = self.store.dirty and not self.leads() and not was_postponed
+        is_cheap = (self.writes.usual_s or 0.0) < POSTPONE_WRITE_MAX_S
+        self._applies_later = self.store.dirty and not self.leads() and not was_postponed and is_cheap
         if self._applies_later:
             return
 
@@ -512,7 +523,11 @@ class Raft(Library):
         because skipping an entry would make the replicas diverge.
         """
         if command[0] == TYPE_PAYLOAD:
-            self.application.apply(self.applied_index() + 1, command[1:])
+            index = self.applied_index() + 1
+            level = self.application.feature_level()
+            self.application.apply(index, command[1:])
+            if self.application.feature_level() != level:
+                self._level_index = index
         elif command != NO_OP and command[0] != TYPE_ROSTER:
             raise BrokenInvariant(f"committed entry {self.applied_index() + 1} is of unknown kind {command[:1].hex()}")
 
@@ -932,7 +947,12 @@ class Raft(Library):
             self.store.set_commit_index(index)
 
     def _answer(self, peer: str, *, accepted: bool, match: int, retry_from: int) -> None:
-        self._send(peer, Appended(accepted, match, retry_from, self._bootstrap.standing()), self._answering_round)
+        standing = self._bootstrap.standing()
+        mismatch = self.mismatch_index()
+        if mismatch and self.settings.node_id not in self.roster.voters:
+            standing = VotingStatus.EMPTY  # Nothing else keeps a leader of release 0.6.0 from promoting this learner.
+        answer = Appended(accepted, match, retry_from, standing, self.applied_index(), mismatch)
+        self._send(peer, answer, self._answering_round)
 
     # ---- replication: one pass per cycle, pipelined and bounded (holes d, j, k4, N1, N2) ----------------------------
 
@@ -998,7 +1018,7 @@ class Raft(Library):
 
     def _replicate_to(self, peer: str, progress: Progress, heartbeat: bool, shared: dict[int, Append]) -> bool:
         """Send entries, snapshot chunks or a heartbeat to one follower. Return True if entries or chunks were sent."""
-        if not self._can_send_from(progress.next_index):
+        if not self._can_send_from(peer, progress.next_index):
             return self._send_snapshot(peer, progress, heartbeat)
         # The log has the entries that the follower needs, so any snapshot transfer is over.
         progress.transfer = None
@@ -1018,8 +1038,11 @@ class Raft(Library):
             progress.on_commit_sent(self.commit_index(), self.last_index())
         return sent_entries or sent_repair
 
-    def _can_send_from(self, index: int) -> bool:
-        """Return True if the log still holds the entries from ``index`` on, and the entry before them."""
+    def _can_send_from(self, peer: str, index: int) -> bool:
+        """Return True if ``peer`` gets the entries from ``index`` on. The log must hold them, and the one before."""
+        # Rule 9. A restored node never applies the log's start, but learns from it that this is another cluster.
+        if index == FIRST_NEXT_INDEX and self.store.snapshot is not None and not self.restored.is_restored(peer):
+            return False
         first = self.first_index()
         is_compacted = first > 1
         if is_compacted and index == first + 1:
@@ -1119,6 +1142,8 @@ class Raft(Library):
                 self.last_index(),
             )
             return
+        progress.applied = body.applied
+        progress.mismatch = body.mismatch
         if body.accepted:
             progress.on_accepted(envelope.round, body.match)
         else:
@@ -1205,16 +1230,21 @@ class Raft(Library):
         """Send the next snapshot chunks to a follower. Return True if a chunk was sent.
 
         Only a limited amount of data may be unacknowledged. At that limit, the follower receives heartbeats that carry
-        no log position. A state that may have diverged is never sent.
+        no log position. A state that may have diverged is never sent, and neither is an outdated snapshot.
 
         Unmodified pysyncobj sends a whole snapshot as fast as it can. While the leader has no snapshot, pysyncobj
         floods the follower with empty messages.
         """
         meta = self.store.snapshot
         assert meta is not None
+        is_empty = progress.next_index == FIRST_NEXT_INDEX
+        # A repair needs the snapshot of its comparison, so it takes precedence over a newer one.
+        if is_empty and progress.transfer is None and not self.expects_repair():
+            self.empty_node_index = self.applied_index()
         if progress.transfer is None or progress.transfer.meta != meta:
             progress.transfer = Transfer(meta, self._now(), self.settings.election_min_s)
-        sent = self.can_be_trusted() and self._send_chunks(peer, progress.transfer, heartbeat)
+        may_send = self.can_be_trusted() and not self.needs_snapshot()
+        sent = may_send and self._send_chunks(peer, progress.transfer, heartbeat)
         if heartbeat and not sent:
             # Entry 1, of term 0, is the same in every log, so every follower accepts this heartbeat.
             self._send(peer, Append(previous_index=1, previous_term=0, commit_index=1), self.round + 1)
@@ -1394,6 +1424,15 @@ class Raft(Library):
         applied to the repaired state.
         """
         return not (self.state_is_wrong or self.awaits_verdict or self.is_reapplying())
+
+    def needs_snapshot(self) -> bool:
+        """Return True if the stored snapshot is outdated (rule 9), and the state is fit to replace it.
+
+        A node must first check all the checksums in its log. A snapshot would make a wrong replay permanent.
+        """
+        stored = self.store.snapshot
+        is_outdated = (stored.index if stored else 0) < max(self._level_index, self.empty_node_index)
+        return is_outdated and self.joined and self.can_be_trusted() and not self.mismatch_index()
 
     def compact_log(self, meta: SnapshotMeta, keep_entries: int, keep_bytes: int) -> None:
         """Record this node's new snapshot and truncate the log before it, keeping a tail for slow followers."""

@@ -24,6 +24,8 @@ from sidecar.consensus.ports import Clock
 from sidecar.consensus.raft import Outgoing, Raft
 
 _FAILED = 0  # the read index that reports a failed read
+# A follower's read takes four messages. Each can wait for a running write and then for that of its own cycle.
+WRITES_PER_READ = 8
 
 
 class _Read(msgspec.Struct, frozen=True):
@@ -74,8 +76,13 @@ class Reads:
         self.count += 1
         self._new.append(_Read(self._deadline_s(), peer=peer, number=request.number))
 
+    def delay_s(self) -> float:
+        """Return how long disks like this node's can delay a read. Without a leader, a read should fail soon."""
+        raft = self._raft
+        return WRITES_PER_READ * min(raft.writes.slowest_s, raft.settings.election_min_s) if raft.leader() else 0.0
+
     def _deadline_s(self) -> float:
-        return self._clock.monotonic_s() + self._raft.settings.election_max_s
+        return self._clock.monotonic_s() + self._raft.settings.election_max_s + self.delay_s()
 
     def _reply(self, peer: str, number: int, index: int) -> None:
         self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, ReadReply(number, index)))

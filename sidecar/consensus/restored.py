@@ -70,6 +70,10 @@ class PeerStartStates:
         self._reports[peer] = hello
         self._log_conflict()
 
+    def is_restored(self, peer: str) -> bool:
+        """Return True if ``peer`` has reported that it started from a backup."""
+        return peer in self._reports and bool(self._reports[peer].origin)
+
     def on_log_from_start(self, leader: str) -> None:
         """Record that ``leader`` sent the entries that follow entry 1. No restored cluster has such entries."""
         self._never_restored = leader

@@ -20,13 +20,14 @@ class LeaderContact(Protocol):
 
 class FacadeNode(ProposerNode, Protocol):
     def read_barrier(self, done: Callable[[bool], None]) -> None: ...
+    def read_delay_s(self) -> float: ...
     def status(self) -> LeaderContact: ...
 
 
 class AsyncProposer(Proposer):
     """A proposer bound to one event loop, which must be the loop that runs the consensus node."""
 
-    BARRIER_WAIT_MS = 1_800  # a read barrier fails with NO_LEADER after this long
+    BARRIER_WAIT_MS = 1_800  # a read barrier fails with NO_LEADER after this long, or later on slow disks
     BARRIER_RETRY_S = 0.05
 
     _timer: asyncio.Handle | None = None
@@ -55,8 +56,9 @@ class AsyncProposer(Proposer):
 
         Return Failed if no leader confirms the read within ``timeout_ms`` or BARRIER_WAIT_MS, whichever is shorter.
         """
+        wait_ms = self.BARRIER_WAIT_MS + self._barrier_node.read_delay_s() * 1000
         try:
-            async with asyncio.timeout(min(timeout_ms, self.BARRIER_WAIT_MS) / 1000):
+            async with asyncio.timeout(min(timeout_ms, wait_ms) / 1000):
                 while True:
                     if await self._one_barrier():
                         break
@@ -64,7 +66,7 @@ class AsyncProposer(Proposer):
         except TimeoutError:
             message = "no leader with a quorum has confirmed the read in time"
             # The failure names the limit that ended the wait: the caller's deadline, or the wait for a leader.
-            failure = Failure.DEADLINE if timeout_ms < self.BARRIER_WAIT_MS else Failure.NO_LEADER
+            failure = Failure.DEADLINE if timeout_ms < wait_ms else Failure.NO_LEADER
             return Failed(failure=failure, definite=True, message=message, retry_delay_ms=200)
         return None
 

@@ -941,6 +941,9 @@ class Proposer:
             # The condition depends only on the log, so all nodes compare their states at the same entry.
             self._node.compare(index, self.capture(), is_requested=batch.compare)
 
+    def feature_level(self) -> int:
+        return self.machine.level
+
     def work_applied(self) -> int:
         return self._work_applied
 

@@ -138,6 +138,9 @@ class ListApplication:
         if payload.startswith(COMPARE):
             self.compare(index, self.capture())
 
+    def feature_level(self) -> int:
+        return 1
+
     def work_applied(self) -> int:
         return self.requests
 

@@ -99,14 +99,19 @@ async def killed_after_writes(nodes, situation, *, has_bug):
         worker = await stack.enter_async_context(work.worker(stubs, ["job"], ttl_ms=HOUR_MS))
         await situation(stubs, worker, take_snapshot)
         await open_session(stubs)
-        session = await open_session(stubs, ttl_ms=HOUR_MS)
-        token = (await acquire(stubs, session, "leader")).token
-        for key in KEYS:
-            record = {"tenant": "default", "key": key, "session_id": session}
-            await stubs.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**record), timeout=DEADLINE_S)
-            await stubs.dedup.CompleteRecord(dedup_pb2.CompleteRecordRequest(**record, attempt=1), timeout=DEADLINE_S)
+        token = await write_records(stubs, await open_session(stubs, ttl_ms=HOUR_MS))
         nodes[-1].kill()
         yield nodes[-1], token
+
+
+async def write_records(stubs, session):
+    """Take a lease and complete the records. Return the fencing token."""
+    token = (await acquire(stubs, session, "leader")).token
+    for key in KEYS:
+        record = {"tenant": "default", "key": key, "session_id": session}
+        await stubs.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**record), timeout=DEADLINE_S)
+        await stubs.dedup.CompleteRecord(dedup_pb2.CompleteRecordRequest(**record, attempt=1), timeout=DEADLINE_S)
+    return token
 
 
 async def has_checksums(stubs):

@@ -20,7 +20,7 @@ from tests.upgrade.cluster import NODES, NOW, STOP_S, cluster
 
 pytestmark = pytest.mark.process
 
-OLD = "0.5.0"
+OLD = releases.LATEST
 
 
 async def paste(commands: str, release: releases.Release, directory: Path, address: str = "") -> str:
@@ -81,9 +81,8 @@ async def test_documented_upgrade_keeps_queued_work(names: tuple[str, ...], tmp_
         await install("n1", old)
         for node in names:
             await install(node, NOW)
-        finish, snapshot = block("operate/upgrade.md", "--finish").splitlines()
+        finish = block("operate/upgrade.md", "--finish")
         assert f"feature level {LEVEL}," in await run(finish)
-        await run_on_all(snapshot)
         await nodes.agree()
         assert "pending" in (await run("tenure job occurrences mail --key order-1 --json")).lower()
 

@@ -109,6 +109,9 @@ class RegisterApplication:
     def request_comparison(self) -> None:
         raise AssertionError("the register's entries have no checksums")
 
+    def feature_level(self) -> int:
+        return 1
+
     def work_applied(self) -> int:
         return 0  # An entry holds one request, so the limit on entries already bounds them.
 

@@ -287,6 +287,11 @@ class Digests:
         """
         return self._open is not None
 
+    def expects_repair(self) -> bool:
+        """Return True if the open comparison has outvoted a node, which will request the state at its entry."""
+        comparison = self._open
+        return bool(comparison and comparison.majority_digest(self._voters) and not comparison.is_unanimous())
+
     # ---- repair ----------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:

@@ -9,7 +9,7 @@ Rules
     checksums of a leader that was outvoted therefore stop no node that replays them.
   * A repair moves the mismatch to the next entry. If the snapshot itself causes the fault, the node never answers.
   * Without a verdict in time, a voter answers again, but still reports the mismatch and asks at growing intervals.
-    A learner takes no part in comparisons, so it waits for its promotion.
+    A learner takes no part in comparisons, and is not promoted (changes.py). It must start again without data.
 """
 
 from __future__ import annotations

@@ -9,7 +9,14 @@ import pytest
 
 from sidecar.consensus.divergence.digests import REPAIRS_MAX
 from sidecar.consensus.divergence.mismatches import VERDICT_TIMEOUT_S
-from sidecar.consensus.messages import Action, ComparisonRequest, StateDigest
+from sidecar.consensus.messages import (
+    Action,
+    ChangeOutcome,
+    ComparisonRequest,
+    SnapshotChunk,
+    StateDigest,
+    VotingStatus,
+)
 from sidecar.core.commands import Request, SetLevel
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Reason, SessionOpened
@@ -111,11 +118,12 @@ def test_diverged_leader_stops_before_any_digest(size):
 
 def test_checksums_of_an_outvoted_leader_stop_no_restarted_node():
     cluster = start()
+    first_snapshot = cluster.lead().store.snapshot.index
     damage(cluster.lead())
     write(cluster)
     cluster.run_until(lambda: is_healthy(cluster))
     write(cluster)
-    (replaying,) = (host for host in cluster.running() if host.store.snapshot is None)
+    (replaying,) = (host for host in cluster.running() if host.store.snapshot.index == first_snapshot)
     cluster.log.clear()
     cluster.restart(replaying.name)
     cluster.run_until(lambda: is_healthy(cluster))
@@ -187,19 +195,52 @@ def test_survivor_with_a_mismatch_can_be_backed_up():
     cluster.run_until(lambda: not isinstance(survivor.node.capture_state(), str), 2 * TIMEOUT_MS)
 
 
-def test_diverged_learner_is_silent_until_promoted_and_repaired():
-    cluster = start()
+def add_learner(cluster):
     ask(cluster, Action.ADD, "n4")
     cluster.names.append("n4")
     learner = cluster.hosts["n4"] = cluster.proposing["n4"] = ProposingHost(cluster, "n4")
     cluster.restart("n4", peers=("n1",), bootstrap=False)
-    cluster.run_until(cluster.agree)
-    damage(learner)
+    cluster.run_until(lambda: cluster.agree() and not learner.node.awaits_admission())
+    return learner
+
+
+def test_diverged_learner_is_promoted_only_after_a_new_start():
+    cluster = start()
+    damage(add_learner(cluster))
     write(cluster)
     cluster.run(2 * TIMEOUT_MS, step_ms=50)
     assert silent(cluster) == ["n4"]
-    ask(cluster, Action.PROMOTE, "n4")
+    verdict, reason = ask(cluster, Action.PROMOTE, "n4", cluster.follow()[0])
+    assert verdict is ChangeOutcome.REFUSED and "does not match. Start n4 with an empty data directory" in reason
+    assert cluster.lead().raft.progress["n4"].standing is not VotingStatus.VOTER  # all that an older leader checks
+
+    cluster.lose_disk("n4")
+    cluster.restart("n4", peers=("n1",), bootstrap=False)
+    cluster.run_until(lambda: ask(cluster, Action.PROMOTE, "n4")[0] is ChangeOutcome.APPENDED)
     cluster.run_until(lambda: is_healthy(cluster))
+
+
+def test_learner_is_not_promoted_before_it_has_checked_its_entries():
+    cluster = start()
+    learner = add_learner(cluster)
+    learner.raft.apply_committed = lambda: None
+    learner.node._more_to_do = lambda: False
+    write(cluster)
+    verdict, reason = ask(cluster, Action.PROMOTE, "n4")
+    assert verdict is ChangeOutcome.LATER and "it has applied" in reason
+
+
+def test_leader_that_awaits_a_verdict_sends_no_snapshot():
+    cluster = start(5)
+    leader, wiped = cluster.lead(), cluster.follow()[0]
+    cluster.lose_disk(wiped.name)
+    damage(leader)
+    hold_digests(cluster)
+    write(cluster)
+    cluster.restart(wiped.name)
+    cluster.run(1_000)
+    assert leader.raft.awaits_verdict and not leader.raft.state_is_wrong
+    assert leader.raft.progress[wiped.name].transfer and not cluster.bodies(SnapshotChunk)
 
 
 def test_lost_request_is_sent_again():
