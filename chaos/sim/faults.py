@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from itertools import permutations
 
 from chaos.sim.lost_disks import LostDisks, can_lose_a_disk, erase
 from chaos.sim.nodes.sidecar import TENANT, CoreProcess
@@ -37,6 +38,8 @@ class Faults:
             "one_way": self._one_way,
             "cut": self._cut,
             "split": self._split,
+            "narrow_links": self._narrow_links,
+            "slow_lookups": self._slow_lookups,
             "pause": self._pause,
             "kill": self._kill,
             "kill_in_step": self._kill_in_step,
@@ -45,6 +48,8 @@ class Faults:
             "power": self._power,
             "power_all": self._power_all,
             "slow_disk": self._slow_disk,
+            "slow_disks": self._slow_disks,
+            "hung_disk": self._hung_disk,
             "full_disk": self._full_disk,
             "wall_step": self._wall_step,
             "wall_nudge": self._wall_nudge,
@@ -164,6 +169,21 @@ class Faults:
         directions = [(one, two) for one in side for two in rest]
         self._partition(f"partition {side} from {rest}", [*directions, *((two, one) for one, two in directions)])
 
+    def _narrow_links(self) -> None:
+        name = self._pick_target().name
+        bytes_per_s = self._world.between(2_000, 100_000)
+        directions = [pair for pair in permutations(self._world.hosts, 2) if name in pair]
+        self._end_later(f"{name}'s links carry {bytes_per_s} B/s", self._world.network.narrow(directions, bytes_per_s))
+
+    def _slow_lookups(self) -> None:
+        """Slow down a host's name lookups, and reset its connections so that it needs them."""
+        name = self._pick_target().name
+        delay_us = self._world.between(SECOND, 5 * SECOND)
+        lift = self._world.network.delay_lookups(name, delay_us)
+        self._end_later(f"{name}'s lookups take {delay_us // MILLISECOND} ms", lift)
+        for other in self._world.hosts:
+            self._world.network.reset(name, other)
+
     # ---- process, disk and clock faults
 
     def _pause(self) -> None:
@@ -214,14 +234,18 @@ class Faults:
             host.crash("power cut", power=True)
 
     def _slow_disk(self) -> None:
-        disk = self._pick_target().disk
-        slow_us = self._world.between(20 * MILLISECOND, 900 * MILLISECOND)
-        disk.sync_us = (slow_us // 2, slow_us)
+        self._delay_syncs([self._pick_target()], self._world.between(20 * MILLISECOND, 900 * MILLISECOND))
 
-        def lift() -> None:
-            disk.sync_us = self._world.shape.sync_us
+    def _slow_disks(self) -> None:
+        self._delay_syncs(list(self._world.hosts.values()), self._world.between(20 * MILLISECOND, 700 * MILLISECOND))
 
-        self._end_later(f"{disk.host} syncs in up to {slow_us // MILLISECOND} ms", lift)
+    def _hung_disk(self) -> None:
+        self._delay_syncs([self._pick_target()], 10 * SECOND)
+
+    def _delay_syncs(self, hosts: list[Host], slow_us: int) -> None:
+        names = ", ".join(host.name for host in hosts)
+        lift = delay_syncs(hosts, (slow_us // 2, slow_us))
+        self._end_later(f"{names} syncs in up to {slow_us // MILLISECOND} ms", lift)
 
     def _full_disk(self) -> None:
         disk = self._pick_target().disk
@@ -352,6 +376,18 @@ class Faults:
         process = leader.process
         assert isinstance(process, CoreProcess)
         leader.enter(lambda: process.submit(kill, None, 2_000, lambda _: None))
+
+
+def delay_syncs(hosts: Collection[Host], sync_us: tuple[int, int]) -> Callable[[], None]:
+    """Set the duration of these hosts' syncs. Return a function that restores the usual one."""
+    for host in hosts:
+        host.disk.sync_us = sync_us
+
+    def lift() -> None:
+        for host in hosts:
+            host.disk.sync_us = host.world.shape.sync_us
+
+    return lift
 
 
 def _find_follower_with_long_run(leader: Host) -> str:

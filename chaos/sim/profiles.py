@@ -228,6 +228,16 @@ _QUICK: dict[str, Any] = {
     "election_ms": (200, 300),
 }
 
+_BAD_HOSTS: dict[str, Any] = {
+    "faults": (
+        *(("slow_disks", 30), ("slow_disk", 15), ("hung_disk", 8), ("narrow_links", 15), ("slow_lookups", 8)),
+        *(("power", 15), ("power_all", 4), ("kill_in_step", 10), ("wipe", 5), ("isolate", 8), ("transfer", 8)),
+    ),
+    "sync_us": (2 * MILLISECOND, 30 * MILLISECOND),
+    "gap_us": (300 * MILLISECOND, 3 * SECOND),
+    "fault_us": (500 * MILLISECOND, 6 * SECOND),
+}
+
 _JOBS = Shape(
     application="jobs",
     agents=1,
@@ -748,6 +758,20 @@ PROFILES: dict[str, Profile] = {
         ),
         nodes=(1, 1, 3),
         seconds=(60, 80),
+    ),
+    "bad-hosts": Profile(
+        "slow and hung syncs, slow lookups and narrow links, with power cuts and lost disks",
+        Shape(**_BAD_HOSTS, compact_entries=60, command_bytes=(20, 3_000)),
+        nodes=(3, 3, 5),
+        seconds=(30, 40),
+    ),
+    "bad-hosts-core": Profile(
+        "like bad-hosts, with sessions, leases and records", replace(_CORE, **_BAD_HOSTS), seconds=(20, 30)
+    ),
+    "slow-hosts": Profile(
+        "real clients keep their sessions and leaders on slow disks, and a lone slow Raft leader is replaced",
+        Shape(application="slow-hosts", programs=3, slow_latency_us=15_000),
+        nodes=(3, 3, 5),
     ),
     "upgrade": Profile(
         "the previous feature level's release beside the current code: hosts are upgraded and rolled back under load",

@@ -35,6 +35,7 @@ from chaos.sim.world.world import Host, HostClock, HostState, Process, World
 if TYPE_CHECKING:
     from chaos.sim.elections import SickElection
     from chaos.sim.restores import RestoredWork
+    from chaos.sim.slow_hosts import SlowHosts
 
 _POPULATION = ("clients", "agents", "workers", "programs", "job_count")
 _POLL_US = 100 * MILLISECOND
@@ -94,7 +95,7 @@ class Simulation:
         self.core = self.shape.application != "register"
         self.checker: HistoryChecker | None = None  # set only for the applications "core" and "jobs"
         self.population: JobPopulation | None = None
-        self.work: RestoredWork | SickElection | None = None
+        self.work: RestoredWork | SickElection | SlowHosts | None = None
         self._set_epoch()
         boot = self._make_process_factory()
         if self.shape.recovery == "restore":
@@ -136,6 +137,11 @@ class Simulation:
             from chaos.sim.elections import SickElection
 
             self.work = SickElection(self.world)
+            return self.work.boot
+        if self.shape.application == "slow-hosts":
+            from chaos.sim.slow_hosts import SlowHosts
+
+            self.work = SlowHosts(self.world)
             return self.work.boot
         if self.core:
             checker = self.checker = HistoryChecker(self.world)
@@ -227,7 +233,7 @@ class Simulation:
         if self.members is not None:
             self.members.start()
         self.world.after(2 * SECOND, self.faults.start)
-        self.world.run_until(self.shape.duration_us)
+        self.world.run_until(max(self.shape.duration_us, self.world.now_us))
         self._heal()
         self._converge()
 

@@ -25,7 +25,7 @@ from chaos.sim.world.wire import Channel
 from chaos.sim.world.world import HostClock
 
 _BY: dict[str, Any] = {"tenant": TENANT, "actor": "operator", "reason": "sim"}
-_ATTEMPTS_MAX = 20
+_ATTEMPTS_MAX = 21
 
 
 class Alarm(NamedTuple):
@@ -40,14 +40,14 @@ class OnCall:
         self._dialer = Dialer(routes, "operator", HostClock(routes.world, SECOND, 0))
         self.loop = self._dialer.add_thread().loop
 
-    async def _call(self, stub: Any, request: Any) -> Any:
+    async def _call(self, stub: Any, request: Any, attempts: int = _ATTEMPTS_MAX) -> Any:
         """Call the method that the request is named after, at any sidecar. Retry while the cluster has no leader."""
         world = self._world
         if "request_id" in request.DESCRIPTOR.fields_by_name:
             request.request_id = f"{world.rng.getrandbits(64):016x}"
         channel = Channel(partial(self._dialer.connect, world.rng.choice(list(world.hosts)), local=True))
         method = getattr(stub(channel), request.DESCRIPTOR.name.removesuffix("Request"))
-        for _ in range(_ATTEMPTS_MAX):
+        for _ in range(attempts - 1):
             try:
                 return await method(request, timeout=60)
             except grpc.aio.AioRpcError as error:
@@ -56,9 +56,9 @@ class OnCall:
             await asyncio.sleep(0.25)
         return await method(request, timeout=60)
 
-    async def get_lease(self) -> lease_pb2.Lease:
+    async def get_lease(self, attempts: int = _ATTEMPTS_MAX) -> lease_pb2.Lease:
         request = lease_pb2.GetLeaseRequest(tenant=TENANT, name=ELECTION)
-        return cast(lease_pb2.Lease, (await self._call(lease_pb2_grpc.LeaseServiceStub, request)).lease)
+        return cast(lease_pb2.Lease, (await self._call(lease_pb2_grpc.LeaseServiceStub, request, attempts)).lease)
 
     async def list_alarms(self) -> list[Alarm]:
         """Return what `tenure status` would report about elections and replicas."""

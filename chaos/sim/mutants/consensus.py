@@ -11,12 +11,14 @@ from msgspec.structs import replace
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.consensus import compaction, log_store
 from sidecar.consensus.bootstrap import Bootstrap
+from sidecar.consensus.handover import Handover
 from sidecar.consensus.library import StoreJournal
 from sidecar.consensus.members import Contacts, Rosters
 from sidecar.consensus.messages import Append, SnapshotChunk, VoteRequest
 from sidecar.consensus.node import Cycle, Node
 from sidecar.consensus.progress import Progress
 from sidecar.consensus.raft import Raft
+from sidecar.consensus.reads import Reads
 from sidecar.proposer import Proposer
 
 # ---- consensus: durability -------------------------------------------------------------------------------------------
@@ -36,6 +38,13 @@ def acknowledge_before_fsync() -> Patches:
         return cycle
 
     yield Node, "begin_cycle", sync_late
+
+
+@register_mutant("bad-hosts", breaks="sent-before-durable false-acknowledgement")
+def acknowledge_with_the_answers() -> Patches:
+    """Let a follower that answers its clients before its sync send its acknowledgements then too."""
+    only_replicates = Node._only_replicates
+    yield Node, "_only_replicates", lambda self: only_replicates(self) or self._only_follows()
 
 
 @register_mutant("elections", breaks="double-vote")
@@ -64,6 +73,24 @@ def never_overtake_an_earlier_life() -> Patches:
 
 
 # ---- consensus: elections --------------------------------------------------------------------------------------------
+
+
+@register_mutant("slow-hosts", breaks="slow-is-dead")
+def take_slow_for_dead() -> Patches:
+    """Keep the timeouts of a leader and its followers fixed, however slow their disks are."""
+    yield Raft, "patience_s", lambda self: 0.0
+
+
+@register_mutant("slow-hosts", breaks="slow-leader")
+def lead_from_a_slow_disk() -> Patches:
+    """Never hand over to a voter with a faster disk."""
+    yield Handover, "transfer_if_slow", lambda self: None
+
+
+@register_mutant("slow-hosts", breaks="slow-read")
+def hurry_reads() -> Patches:
+    """Fail a read after one election timeout, however slow the disks are."""
+    yield Reads, "delay_s", lambda self: 0.0
 
 
 @register_mutant("net5", breaks="election-safety leader-completeness commit-without-quorum")

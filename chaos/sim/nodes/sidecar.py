@@ -73,7 +73,7 @@ class CoreProcess(NodeProcess):
         duties = self.duties = self._version.duties(
             self.proposer, self._node, host.clock, host.world.shape.upgrade_after_ms, name, *self._draw_identity()
         )
-        if host.world.shape.application in ("jobs", "effects", "election"):
+        if host.world.shape.application in ("jobs", "effects", "election", "slow-hosts"):
             settings = self._version.SchedulerSettings(nodes=len(host.world.hosts))
             duties.append(self._version.Scheduler(self.proposer, self._node, host.clock, settings))
         for duty in duties:

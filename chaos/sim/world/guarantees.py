@@ -122,6 +122,9 @@ _JOBS = {
 _LIVENESS = {
     "no-takeover": "leadership moves to a healthy replica within a minute, where that is safe",
     "sickness-unreported": "the cluster names the election, the sick replica and the cause within a minute",
+    "slow-is-dead": "with syncs of up to 500 ms on all voters, no session ends and no leader changes",
+    "slow-read": "with syncs of up to 500 ms on all voters, every node serves linearizable reads",
+    "slow-leader": "a leader whose disk alone is slow or hangs is replaced within seconds",
     "no-convergence": "the cluster accepts a new command within seconds after all faults end",
     "leak": "agents that have exited leave nothing behind, and every request gets a response",
     "storm": "duplicate proposals do not outnumber the requests that are applied",

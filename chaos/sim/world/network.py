@@ -3,11 +3,13 @@
 A ``Link`` is one connection. Frames arrive in order or not at all. Each end receives OPEN, then frames, then CLOSE. A
 connection that has been replaced delivers nothing more.
 
-There are three faults:
+The faults are:
 
 * ``partition`` blocks traffic, and the connection eventually times out.
 * ``hold`` delays traffic, which arrives in order once the hold is lifted.
 * ``reset`` closes the connection. The oldest frames in flight may still arrive, and the rest are lost.
+* ``narrow`` limits the bandwidth, so that each frame waits for those before it.
+* ``delay_lookups`` delays a host's new connections, as a slow name server does.
 
 If a partition or hold lasts long enough, the transport notifies its node that the peer is silent.
 """
@@ -17,7 +19,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from chaos.sim.profiles import Shape
+from chaos.sim.profiles import SECOND, Shape
 from chaos.sim.world.world import Host, HostState, World
 from sidecar.consensus.ports import SILENT_RELEASE, Introduction
 
@@ -57,6 +59,8 @@ class Network:
         self._held: dict[tuple[str, str], int] = {}
         self._stalled: dict[tuple[str, str], list[Link]] = {}
         self._dialing: dict[tuple[str, str], bool] = {}
+        self._bytes_per_s: dict[tuple[str, str], int] = {}  # of the narrow directions
+        self._lookup_us: dict[str, int] = {}  # of the hosts with slow lookups
         self._links = 0
 
     # ---- used by processes
@@ -81,6 +85,8 @@ class Network:
         self.frames += 1
         low_us, high_us = self.shape.latency_us
         arrival_us = self.world.now_us + self.world.between(low_us, high_us) + size_bytes // self.shape.bytes_per_us
+        if bytes_per_s := self._bytes_per_s.get((host, peer)):
+            arrival_us = max(arrival_us, link.last_us[peer]) + size_bytes * SECOND // bytes_per_s
         self._enqueue(link, peer, arrival_us, frame)
         return True
 
@@ -179,7 +185,7 @@ class Network:
         if pair in self._dialing:
             return
         self._dialing[pair] = True
-        delay_us = self.world.between(*self.shape.redial_us)
+        delay_us = self.world.between(*self.shape.redial_us) + max(self._lookup_us.get(end, 0) for end in pair)
         if self.world.calm:
             delay_us = min(delay_us, self.shape.redial_us[0] + 200_000)
         self.world.after(delay_us, lambda: self._dial(pair))
@@ -287,6 +293,16 @@ class Network:
             self._notice_later(direction)
         return lambda: self._lift(self._held, directions)
 
+    def narrow(self, directions: list[tuple[str, str]], bytes_per_s: int) -> Callable[[], None]:
+        """Limit the bandwidth of these directions. Return a function that lifts all such limits."""
+        self._bytes_per_s |= dict.fromkeys(directions, bytes_per_s)
+        return self._bytes_per_s.clear
+
+    def delay_lookups(self, host: str, delay_us: int) -> Callable[[], None]:
+        """Delay the new connections of a host. Return a function that lifts all such delays."""
+        self._lookup_us[host] = delay_us
+        return self._lookup_us.clear
+
     def _lift(self, faults: dict[tuple[str, str], int], directions: list[tuple[str, str]]) -> None:
         for direction in directions:
             left = faults.get(direction, 0) - 1
@@ -303,7 +319,7 @@ class Network:
             self._arrive(link, direction[1])
 
     def heal(self) -> None:
-        for faults in (self._blocked, self._held):
+        for faults in (self._blocked, self._held, self._bytes_per_s, self._lookup_us):
             faults.clear()
         for direction in list(self._stalled):
             self._resume(direction)
