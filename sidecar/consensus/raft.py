@@ -106,6 +106,9 @@ APPLY_S_PER_CYCLE = 0.05
 POSTPONE_WRITE_MAX_S = 0.002
 # A response can wait for a write on each node, and a write with a checkpoint takes three syncs.
 PATIENCE_WRITES = 4
+# The size up to which a leader fills an Append. Twice as much may be in flight. Heartbeats wait behind those bytes, so
+# more would end a term on a link of 10 Mbit/s. Nodes still accept ``append_bytes_max``, which older releases send.
+APPEND_BYTES = 512 << 10
 ROUNDS_REMEMBERED = 4_096
 NO_ANSWER = 0  # round number of a message that only carries the commit index and needs no response
 # Longest delay before a follower receives a new commit index. It usually arrives sooner, with the next entry.
@@ -1024,7 +1027,7 @@ class Raft(Library):
         progress.transfer = None
         sent_repair = progress.repair is not None and self._send_repair(peer, progress, progress.repair, heartbeat)
         sent_entries = False
-        while progress.next_index <= self.last_index() and progress.has_capacity(2 * self.settings.append_bytes_max):
+        while progress.next_index <= self.last_index() and progress.has_capacity(2 * self._append_bytes()):
             append = shared.get(progress.next_index)
             if append is None:
                 append = shared[progress.next_index] = self._append_from(progress.next_index)
@@ -1099,6 +1102,9 @@ class Raft(Library):
             )
         )
 
+    def _append_bytes(self) -> int:
+        return min(APPEND_BYTES, self.settings.append_bytes_max)
+
     def _append_from(self, index: int, *, empty: bool = False) -> Append:
         """Build an Append with as many entries from ``index`` on as fit, or with none if ``empty``."""
         previous_term = self.term_at(index - 1)
@@ -1110,7 +1116,7 @@ class Raft(Library):
             entry = self.store.entry(position)
             size += len(entry.command)
             # The first entry is always included, so that replication makes progress.
-            if entries and size > self.settings.append_bytes_max:
+            if entries and size > self._append_bytes():
                 break
             entries.append(LogEntry(entry.term, entry.command))
             position += 1

@@ -1004,6 +1004,21 @@ def test_a_follower_may_have_two_full_messages_in_flight():
     assert slow.raft.last_index() - before == 7
 
 
+def test_large_entries_travel_singly_and_two_at_a_time():
+    cluster = Cluster()
+    leader = cluster.leader()
+    slow = cluster.followers()[0]
+    cluster.hold(slow.name, leader.name)
+    before = slow.raft.last_index()
+    for _ in range(8):
+        cluster.propose(bytes(800_000))
+    assert slow.raft.last_index() - before == 2
+    cluster.release(slow.name, leader.name)
+    cluster.run_until(cluster.converged)
+    assert max(len(append.entries) for append in cluster.bodies(Append)) == 1
+    assert leader.node.settings.frame_bytes_max() > 4 << 20, "older releases send such frames"
+
+
 def test_a_leader_sends_nothing_to_a_disconnected_follower():
     cluster = Cluster()
     leader = cluster.leader()
