@@ -12,18 +12,18 @@ from sidecar.consensus.files import DiskSpace, disk_space
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Clock, StoreError, StoreIdentity
 from sidecar.consensus.snapshots import give_way
+from sidecar.duties.host_warnings import warn_of_clocks, warn_of_disks
 from sidecar.duties.levels import Levels
 from sidecar.duties.lost_majority import LostMajority
+from sidecar.duties.member_health import MemberHealth
 from sidecar.duties.scheduler import Scheduler
-from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
+from sidecar.duties.vitals import DRAINING, TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
 from sidecar.observability.metrics import Metrics
 from sidecar.observability.traces import Spans
 from sidecar.proposer import AsyncProposer
 from sidecar.version import VERSION
 from sidecar.watch import WatchHub
 
-WRITE_SLOW_MS = 300
-CLOCK_OFFSET_MAX_MS = 1_000
 APPLY_WAIT_S = 60.0  # how long a backup waits for the log to be applied; the CLI gives up after twice as long
 APPLY_POLL_S = 0.02
 
@@ -56,6 +56,10 @@ class Runtime:
     warnings: list[Callable[[], list[str]]] = field(default_factory=list)
     # Prepares this node to connect to a member at the given address. Returns "" on success, or the reason for failure.
     prepare_for_peer: Callable[[str], str] = lambda address: ""
+    # Returns why the given peer cannot be reached, or "" if it is connected or the cause is unknown.
+    describe_unreachable: Callable[[str], str] = lambda peer: ""
+    # Returns how long the consensus loop has stalled, as a clause, or "" if it runs.
+    describe_stall: Callable[[], str] = lambda: ""
     started_s: float = 0.0  # monotonic time
     certificate_ends_wall_ms: int = 0  # expiry of the certificate that expires first; 0 without certificates
     find_expiring: Callable[[], dict[str, int] | None] = lambda: None  # see Vitals.expiring
@@ -72,6 +76,7 @@ class Runtime:
     on_ready_change: list[Callable[[str], None]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
+        self.is_connected: Callable[[str], bool] = self.node.is_connected
         self._lost_majority = LostMajority(self.settings.node_id, self.node, self.vitals.reports)
 
     def ready(self) -> str:
@@ -81,11 +86,12 @@ class Runtime:
         quorum, has no vote, or is behind on its schedules.
         """
         if self.draining:
-            return "draining"
+            return DRAINING
         for check in self.readiness_checks:
             if reason := check():
                 return reason
-        return self._lost_majority.describe() or self.node.status().reason or self._check_schedule_lag()
+        reason = self._lost_majority.describe() or self.node.status().reason
+        return reason or self.describe_stall() or self._check_schedule_lag()
 
     def _check_schedule_lag(self) -> str:
         """Return a reason if due jobs start too late, or "" otherwise.
@@ -107,10 +113,11 @@ class Runtime:
             disk = DiskSpace(0, 0, low=True)
         write_ms = round(self.node.write_s() * 1000)
         found = [warning for each in self.warnings for warning in each()]
-        if write_ms > WRITE_SLOW_MS:
-            found.append(f"a write to the disk of {self.settings.node_id} takes {write_ms} ms")
-        found += self.clock_warnings()
+        found += warn_of_disks({self.settings.node_id: write_ms})
+        if self.node.is_leader():
+            found += warn_of_clocks(self.clock_offsets_ms())
         return Vitals(
+            is_stuck=bool(self.describe_stall()),
             lost_voters=self._lost_majority.diagnose(),
             awaits_admission=self.node.awaits_admission(),
             roster_index=self.node.latest_roster().index,
@@ -152,13 +159,43 @@ class Runtime:
         """Return a hash of this node's applied state. The state may be large, so it is hashed in a thread."""
         return await asyncio.get_running_loop().run_in_executor(None, self.proposer.capture().digest, give_way)
 
-    def clock_warnings(self) -> list[str]:
-        """Return a warning for each peer whose wall clock differs too much. Only the leader measures this."""
-        return [
-            f"the clock of {peer} differs by {offset_ms} ms from that of the leader, {self.settings.node_id}"
-            for peer, offset_ms in self.node.clock_offsets_ms()
-            if abs(offset_ms) > CLOCK_OFFSET_MAX_MS
-        ]
+    def assess_members(self) -> dict[str, MemberHealth]:
+        """Return the health of each member, including this node."""
+        status = self.node.status()
+        roster = self.node.latest_roster()
+        own = Vitals(
+            not_ready=self.ready(), is_stuck=bool(self.describe_stall()), awaits_admission=self.node.awaits_admission()
+        )
+        found = {}
+        for node in sorted({self.settings.node_id, *status.peers}):
+            health = MemberHealth(roster.addresses.get(node, ""), node in roster.voters)
+            if node == self.settings.node_id:
+                found[node] = health.with_report(own)
+            elif not self.is_connected(node):
+                why = self.describe_unreachable(node)
+                found[node] = health._replace(connected=False, why_unreachable=why[:TEXT_MAX])
+            else:
+                silent_s = self.vitals.silent_s.get(node, 0.0)
+                found[node] = health.with_report(self._last_report(node), silent_s, status.versions[node].level)
+        return found
+
+    def _last_report(self, peer: str) -> Vitals:
+        report = self.vitals.reports.get(peer)
+        return report.vitals if report else Vitals()
+
+    def clock_offsets_ms(self) -> dict[str, int]:
+        """Return each voter's wall clock minus the leader's, as the leader has measured it."""
+        leader = self.node.status().leader
+        if leader == self.settings.node_id:
+            return dict(self.node.clock_offsets_ms()) | {leader: 0}
+        return self._last_report(leader).clock_offsets_ms | {leader: 0} if leader else {}
+
+    def host_warnings(self) -> list[str]:
+        """Return a warning for each slow disk and each wrong clock in the cluster."""
+        peers = filter(self.is_connected, self.node.status().peers)
+        write_ms = {peer: self._last_report(peer).write_ms for peer in peers}
+        write_ms[self.settings.node_id] = round(self.node.write_s() * 1000)
+        return [*warn_of_disks(write_ms), *warn_of_clocks(self.clock_offsets_ms())]
 
     def uptime_ms(self) -> int:
         return int((self.clock.monotonic_s() - self.started_s) * 1000)

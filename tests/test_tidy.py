@@ -104,6 +104,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.duties.levels",
             "sidecar.duties.approval_links",
             "sidecar.duties.formats",
+            "sidecar.duties.host_warnings",
             "sidecar.duties.vitals",
             "sidecar.duties.webhook_urls",
             "sidecar.duties.webhooks",

@@ -296,6 +296,8 @@ async def cluster_commands(agent: Agent) -> None:
         c.RecordMessage(sent=((0, 0, 1),)),
         c.ReportCertificates(nodes=("n1",), reason="expires soon"),
         c.ReportCertificates(nodes=()),
+        c.ReportVoter(node="n1", is_unavailable=True, reason="unreachable"),
+        c.ReportVoter(node="n1", is_unavailable=False),
     ):
         await node.command(command)
 

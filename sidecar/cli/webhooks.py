@@ -16,8 +16,8 @@ from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 
-# The longest time that a sidecar waits for a receiver. A test for a pager consists of two messages.
-RECEIVER_WAIT_S = 22.0
+# The longest time that a sidecar waits for a name server and a receiver. A test for a pager has two messages.
+RECEIVER_WAIT_S = 82.0
 
 
 @calling

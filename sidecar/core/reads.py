@@ -31,6 +31,7 @@ from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.notifications.certificate_alerts import CertificateAlerts
 from sidecar.core.extensions.notifications.notifications import Notification
+from sidecar.core.extensions.notifications.voter_alerts import VoterAlerts
 from sidecar.core.extensions.notifications.webhooks import DefaultTargets, Notifications
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
@@ -89,6 +90,7 @@ class Reads:
         self.run_costs = context.part(RunCosts)
         self._notifier = context.part(Notifications)
         self.certificate_alerts = context.part(CertificateAlerts)
+        self.voter_alerts = context.part(VoterAlerts)
         self._steps = context.part(Steps)
         self._retries = context.part(Retries)
         self._workers = context.part(Workers)

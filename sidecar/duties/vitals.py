@@ -1,7 +1,7 @@
 """Health reports (vitals) that the nodes exchange, so that any node can show the status of the whole cluster.
 
 Reports are sent every few seconds, outside the Raft log. They also feed the diagnosis in lost_majority.py,
-and the alert in certificates.py.
+the verdict in member_health.py, and the alert in certificates.py.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 from sidecar.consensus.ports import Clock
 
 REPORT_S = 2.0
+DRAINING = "draining"  # why a node is not ready during a graceful shutdown
 NOTES_MAX = 50
 # Maximum length of each text in a report, and maximum number of warnings. They keep a report within one message.
 TEXT_MAX = 300
@@ -44,6 +45,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     lost_voters: tuple[str, ...] = ()
     # The wall time at which the "certificate" and the "CA" expire, if that is soon or past. None means unknown.
     expiring: dict[str, int] | None = None
+    is_stuck: bool = False  # The node's consensus loop has stalled, usually in a disk write.
 
 
 class PeerReport(NamedTuple):
@@ -88,6 +90,9 @@ class VitalsDuty:
         node.on_broadcast = self._receive
         # The latest report from each peer.
         self.reports: dict[str, PeerReport] = {}
+        # How long this node has listened in vain for each connected peer's next report.
+        self.silent_s: dict[str, float] = {}
+        self._polled_s = clock.monotonic_s()
         self.notes: deque[ClusterEvent] = deque(maxlen=NOTES_MAX)
         self.own: Callable[[], Vitals] = Vitals
         self.sent = Vitals()  # this node's latest report
@@ -102,9 +107,22 @@ class VitalsDuty:
         self._schedule(self._clock.monotonic_s() + REPORT_S)
         self._record_changes()
         self.sent = self.own()
+        self._count_silence()
         self._node.broadcast(msgspec.msgpack.encode(self.sent))
 
+    def _count_silence(self) -> None:
+        """Add the time since the last poll. A node that was frozen itself must not blame its peers for that."""
+        now_s = self._clock.monotonic_s()
+        listened_s = min(now_s - self._polled_s, REPORT_S)
+        self._polled_s = now_s
+        self.silent_s = {
+            peer: self.silent_s[peer] + listened_s if peer in self.silent_s else 0.0
+            for peer, (connected, _, _) in self._node.status().peers.items()
+            if connected
+        }
+
     def _receive(self, peer: str, payload: bytes) -> None:
+        self.silent_s.pop(peer, None)
         try:
             self.reports[peer] = PeerReport(msgspec.msgpack.decode(payload, type=Vitals), self._clock.wall_ms())
         except msgspec.MsgspecError:

@@ -32,6 +32,7 @@ from sidecar.duties.presence import Presence
 from sidecar.duties.scheduler import Scheduler, SchedulerSettings
 from sidecar.duties.timer import AlignedTimer, DutyTimer
 from sidecar.duties.vitals import VitalsDuty
+from sidecar.duties.voters import VoterDuty
 from sidecar.duties.webhooks import Webhooks
 from sidecar.host_lookups import HostLookups
 from sidecar.observability import logs
@@ -53,6 +54,7 @@ from sidecar.watch import WatchHub
 log = logs.Log("tenure.server")
 
 SNAPSHOT_REST_MS = 5_000
+CYCLE_LATE_S = 10.0  # A node whose loop has not run for this long is stuck, and fails its liveness check.
 
 
 class Assembly:
@@ -245,13 +247,13 @@ class Assembly:
         self._cleanup.callback(webhooks.stop)
         notifier = Notifier(proposer, node, clock, webhooks.send, settings.page_url, settings.cluster_id)
         certificates = CertificateDuty(proposer, node, clock, settings.node_id, vitals)
-        regular = (levels, Presence(proposer, node, clock), vitals, certificates, notifier)
+        self.runtime = Runtime(settings, clock, node, proposer, hub, scheduler, levels, vitals, self.metrics)
+        voters = VoterDuty(proposer, clock, node.is_current_leader, self.runtime.assess_members)
+        regular = (levels, Presence(proposer, node, clock), vitals, certificates, voters, notifier)
         timers = [AlignedTimer(duty, clock, node.is_leader) for duty in regular]
         proposer.on_role_change += [timer.role_changed for timer in timers]
         self._duties = [DutyTimer(scheduler, clock), *timers]
 
-        # The remaining callbacks need the runtime, which in turn needs the tasks above.
-        self.runtime = Runtime(settings, clock, node, proposer, hub, scheduler, levels, vitals, self.metrics)
         self.runtime.started_s = clock.monotonic_s()
         notifier.diagnose = partial(diagnose, proposer.machine, StoryReader(self.runtime).tell)
         vitals.own = self.runtime.vitals_now
@@ -261,6 +263,13 @@ class Assembly:
         self.runtime.warnings.append(webhooks.warnings)
         self.runtime.warnings.append(lambda: members.warnings(self.runtime))
         self.runtime.prepare_for_peer = self._prepare_for_peer
+        self.runtime.is_connected = self.transport.connected  # A stuck node's own view of its peers is outdated.
+        self.runtime.describe_unreachable = self.transport.describe_unreachable
+        self.runtime.describe_stall = self._describe_stall
+
+    def _describe_stall(self) -> str:
+        late_s = self.clock.monotonic_s() - (self.loop.last_cycle_s or self.runtime.started_s)
+        return f"the node's loop has not run for {late_s:.1f} s" if late_s > CYCLE_LATE_S else ""
 
     def start(self, ended: Callable[[asyncio.Task[None]], None] = lambda task: None) -> None:
         """Start the node and its background tasks. ``ended`` is called with the node's task when that task finishes."""

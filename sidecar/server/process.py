@@ -68,7 +68,6 @@ HANDOVER_S = 2.0
 # it is stopping.
 STOPPED_TOGETHER_S = 2.0
 STOP_GRACE_S = 1.0  # Time for unary calls in progress to finish after the drain.
-CYCLE_LATE_S = 10.0  # The liveness check fails if the node's loop has not run for this long.
 # An agent without a stream renews its session with unary calls. It counts as connected for this long after a call.
 UNARY_QUIET_S = 5.0
 IDLE_CHECK_S = 0.1
@@ -441,10 +440,7 @@ class Sidecar:
         """Return the liveness, which fails if the node has failed or its loop has stalled."""
         if self._failed():
             return Health(self._why_failed(), {})
-        last_s = self._assembly.loop.last_cycle_s or self.runtime.started_s
-        late_s = self._clock.monotonic_s() - last_s
-        reason = f"the node's loop has not run for {late_s:.1f} s" if late_s > CYCLE_LATE_S else ""
-        return Health(reason, {"node": self.settings.node_id})
+        return Health(self.runtime.describe_stall(), {"node": self.settings.node_id})
 
     def _ready(self) -> Health:
         status = self._node.status()

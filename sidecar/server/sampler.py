@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
@@ -14,6 +15,7 @@ from sidecar.consensus.snapshots import stored_bytes
 from sidecar.core.coordination.records import LATE
 from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.duties.host_warnings import warn_of_clocks
 from sidecar.duties.timer import round_to_beat
 from sidecar.observability.logs import Log
 from sidecar.runtime import Runtime
@@ -35,6 +37,7 @@ READY_EVERY = 2
 DISK_EVERY = 10
 SKEW_EVERY = 50
 CERTIFICATES_EVERY = 600
+_SECONDS = re.compile(r"[\d.]+ s\b")
 _JOB_EVENT_KINDS = frozenset(kind for kind in Kind if kind.name.startswith(("OCCURRENCE_", "RUN_")))
 _REPORT_KINDS = frozenset((Kind.RECORD_COMPLETED, Kind.RECORD_FAILED))
 
@@ -158,9 +161,10 @@ class Sampler:
     def check_ready(self) -> None:
         """Log a change of readiness and notify its listeners."""
         reason = self._runtime.ready()
-        if reason == self._not_ready_reason:
+        timeless = _SECONDS.sub("", reason)  # The growing duration of a hung write would flood the log.
+        if timeless == self._not_ready_reason:
             return
-        self._not_ready_reason = reason
+        self._not_ready_reason = timeless
         if reason:
             log.info("not ready", reason=reason)
         else:
@@ -222,7 +226,13 @@ class Sampler:
         worst_ms = max((abs(offset_ms) for _, offset_ms in offsets), default=0)
         self._runtime.metrics.clock_skew.set(worst_ms / 1000)
         if worst_ms > self._runtime.settings.skew_max_ms:
-            log.warning("wall clocks differ", offsets_ms=dict(offsets), allowed_ms=self._runtime.settings.skew_max_ms)
+            finding = "; ".join(warn_of_clocks(self._runtime.clock_offsets_ms()))
+            log.warning(
+                "wall clocks differ",
+                finding=finding,
+                offsets_ms=dict(offsets),
+                allowed_ms=self._runtime.settings.skew_max_ms,
+            )
 
     def check_rules(self) -> None:
         """Log when this node's time-zone rules start or stop differing from the cluster's."""

@@ -132,7 +132,7 @@ class Cluster(Resource):
         return [
             *node_warnings,
             *runtime.scheduler.warnings(),
-            *runtime.clock_warnings(),
+            *runtime.host_warnings(),
             *self._warn_undelivered(),
             *self._warn_about_jobs(),
         ]
@@ -186,15 +186,17 @@ class Cluster(Resource):
 
     def _peers(self, peers: Mapping[str, tuple[bool, int, int]]) -> list[cluster_pb2.PeerStatus]:
         addresses = self._runtime.node.contacts().addresses
+        health = self._runtime.assess_members()
         return [
             cluster_pb2.PeerStatus(
                 node_id=peer,
                 address=addresses.get(peer, ""),
-                connected=connected,
+                connected=health[peer].connected,
+                problem=health[peer].problem,
                 match_index=match_index,
                 last_contact_ms=contact_ms,
             )
-            for peer, (connected, match_index, contact_ms) in sorted(peers.items())
+            for peer, (_, match_index, contact_ms) in sorted(peers.items())
         ]
 
     async def transfer_leadership(

@@ -131,12 +131,27 @@ async def test_cluster_line_names_each_unhealthy_value(browser, server):
     for fault, line in (
         ({}, "Cluster healthy"),
         ({"diskFreeBytes": 1e7}, "Cluster: n1 disk free 10 MB"),
-        ({"clockOffsetMs": 5_000}, "Cluster: n1 clock offset +5 s"),
+        ({"clockOffsetMs": 0, "leader": True}, "Cluster: n1 clock offset +5 s"),
         ({"connected": False}, "Cluster: n1 is unreachable"),
     ):
         node = {"nodeId": "n1", "connected": True, "heardWallMs": 1, "diskFreeBytes": 1e9, "diskTotalBytes": 2e9}
         summarize = "async now => (await import('./cluster.js')).summarizeCluster(now)[0].textContent"
-        assert await page.evaluate(summarize, {"nodes": [node | fault], "status": {"ready": True}}) == line
+        others = [node | {"nodeId": name, "clockOffsetMs": "-5000"} for name in ("n2", "n3")]
+        assert await page.evaluate(summarize, {"nodes": [node | fault, *others], "status": {"ready": True}}) == line
+
+
+async def test_stuck_voter_and_learner_make_no_majority(browser, server):
+    page = await open_dashboard(browser, server)
+    render = "async now => (await import('./attention.js')).attentionList(now).textContent"
+    nodes = [{"nodeId": name, "connected": True} for name in ("n1", "n2", "n4")]
+    now = {
+        "nodes": [*nodes, {"nodeId": "n3", "unreachableReason": "the DNS lookup of h3 failed"}],
+        "attention": [{"kind": "ATTENTION_KIND_NODES", "names": ["n3"]}],
+        "status": {"ready": True, "members": [{"nodeId": "n4"}]},
+    }
+    assert "lookup of h3 failed.2 of 3 voters up: work continues" in await page.evaluate(render, now)
+    nodes[1]["cannotVote"] = True
+    assert "1 of 3 voters up: work stops" in await page.evaluate(render, now)
 
 
 async def test_changes_read_as_sentences(browser, server):

@@ -77,6 +77,11 @@ class Process:
         )
         self._command = (sys.executable, "-c", program, "serve")
 
+    def use_prelude(self, code: str) -> None:
+        """Run Python code in the process before the sidecar, from the next start on."""
+        program = f"{code}\nimport runpy\nrunpy.run_module('sidecar', run_name='__main__')"
+        self._command = (sys.executable, "-c", program, "serve")
+
     @property
     def address(self) -> str:
         return f"unix:{self.socket}"

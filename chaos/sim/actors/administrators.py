@@ -48,7 +48,7 @@ class Administrator(Operator):
         if world.seed % 4 == 3:
             chores += [self._hold_election] * 3
         if world.seed % 8 == 6:
-            chores.append(self._report_certificates)
+            chores.append(self._report_nodes)
         yield from self._set_webhooks()
         while not world.calm:
             yield self._sleep(world.between(0, SECOND))
@@ -210,12 +210,16 @@ class Administrator(Operator):
             late = c.ReportLate(tenant=TENANT, name=job.name, met_ms=job.met_ms, by_ms=self._world.true_wall_ms())
             yield from self._call(late, idempotent=True)
 
-    def _report_certificates(self) -> Step:
-        if ((yield from self._read_state(lambda machine: machine.level)) or 0) < Feature.CERTIFICATE_ALERTS:
+    def _report_nodes(self) -> Step:
+        level = (yield from self._read_state(lambda machine: machine.level)) or 0
+        if level < Feature.CERTIFICATE_ALERTS:
             return
         nodes = ("n1", "n2")[: self._world.between(0, 2)]
         report = c.ReportCertificates(nodes=nodes, reason=", ".join(nodes), has_expired=self._world.chance(300))
         yield from self._call(report, idempotent=True)
+        if level >= Feature.VOTER_ALERTS:
+            voter = c.ReportVoter(node=f"n{self._world.between(1, 3)}", is_unavailable=bool(nodes))
+            yield from self._call(voter, idempotent=True)
 
     def _deliver(self) -> Step:
         world = self._world

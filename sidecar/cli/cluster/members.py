@@ -8,8 +8,8 @@ import time
 from dataclasses import dataclass
 from typing import Annotated
 
-from sidecar.cli.cluster.status import get_status
-from sidecar.cli.terminal import calls
+from sidecar.cli.cluster.status import get_status, print_peer_problems
+from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import CliError, UsageError
@@ -90,7 +90,8 @@ async def _fetch_membership(target: Target) -> cluster_pb2.GetStatusResponse:
 async def members(target: Target) -> None:
     """List the members that this node knows. Works without a quorum."""
     now = await _fetch_membership(target)
-    connected = {peer.node_id: "yes" for peer in now.peers if peer.connected} | {now.node_id: "this node"}
+    connected = {peer.node_id: "yes, NOT READY" if peer.problem else "yes" for peer in now.peers if peer.connected}
+    connected[now.node_id] = "this node"
     rows = []
     for member in now.members:
         if member.node_id == now.leader_id:
@@ -101,6 +102,10 @@ async def members(target: Target) -> None:
             role = "not yet a voter"
         rows.append((member.node_id, member.address, role, connected.get(member.node_id, "NO")))
     calls.print_list(target, now.members, ("node", "address", "role", "connected"), rows)
+    if not target.json:
+        if not now.ready:
+            output.line(f"{now.node_id} is not ready: {now.not_ready_reason}")
+        print_peer_problems(now)
 
 
 @calling

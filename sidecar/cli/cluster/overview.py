@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+from statistics import median
 
 from sidecar.cli.approvals import print_approvals
 from sidecar.cli.budgets import print_budgets
+from sidecar.cli.cluster import nodes
 from sidecar.cli.cluster.attention import print_attention
 from sidecar.cli.cluster.replicas import print_sickness
 from sidecar.cli.cluster.totals import print_leases, print_totals
@@ -26,7 +28,7 @@ NODE_RUNBOOK = "docs/operate/on-call.md#a-node-is-down"
 
 
 async def show_all(target: Target) -> None:
-    """Print the overview. Exit with status 1 for a troubled job, an alerting election or an unready sidecar."""
+    """Print the overview. Exit with status 1 for a troubled job, an alerting election or an unavailable voter."""
     now: overview_pb2.GetOverviewResponse = await calls.send(target, overview_pb2.GetOverviewRequest(), ready=False)
     if target.json:
         target.print(calls.as_dict(now))
@@ -35,7 +37,8 @@ async def show_all(target: Target) -> None:
     else:
         print_verdict(target, now.status, now)
     is_alerting = any(each.election.alerting for each in now.troubled_elections)
-    if now.troubled_total or is_alerting or not now.status.ready:
+    lacks_voter = any(map(nodes.is_unavailable, nodes.list_voters(now)))
+    if now.troubled_total or is_alerting or lacks_voter or not now.status.ready:
         raise SystemExit(REFUSED)
 
 
@@ -68,7 +71,9 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     print_leases(target, now)
     print()
     headings = ("node", "state", "version", "clock", "write latency", "disk free", "memory", "started (UTC)")
-    target.print_table(headings, map(_node_row, now.nodes))
+    # The offsets are from the leader's clock, which may be the wrong one.
+    median_ms = round(median([each.clock_offset_ms for each in now.nodes if each.HasField("clock_offset_ms")] or [0]))
+    target.print_table(headings, (_node_row(node, median_ms) for node in now.nodes))
     output.lines(list_warnings(status, now))
     # On a short terminal, the first lines have scrolled away by now.
     if (now.troubled_total or now.troubled_elections or now.sick_replicas) and sys.stdout.isatty():
@@ -145,17 +150,10 @@ def _print_unavailable_nodes(now: overview_pb2.GetOverviewResponse) -> None:
     """Print the state and the next step for each node that the sidecar counts as needing attention."""
     totals = [total for total in now.attention if display.enum(total, "kind") == "nodes"]
     names = {name for total in totals for name in total.names}
-    reachable = f"{sum(node.connected for node in now.nodes)} of {display.pluralize(len(now.nodes), 'node')} reachable"
     for node in (each for each in now.nodes if each.node_id in names):
-        if node.connected:
-            state = f"not ready: {node.not_ready_reason}"
-            action = "run 'tenure status' on its machine, and read its sidecar's log"
-        else:
-            state = "unreachable"
-            action = "check its machine and its network, and start its sidecar if it has stopped"
-        output.lines(["", f"NODE      {node.node_id} is {state}"])
-        details = (f"{reachable}. Jobs run as long as a majority is.", f"next    {action}", f"runbook {NODE_RUNBOOK}")
-        output.lines(" " * output.INDENT + each for each in details)
+        output.lines(["", f"NODE      {node.node_id} is {nodes.describe_state(node)}"])
+        details = (nodes.describe_majority(now, node), f"next    {nodes.advise(now, node)}", f"runbook {NODE_RUNBOOK}")
+        output.lines(" " * output.INDENT + each for each in details if each)
 
 
 def _print_rest(total: int, hint: str = "", shown: int = ROWS_MAX) -> None:
@@ -189,12 +187,12 @@ def _format_to_seconds(wall_ms: int) -> str:
     return display.wall(wall_ms)[: len("YYYY-MM-DD hh:mm:ss")]
 
 
-def _node_row(node: overview_pb2.NodeSummary) -> tuple[str, ...]:
+def _node_row(node: overview_pb2.NodeSummary, median_ms: int) -> tuple[str, ...]:
     if not node.connected:
         return (node.node_id, "PARTITIONED OR DOWN", node.release or "-", "-", "-", "-", "-", "-")
     role = "leader" if node.leader else "follower"
     state = f"NOT READY: {node.not_ready_reason}" if node.not_ready_reason else role
-    clock = f"{node.clock_offset_ms:+} ms" if node.HasField("clock_offset_ms") else "-"
+    clock = f"{node.clock_offset_ms - median_ms:+} ms" if node.HasField("clock_offset_ms") else "-"
     sizes = (f"{size // 10**6:,} MB" for size in (node.disk_free_bytes, node.memory_bytes))
     started = _format_to_seconds(node.started_wall_ms)
     return (node.node_id, state, node.release, clock, f"{node.write_ms} ms", *sizes, started)

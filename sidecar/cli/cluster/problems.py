@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from sidecar.cli.budgets import raise_command
+from sidecar.cli.cluster import nodes
 from sidecar.cli.cluster.attention import REASON, format_pattern, format_states, list_groups
 from sidecar.cli.cluster.replicas import advise_on_replica
 from sidecar.cli.elections import describe_problem
@@ -72,16 +73,14 @@ class Problems:
         return display.pasteable(f"{tenant}/{name}" if needs_tenant else name)
 
     def _nodes(self) -> Iterator[Entry]:
-        nodes = self._now.nodes
-        reachable = f"now {sum(each.connected for each in nodes)} of {len(nodes)}"
-        for node in nodes:
-            if not node.connected:
-                sentence = f"Node {node.node_id} is unreachable; work continues while a majority is up ({reachable})."
-                note = "Check its machine and network, and start its sidecar."
-                yield Entry(sentence, f"tenure cluster members{self._flags}", note)
-            elif node.not_ready_reason and node.node_id != self._now.status.node_id:  # The verdict covers this node.
-                sentence = f"Node {node.node_id} is not ready: {node.not_ready_reason}."
-                yield Entry(sentence, f"tenure status --all -o wide{self._flags}", "Read its sidecar's log.")
+        now = self._now
+        for node in filter(nodes.is_unavailable, now.nodes):
+            if node.node_id == now.status.node_id:  # The verdict covers this node.
+                continue
+            clauses = filter(None, (nodes.describe_state(node), nodes.describe_majority(now, node)))
+            sentence = f"Node {node.node_id} is {'; '.join(clauses)}."
+            command = "status --all -o wide" if node.connected else "cluster members"
+            yield Entry(sentence, f"tenure {command}{self._flags}", _as_sentence(nodes.advise(now, node)))
 
     def _idle_budgets(self) -> Iterator[Entry]:
         """Yield the exhausted budgets that no group of jobs names."""

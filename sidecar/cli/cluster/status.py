@@ -34,8 +34,8 @@ async def status(
         bool,
         Option(
             "--all",
-            help="List more than three problems of a kind. Exit status 1 if a job, or an election with an owner, "
-            "needs attention. 'No leader' counts only after five minutes, unless it follows failing terms.",
+            help="List more than three problems of a kind. Exit status 1 if a voter, a job, or an election with an "
+            "owner needs attention. 'No leader' counts only after five minutes, unless it follows failing terms.",
         ),
     ] = False,
 ) -> None:
@@ -56,7 +56,13 @@ async def status(
     if target.output is not OutputFormat.WIDE:
         from sidecar.cli.cluster.verdict import print_verdict
 
-        print_verdict(target, now, await fetch_overview(target), ENTRIES_MAX)
+        overview = await fetch_overview(target)
+        # Readiness can change between the two calls, and the output must not contradict itself.
+        if overview is not None and not now.ready:
+            overview.status.ready = False
+        elif overview is not None and overview.status.HasField("stale"):
+            now = overview.status
+        print_verdict(target, now, overview, ENTRIES_MAX)
         return
 
     _print_node_status(now)
@@ -67,6 +73,11 @@ async def status(
     if now.peers:
         print()
         target.print_table(("peer", "address", "connected", "stored", "last response"), rows)
+    print_peer_problems(now)
+
+
+def print_peer_problems(now: cluster_pb2.GetStatusResponse) -> None:
+    output.lines(f"{peer.node_id} is {peer.problem}" for peer in now.peers if peer.problem)
 
 
 def _print_node_status(now: cluster_pb2.GetStatusResponse) -> None:

@@ -37,6 +37,8 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
             "What to do: Renew the certificates in the CA's directory, then copy the new files to each node: ",
             RENEW_COMMAND,
         )
+    if any(row.node and not row.is_ending for row in latest):
+        yield "What to do: Repair or replace the voter, and stop no other until then. Details: ", "tenure status"
     if command := _settle_command(latest):
         yield ADVICE, command
     if len(latest) > DETAILED_MAX:

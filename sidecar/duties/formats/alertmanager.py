@@ -18,6 +18,7 @@ from sidecar.core.extensions.notifications.notifications import (
     EXPIRED,
     EXPIRING,
     NEEDS_APPROVAL,
+    UNAVAILABLE,
     Notification,
 )
 from sidecar.duties.formats.advice import command_lines
@@ -33,6 +34,7 @@ _CERTIFICATE = ("TenureCertificateNeedsRenewal", "warning")
 _NAME_AND_SEVERITY = {
     EXPIRING: _CERTIFICATE,
     EXPIRED: _CERTIFICATE,
+    UNAVAILABLE: ("TenureVoterUnavailable", "critical"),
     BUDGET_WARNING: ("TenureBudgetWarning", "warning"),
     BUDGET_EXHAUSTED: ("TenureBudgetAtCap", "critical"),
     NEEDS_APPROVAL: ("TenureApprovalRequested", "warning"),
@@ -79,6 +81,7 @@ def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     labels = {"alertname": name, "severity": severity, "tenure_cluster": sender.cluster, "tenant": row.tenant}
     labels |= {"job_name": row.job, "budget": row.budget, "unit": row.unit, "window": row.window}
     labels["election"] = row.election
+    labels["voter"] = row.node
     labels["occurrence"] = row.subject.occurrence
     labels["needs"] = "review" if row.is_review else ""
 

@@ -48,8 +48,8 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
 def _dedup_key(row: Notification, sender: Sender) -> str:
     """Return the key that all events of an alert share. A test has its own, so that it cannot resolve a real alert."""
     _, opened_by = row.alert
-    # Other keys omit the subject's last field, so that they still resolve the alerts that earlier releases opened.
-    subject = row.subject if row.election else row.subject[:-1]
+    # Omit the subject's newer fields if they are empty, to still resolve the alerts that earlier releases opened.
+    subject = (*row.subject[:-2], *filter(None, (row.election, row.node)))
     # An alert that several jobs share is identified by ``shared_ms``, the time at which it was opened.
     identity = row.shared_ms or (*subject, opened_by)
     is_test = TEST in (row.what, row.ends)

@@ -46,6 +46,7 @@ _PHRASES = {
     kinds.FAILING: ("is failing", "are failing"),
     kinds.EXPIRING: ("expires soon", "expire soon"),
     kinds.EXPIRED: ("has expired", "have expired"),
+    kinds.UNAVAILABLE: ("is unavailable", "are unavailable"),
 }
 
 
@@ -73,6 +74,8 @@ def cause_of(row: Notification) -> str:
     """Return a notification's reason and error as one short phrase without advice, or "" if it has no cause."""
     if row.what == kinds.LATE:
         return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
+    if row.node:
+        return shorten(without_advice(row.reason), CAUSE_MAX)
     if row.what == kinds.RECOVERED and not row.election:
         return ""
     reason = round_quoted(without_advice(row.reason))
@@ -94,7 +97,7 @@ def cause_of(row: Notification) -> str:
 def name_of(row: Notification) -> str:
     if row.is_certificate:
         return "Tenure"
-    return shorten("/".join(filter(None, (row.tenant, row.budget or row.election or row.job))), NAME_MAX)
+    return shorten("/".join(filter(None, (row.tenant, row.budget or row.election or row.node or row.job))), NAME_MAX)
 
 
 def headline(rows: Sequence[Notification]) -> str:
@@ -104,6 +107,9 @@ def headline(rows: Sequence[Notification]) -> str:
         line = "Test message from Tenure" + (f" for {name_of(last)}" if last.job else "")
     elif last.is_certificate:
         line = "Tenure's certificates were renewed" if last.is_ending else f"A certificate of Tenure {_story([last])}"
+    elif last.node:
+        was_removed = last.is_ending and last.reason
+        line = f"Tenure's voter {name_of(last)} {'needs no more attention' if was_removed else _story(rows)}"
     else:
         line = f"{_noun(last).capitalize()} {name_of(last)} {_story(rows)}"
 
@@ -133,6 +139,8 @@ def _time(wall_ms: int) -> str:
 def _noun(row: Notification) -> str:
     if row.is_certificate:
         return "certificate"
+    if row.node:
+        return "voter"
     if row.election:
         return "election"
     return "budget" if row.budget else "job"

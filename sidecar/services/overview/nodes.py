@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 
 from tenure.v1 import overview_pb2
 
+from sidecar.duties.host_warnings import is_host_warning
 from sidecar.duties.vitals import ClusterEvent, PeerReport, Vitals
 from sidecar.runtime import Runtime
 
@@ -28,27 +29,24 @@ class Nodes:
         """Yield a summary of each node. Set ``warnings`` if the caller may see the nodes' warnings."""
         runtime = self._runtime
         status = self._runtime.node.status()
-        own = runtime.settings.node_id
         heard = self._collect_vitals()
         leader = status.leader or ""
-        # Clocks are shown relative to the leader's, as the leader has measured them.
-        offsets: dict[str, int] = {}
-        if leader in heard:
-            offsets = heard[leader].vitals.clock_offsets_ms | {leader: 0}
-        for node in sorted({own, *status.peers}):
+        offsets = runtime.clock_offsets_ms()
+        for node, health in runtime.assess_members().items():
             report = heard.get(node, PeerReport(Vitals(), 0))
             vitals = report.vitals
-            connected = True
-            if node != own:
-                connected, _, _ = status.peers[node]
+            # The status has the warnings about all disks and clocks.
+            others = [each for each in vitals.warnings if not is_host_warning(each)]
             yield overview_pb2.NodeSummary(
                 node_id=node,
                 release=status.versions[node].release,
                 leader=node == leader,
-                connected=connected,
+                connected=health.connected,
+                unreachable_reason=health.why_unreachable,
+                cannot_vote=health.cannot_vote,
                 heard_wall_ms=report.wall_ms,
-                not_ready_reason=vitals.not_ready if connected else "",
-                warnings=vitals.warnings if warnings and connected else (),
+                not_ready_reason=health.not_ready,
+                warnings=others if warnings and health.connected else (),
                 started_wall_ms=report.started_wall_ms,
                 clock_offset_ms=offsets.get(node),
                 write_ms=vitals.write_ms,

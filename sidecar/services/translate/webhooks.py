@@ -135,6 +135,8 @@ def describe_failure(row: Notification) -> str:
     about = f"{row.tenant}/{row.job}, {row.event}"
     if row.election:
         about = f"election {row.tenant}/{row.election}, {row.event}"
+    if row.node:
+        about = f"voter {row.node}, {row.event}"
     if row.is_certificate:
         about = f"certificate, {row.event}"
     if row.budget:

@@ -279,7 +279,7 @@ export function transferLeadership(leader, reload) {
     question: 'Transfer leadership?', submitLabel: 'Transfer', outcomeText: 'Leadership is transferred.', reload, needsReason: false,
     preview: async () => {
       const { peers = [] } = await call('ClusterService.GetStatus')
-      return [`${leader} is the leader. The most up-to-date follower will take over within moments, without data loss.`, peers.some(peer => !peer.connected) && 'A node is unreachable. If another node fails, the cluster may lose its quorum and all jobs would stall.']
+      return [`${leader} is the leader. The most up-to-date follower will take over within moments, without data loss.`, peers.some(peer => !peer.connected || peer.problem) && 'A node is unavailable. If another node fails, the cluster may lose its quorum and all jobs would stall.']
     },
     perform: async ({ actor, reason }) => {
       await call('ClusterService.TransferLeadership', { actor, reason })

@@ -26,7 +26,7 @@ const budgetName = (tenant, name) => tenant ? `${tenant}/${name}` : name
 const budgetOf = group => group.budget && budgetName(group.fleetBudget ? '' : group.example.tenant, group.budget)
 
 // `showJobs(group)` restricts the table of all jobs to one group.
-export function attentionList({ attention = [], groups = [], groupsTotal, nodes = [], budgets = [], troubledElections = [], sickReplicas = [] }, showJobs, reload) {
+export function attentionList({ attention = [], groups = [], groupsTotal, nodes = [], budgets = [], troubledElections = [], sickReplicas = [], status }, showJobs, reload) {
   const totalOf = kind => attention.find(each => each.kind === `ATTENTION_KIND_${kind}`)
   const named = kind => totalOf(kind)?.names ?? []
   function unlisted(kind, listed, noun) {
@@ -37,7 +37,7 @@ export function attentionList({ attention = [], groups = [], groupsTotal, nodes 
   // A budget that blocks a group of jobs is shown in that group's row.
   const hasGroup = name => groups.some(group => budgetOf(group) === name)
   const rows = [
-    ...nodes.filter(node => named('NODES').includes(node.nodeId)).map(node => nodeRow(node, nodes)),
+    ...nodes.filter(node => named('NODES').includes(node.nodeId)).map(node => nodeRow(node, nodes, status)),
     ...named('BUDGETS').filter(name => !hasGroup(name)).map(name => budgetRow(name, findBudget(name), reload)),
     ...troubledElections.map(lease => electionRow(lease, reload)),
     ...unlisted('ELECTIONS', troubledElections, 'other election'),
@@ -61,14 +61,25 @@ const row = ({ key, kind = '', status, sentence, work, repair, guide, details, o
 
 const since = wallMs => number(wallMs) > 0 && h('span', null, renderTime(wallMs))
 
-const nodeRow = (node, nodes) => row({
+function describeMajority(nodes, { members = [], ready }) {
+  const voters = nodes.filter(node => !members.some(each => each.nodeId === node.nodeId && !each.voter))
+  const up = voters.filter(each => each.connected && !each.cannotVote).length
+  const count = `${up} of ${pluralize(voters.length, 'voter')} up`
+  if (2 * up <= voters.length) return `${count}: work stops without a majority`
+  // Only a ready node knows that a leader has a majority.
+  return ready ? `${count}: work continues` : count
+}
+
+const describeUnreachable = ({ unreachableReason }) => unreachableReason ? `unreachable: ${unreachableReason}` : 'unreachable'
+
+const nodeRow = (node, nodes, status) => row({
   key: `node ${node.nodeId}`,
   status: state('failing', 'Unavailable'),
-  sentence: `Node ${node.nodeId} is ${node.connected ? `not ready: ${node.notReadyReason}` : 'unreachable'}.`,
-  work: `${nodes.filter(each => each.connected).length} of ${pluralize(nodes.length, 'node')} reachable`,
+  sentence: `Node ${node.nodeId} is ${node.connected ? `not ready: ${node.notReadyReason}` : describeUnreachable(node)}.`,
+  work: describeMajority(nodes, status),
   guide: whatToDo('#/oncall/a-node-is-down'),
   details: [!node.connected && h('p', null, 'Check its machine and its network, and start its sidecar if it has stopped.'),
-    soft('Jobs run as long as a majority is reachable.', node.heardWallMs && [' Its last report was ', renderTime(node.heardWallMs), '.'])],
+    node.heardWallMs && soft('Its last report was ', renderTime(node.heardWallMs), '.')],
 })
 
 const raiseButton = (budget, subject, reload) => canAct() && budget && button('Raise the budget…', () => raise(budget, reload), subject)

@@ -37,8 +37,12 @@ function formatRole(node) {
   return node.leader ? 'Leader' : 'Follower'
 }
 
-function formatClockOffset({ clockOffsetMs: ms }) {
-  if (ms == null) return '–'
+// Show the offset from the median. The reported one is from the leader's clock, which may be the wrong one.
+function formatClockOffset({ clockOffsetMs }, nodes) {
+  if (clockOffsetMs == null) return '–'
+  const all = nodes.filter(each => each.clockOffsetMs != null).map(each => Number(each.clockOffsetMs)).sort((a, b) => a - b)
+  const middle = (all.length - 1) / 2
+  const ms = Math.round(clockOffsetMs - (all[Math.floor(middle)] + all[Math.ceil(middle)]) / 2)
   const isLarge = Math.abs(ms) >= 1000
   const sign = ms > 0 ? '+' : ''
   const offset = isLarge ? `${Math.round(ms / 1000)} s` : `${ms} ms`
@@ -66,7 +70,7 @@ export function summarizeCluster({ nodes = [], limits: [fullest] = [], teams: al
   function concernsOf(node) {
     if (!node.connected) return [`${node.nodeId} is unreachable`]
     if (node.notReadyReason) return [`${node.nodeId} is not ready`]
-    const values = hasReported(node) ? Object.entries(NODE_ROWS).map(([name, format]) => [name, format(node)]) : []
+    const values = hasReported(node) ? Object.entries(NODE_ROWS).map(([name, format]) => [name, format(node, nodes)]) : []
     return values.filter(([, value]) => value?.matches?.('.failing')).map(([name, value]) => `${node.nodeId} ${name.toLowerCase()} ${value.textContent}`)
   }
   const concerns = nodes.flatMap(concernsOf)
@@ -81,7 +85,7 @@ export const events = ({ notes = [] }) => h('ul', { class: 'events' }, notes.map
 
 export function cluster({ nodes = [], limits = [], status }, reload) {
   const rows = Object.entries(NODE_ROWS).map(([name, format]) => {
-    const cells = nodes.map(node => name === 'Role' || hasReported(node) ? format(node) : '–')
+    const cells = nodes.map(node => name === 'Role' || hasReported(node) ? format(node, nodes) : '–')
     return [name, ...cells]
   })
   const [fullest] = limits

@@ -39,7 +39,7 @@ class Alerts:
         self.table: dict[int, Notification] = {}
         # Derived: the rows by (tenant, target) and by source, and the sizes of the shared alerts.
         self.by_target: dict[tuple[str, str], dict[int, Notification]] = {}
-        self._by_source: dict[tuple[str, str, str, str], dict[tuple[str, Alert], Notification]] = {}
+        self._by_source: dict[tuple[str, ...], dict[tuple[str, Alert], Notification]] = {}
         self._members: Counter[tuple[str, str, int]] = Counter()
         for row in rows:
             self._put(row)
@@ -64,15 +64,21 @@ class Alerts:
         return row, evicted
 
     def close(
-        self, tenant: str, job: str, budget: str, has_ended: Callable[[Notification], bool], election: str = ""
+        self,
+        tenant: str,
+        job: str,
+        budget: str,
+        has_ended: Callable[[Notification], bool],
+        election: str = "",
+        node: str = "",
     ) -> list[Notification]:
         """Close some alerts of one source. Return those that must be resolved in their pagers."""
-        alerts = self._by_source.get((tenant, job, budget, election), {}).values()
+        alerts = self._by_source.get((tenant, job, budget, election, node), {}).values()
         return self._close([alert for alert in alerts if has_ended(alert)])
 
     def _choose_shared(self, row: Notification) -> int:
         """Return the ``shared_ms`` of the alert that a new one joins or starts, or 0 if it stays separate."""
-        if row.budget or row.election or row.is_certificate or receiver_of(row.target) is not Receiver.PAGERDUTY:
+        if row.budget or row.election or row.is_about_cluster or receiver_of(row.target) is not Receiver.PAGERDUTY:
             return 0
         at_target = self.by_target.get((row.tenant, row.target), {})
         newest = list(islice(reversed(at_target.values()), SEPARATE_MAX))

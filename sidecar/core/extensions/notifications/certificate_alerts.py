@@ -2,8 +2,7 @@
 
 Rules
   * The cluster has one incident for all nodes and CAs, because they are usually issued and renewed together.
-  * It goes to the fleet's default ``on_failure`` URL, or without one to that of each tenant.
-  * Each URL is notified once that a certificate expires soon, and once more if one has expired.
+  * Each URL (cluster_targets.py) is notified once that a certificate expires soon, and once more if one has expired.
   * The incident ends with its last node. That goes to ``on_recovery``, and resolves the alert in pagers.
 """
 
@@ -12,10 +11,10 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core.extensions.notifications import cluster_targets
 from sidecar.core.extensions.notifications.commands import ReportCertificates
 from sidecar.core.extensions.notifications.notifications import EXPIRED, EXPIRING, RECOVERED, Notification
-from sidecar.core.extensions.notifications.webhooks import Notifications, is_job
-from sidecar.core.jobs.specification import WebhookTargets
+from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
@@ -62,36 +61,17 @@ class CertificateAlerts(Part):
     def _end(self) -> None:
         if self.incident.notified:
             ending = replace(self._build("", RECOVERED, ""), ends=EXPIRING)
-            for target in dict.fromkeys(each.on_recovery for each in self._list_defaults()):
-                if not is_job(target):
-                    self._notifier.add(replace(ending, target=target))
-            self._notifier.end_alerts(ending)
+            cluster_targets.announce_end(self._notifier, ending)
         self.incident = CertificateIncident()
-
-    def _list_defaults(self) -> list[WebhookTargets]:
-        has_fleet_url = not is_job(self._notifier.defaults_of("").on_failure)
-        found = map(self._notifier.defaults_of, [""] if has_fleet_url else sorted(self._notifier.scopes))
-        return [each for each in found if not is_job(each.on_failure)]
 
     def _list_unsent(self, command: ReportCertificates) -> list[tuple[str, str]]:
         if not command.reason:
             return []
         what = EXPIRED if command.has_expired else EXPIRING
         informed = [url for url, sent in self.incident.notified if sent in (what, EXPIRED)]
-        urls = dict.fromkeys(each.on_failure for each in self._list_defaults())
+        urls = cluster_targets.list_failure_urls(self._notifier)
         return [(url, what) for url in urls if url not in informed]
 
     def _build(self, target: str, what: str, reason: str) -> Notification:
-        return Notification(
-            number=0,
-            target=target,
-            what=what,
-            tenant="",
-            job="",
-            owner="",
-            runbook_url="",
-            wall_ms=self._context.stamp.wall_ms,
-            since_ms=self.incident.since_wall_ms,
-            due_ms=0,
-            reason=reason,
-        )
+        row = cluster_targets.build(what, reason, self._context.stamp.wall_ms, self.incident.since_wall_ms)
+        return replace(row, target=target)

@@ -84,3 +84,15 @@ class ReportCertificates(Command, frozen=True, tag=117):
     def problem(self) -> str | None:
         fits = all(bounds.fits(node, 1, bounds.NAME_BYTES_MAX) for node in self.nodes)
         return None if fits and len(self.nodes) <= bounds.NODES_MAX else f"nodes must be up to {bounds.NODES_MAX} ids"
+
+
+class ReportVoter(Command, frozen=True, tag=118):
+    """Report that a voter is unreachable or not ready, or that this has ended. The leader proposes this."""
+
+    LEVEL = Feature.VOTER_ALERTS
+    REPEATABLE = True
+    IS_DUTY = True
+
+    node: Annotated[str, Bound(1, bounds.NAME_BYTES_MAX)]
+    is_unavailable: bool
+    reason: ReasonText = ""

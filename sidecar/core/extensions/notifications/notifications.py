@@ -23,10 +23,11 @@ STALLED = "stalled"
 FAILING = "failing"
 EXPIRING = "expiring"
 EXPIRED = "expired"
+UNAVAILABLE = "unavailable"
 
 
 class Subject(NamedTuple):
-    """The job, cap of a budget, election or approval request that a notification is about, within its tenant."""
+    """The job, cap of a budget, election, voter or approval request that a notification is about, within its tenant."""
 
     job: str
     budget: str
@@ -34,6 +35,7 @@ class Subject(NamedTuple):
     window: str
     occurrence: str  # only for an approval request
     election: str
+    node: str
 
 
 # The identity of an alert. A budget's warning and its exhaustion are two alerts, and so are a job's holds and all
@@ -89,6 +91,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     shared_ms: Annotated[int, Since(Feature.ALERTS)] = 0
     ends: Annotated[str, Since(Feature.ALERTS)] = ""  # for the end of an alert, the ``what`` that opened it
     election: Annotated[str, Since(Feature.ELECTIONS)] = ""  # if it is set, ``job`` is empty
+    node: Annotated[str, Since(Feature.VOTER_ALERTS)] = ""  # a voter; if it is set, ``tenant`` and ``job`` are empty
 
     @property
     def is_ending(self) -> bool:
@@ -97,12 +100,12 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def subject(self) -> Subject:
         occurrence = f"{self.due_ms}-{self.sequence}" if self.approval else ""
-        return Subject(self.job, self.budget, self.unit, self.window, occurrence, self.election)
+        return Subject(self.job, self.budget, self.unit, self.window, occurrence, self.election, self.node)
 
     @property
-    def source(self) -> tuple[str, str, str, str]:
-        """The tenant, and the job, budget or election that the notification is about."""
-        return self.tenant, self.job, self.budget, self.election
+    def source(self) -> tuple[str, ...]:
+        """The tenant, and the job, budget, election or voter that the notification is about."""
+        return self.tenant, self.job, self.budget, self.election, self.node
 
     @property
     def alert(self) -> Alert:
@@ -121,6 +124,10 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def is_certificate(self) -> bool:
         """True if the notification opens or ends the alert about the cluster's certificates. Its subject is empty."""
         return (self.ends or self.what) in (EXPIRING, EXPIRED)
+
+    @property
+    def is_about_cluster(self) -> bool:
+        return self.is_certificate or bool(self.node)
 
     @property
     def event(self) -> str:

@@ -2,7 +2,7 @@
 
 A notification reports that a job failed, was missed, is late, is blocked (blocked_jobs.py), has recovered, or needs
 approval, that a budget is running out (budget_alerts.py), that an election has a problem (election_alerts.py), or that
-a certificate expires (certificate_alerts.py).
+a certificate expires (certificate_alerts.py). voter_alerts.py adds unavailable voters.
 
 Rules
   * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the
@@ -511,7 +511,8 @@ class Notifications(JobListener):
             ended_targets.append(alert.target)
             return True
 
-        self._resolve(self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended, ending.election))
+        closed = self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended, ending.election, ending.node)
+        self._resolve(closed)
         return ending.target in ended_targets
 
     def _resolve(self, alerts: list[Notification]) -> None:

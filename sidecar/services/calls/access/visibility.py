@@ -135,12 +135,12 @@ _TABLE: Mapping[Visibility, str] = {
         ListUnsettledRunsResponse next_page_token
         LostAgent tenant agent host node_id
         Member node_id address
-        NodeSummary node_id release not_ready_reason warnings
+        NodeSummary node_id release unreachable_reason not_ready_reason warnings
         Occurrence tenant job run_id session_id idempotency_key approval_id why_no_retry lost_steps
         Occurrence no_retry_cause
         OccurrenceStep what run_id session_id agent host actor identity
         OperatorHold identity actor
-        PeerStatus node_id address
+        PeerStatus node_id address problem
         Period run_id replica
         Placement stands_for
         PreviewJobResponse schedule_text tzdata_version

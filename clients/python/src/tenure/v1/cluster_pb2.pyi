@@ -77,6 +77,7 @@ class PeerStatus(_message.Message):
     CONNECTED_FIELD_NUMBER: _builtins.int
     MATCH_INDEX_FIELD_NUMBER: _builtins.int
     LAST_CONTACT_MS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     connected: _builtins.bool
@@ -85,6 +86,8 @@ class PeerStatus(_message.Message):
     leader.
     """
     last_contact_ms: _builtins.int
+    problem: _builtins.str
+    """A human-readable statement that the peer is unreachable or not ready, and why. Empty if it is healthy."""
     def __init__(
         self,
         *,
@@ -93,10 +96,11 @@ class PeerStatus(_message.Message):
         connected: _builtins.bool = ...,
         match_index: _builtins.int = ...,
         last_contact_ms: _builtins.int = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "connected", b"connected", "last_contact_ms", b"last_contact_ms", "match_index", b"match_index", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "connected", b"connected", "last_contact_ms", b"last_contact_ms", "match_index", b"match_index", "node_id", b"node_id", "problem", b"problem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,40 @@
+"""What ``tenure status`` prints about an unavailable node: its state, the effect on the majority, and the remedy."""
+
+from __future__ import annotations
+
+from sidecar.cli.terminal.stubs import overview_pb2
+
+
+def list_voters(now: overview_pb2.GetOverviewResponse) -> list[overview_pb2.NodeSummary]:
+    learners = {member.node_id for member in now.status.members if not member.voter}
+    return [node for node in now.nodes if node.node_id not in learners]
+
+
+def is_unavailable(node: overview_pb2.NodeSummary) -> bool:
+    return not node.connected or bool(node.not_ready_reason)
+
+
+def describe_state(node: overview_pb2.NodeSummary) -> str:
+    return f"not ready: {node.not_ready_reason}" if node.connected else "unreachable"
+
+
+def describe_majority(now: overview_pb2.GetOverviewResponse, node: overview_pb2.NodeSummary) -> str:
+    """Return a clause about the majority, or "" if this node's problem does not reduce it."""
+    voters = list_voters(now)
+    up = [each for each in voters if each.connected and not each.cannot_vote]
+    if node in up or node not in voters:
+        return ""
+    count = f"(now {len(up)} of {len(voters)})"
+    if 2 * len(up) <= len(voters):
+        return f"work stops without a majority {count}"
+    # Only a ready node knows that a leader has a majority.
+    return f"work continues while a majority is up {count}" if now.status.ready else "work needs a majority"
+
+
+def advise(now: overview_pb2.GetOverviewResponse, node: overview_pb2.NodeSummary) -> str:
+    if node.connected:
+        hosts = (each.address.rpartition(":")[0] for each in now.status.members if each.node_id == node.node_id)
+        return f"read its sidecar's log on {next(hosts, '') or 'its machine'}"
+    if cause := node.unreachable_reason:
+        return f"seen from {now.status.node_id}: {cause}. Repair that, or start its sidecar if it has stopped"
+    return "check its machine and network, and start its sidecar"
