@@ -90,3 +90,12 @@ def test_unknown_scenario_suggests_similar_name() -> None:
 
 def test_every_scenario_group_is_nonempty() -> None:
     assert {path.parent.name for path in built_in().values()} == set(scenario.LISTS)
+
+
+@pytest.mark.parametrize(
+    ("plan", "remedy"),
+    [("kind: large-steps", "add election"), ("kind: hung-disk, expect: [sessions-kept]", "plain_clients: 0")],
+)
+def test_fault_names_the_setup_that_it_needs(plan: str, remedy: str) -> None:
+    with pytest.raises(ScenarioError, match=remedy):
+        parse(f"about: x\nfaults: [{{at: 1s, {plan}}}]".encode(), Path("x.yaml"))
