@@ -111,7 +111,7 @@ class SlowHosts:
         (slow,) = self._list_leaders()
         self._world.note(slow.name, f"syncs in {sync_us // MILLISECOND} ms")
         lift = delay_syncs([slow], (sync_us, sync_us))
-        await asyncio.sleep(_LIMIT_S / 2)
+        await asyncio.sleep(_LIMIT_S * 3 / 4)
         leaders = self._list_leaders()
         if not leaders or slow in leaders:
             self._world.checkers.violation("slow-leader", slow.name, "no voter with a fast disk has taken over")

@@ -26,9 +26,12 @@ logger = logging.getLogger("tenure.consensus")
 # * SLOW: the leader's disk is slow if a write takes this fraction of the minimum election timeout.
 # * FASTER: another voter is a better leader if its writes take less than this fraction of the leader's write time.
 # * COOLDOWN: automatic transfers are at least this many maximum election timeouts apart.
+# * EVIDENCE: after a slow write of another voter, the leader must spend this many maximum election timeouts in slow
+#   writes before it prefers that voter. Otherwise leadership would circle among disks that are equally erratic.
 SLOW = 0.25
 FASTER = 0.25
 COOLDOWN = 10
+EVIDENCE = 4
 
 
 def may_lead(raft: Raft, peer: str) -> bool:
@@ -75,6 +78,7 @@ class Handover:
         self._request: _Request | None = None
         self._number = 0  # sequence number of the last request forwarded to the leader
         self._cooldown_until_s = -math.inf
+        self._missing_evidence_s: dict[str, float] = {}  # by peer; see EVIDENCE
 
     def start(self, to: str | None, done: Callable[[str | None], None]) -> None:
         """Start a transfer, or request it from the leader. ``done`` receives None, or the reason for a failure."""
@@ -172,6 +176,15 @@ class Handover:
         self._raft.take_entries = True
         self._complete(lambda: done(reason))
 
+    def on_write(self, write_s: float) -> None:
+        """Weigh a write of this node against the recent writes of its followers."""
+        raft = self._raft
+        for peer, progress in raft.progress.items():
+            if is_slow(progress.writes.slowest_s, raft):
+                self._missing_evidence_s[peer] = EVIDENCE * raft.settings.election_max_s
+            elif is_slow(write_s, raft) and peer in self._missing_evidence_s:
+                self._missing_evidence_s[peer] -= write_s
+
     def transfer_if_slow(self) -> None:
         """Start a transfer if this leader's disk is slow and another voter's is fast. Call this in every cycle."""
         if not self._raft.leads():
@@ -203,6 +216,9 @@ class Handover:
             # Judge the peer by its slowest write, not by its median, because its disk may have just become slow too.
             slowest_s = progress.writes.slowest_s
             if not may_lead(raft, peer) or progress.writes.usual_s is None:
+                continue
+            # No evidence is needed if this leader's writes are so slow that they endanger sessions.
+            if self._missing_evidence_s.get(peer, 0.0) > 0 and own_s < raft.settings.election_min_s:
                 continue
             # Choose only a peer that responded recently. The limit scales with this leader's write time, because the
             # leader processes no responses during a write.

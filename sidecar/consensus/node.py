@@ -389,7 +389,9 @@ class Node:
         self._cycle = None
         self._synced = (self._store.term, self._store.snapshot)
         if cycle.durable is not None:
-            self._raft.writes.record(self._clock.monotonic_s() - self._writes_since_s)
+            write_s = self._clock.monotonic_s() - self._writes_since_s
+            self._raft.writes.record(write_s)
+            self._handover.on_write(write_s)
         try:
             self._send_all()
             if not cycle.answered:

@@ -35,3 +35,24 @@ def test_a_transfer_works_right_after_the_machine_has_booted():
     leader.node.transfer_leadership(None, results.append)
     cluster.run_until(lambda: results)
     assert results == [None]
+
+
+@pytest.mark.parametrize(("own_s", "writes"), [(0.5, 13), (1.0, 3)])
+def test_voter_that_was_slow_too_takes_over_only_on_more_evidence(own_s, writes):
+    cluster = Cluster()
+    leader = cluster.leader()
+
+    def write(own_s, others_s):
+        leader.raft.writes.record(own_s)
+        for progress in leader.raft.progress.values():
+            progress.writes.record(others_s)
+        leader.node._handover.on_write(own_s)
+        cluster.run(300)
+
+    write(0.001, 0.5)
+    for _ in range(50):
+        write(0.001, 0.001)
+    for _ in range(writes):
+        assert cluster.leader() is leader
+        write(own_s, 0.001)
+    assert cluster.leader() is not leader
