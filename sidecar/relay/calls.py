@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.relay import rejections
+from sidecar.relay import lag, rejections
 from sidecar.relay.rejections import Code, Context
 from sidecar.relay.stream import CONNECT, RelayedStream, read_first_message
 from sidecar.relay.voters import Voters
@@ -113,6 +113,9 @@ class Calls(grpc.GenericRpcHandler):
             call = voter.call(kind, method, request, context.time_remaining(), context)
             with contextlib.ExitStack() as cleanup:
                 cleanup.callback(call.cancel)  # Propagate the agent's cancellation to the voter.
+                if method in (_OPEN, _RENEW):
+                    timer = asyncio.get_running_loop().call_later(lag.OVERDUE_S, self._voters.report_overdue, voter)
+                    cleanup.callback(timer.cancel)
                 async for response in call:
                     self._record_unary(method, request, response)
                     await context.write(response)

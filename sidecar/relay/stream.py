@@ -28,6 +28,7 @@ from google.protobuf.message import DecodeError
 from tenure.v1 import session_pb2
 from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse, Push
 
+from sidecar.relay import lag
 from sidecar.relay.conversation import StreamState
 from sidecar.relay.rejections import Code, Context, details_of, rejection
 from sidecar.relay.voters import Voter, Voters
@@ -37,8 +38,8 @@ from sidecar.services.calls.wire import ATTACH_WAIT_S, SILENCE_MAX_S
 
 CONNECT = "/tenure.v1.SessionService/Connect"
 # How long an agent's attach request waits for the relay to find a voter. The wait is shorter than the client's own
-# timeout (at least one second), so that the client gets a definite error. A client that times out must assume that its
-# session lasts only for the disconnect grace period.
+# timeout (at least one second), so that the client gets a definite error. An older client that times out assumes that
+# its session lasts only for the disconnect grace period.
 VOTER_WAIT_S = 0.5
 RETRY_S = 0.5
 CLOSE_TIMEOUT_S = 5.0
@@ -205,17 +206,19 @@ class RelayedStream:
 
     def _is_final(self, error: grpc.aio.AioRpcError) -> bool:
         """Return True if ``error`` must end the agent's stream, or False if the relay should attach again."""
-        if not self.session:
-            # The agent is not attached yet. Pass on a voter's rejection, but retry after a connection failure.
-            is_voters_rejection = bool(details_of(error))
-            return is_voters_rejection or error.code() is Code.RESOURCE_EXHAUSTED
-        was_taken_over = self._attached and error.code() is Code.ABORTED
+        was_taken_over = error.code() is Code.ABORTED
+        if was_taken_over and not self._attached:
+            self._attaches_in_doubt -= 1  # This error answers the latest attach.
         if was_taken_over and self._attaches_in_doubt:
             # The other stream may be one of the relay's own abandoned attach requests (rule 5).
             self._attaches_in_doubt -= 1
             # Without a generation number, a new attach could take the session from a newer stream of the agent.
             can_attach_safely = bool(self._first.attach.generation)
             return not can_attach_safely
+        if not self.session:
+            # The agent is not attached yet. Pass on a voter's rejection, but retry after a connection failure.
+            is_voters_rejection = bool(details_of(error))
+            return is_voters_rejection or error.code() is Code.RESOURCE_EXHAUSTED
         if error.code() in _FINAL_CODES:
             return True
         # After the attach, RESOURCE_EXHAUSTED means that the voter has ended the stream, as it does for a slow reader.
@@ -225,7 +228,8 @@ class RelayedStream:
     async def _relay_through(self, voter: Voter) -> bool:
         """Relay the stream through ``voter``. Return True if the voter ended it normally, or False on a failover."""
         call = voter.call("stream_stream", CONNECT, None, None, self._context)  # no request yet, and no timeout
-        exchange = asyncio.create_task(self._exchange(call))
+        renewals = lag.Renewals(lambda: self._voters.report_overdue(voter))
+        exchange = asyncio.create_task(self._exchange(call, renewals))
         try:
             # ``voter.left`` completes when the relay switches away from this voter.
             await asyncio.wait([exchange, voter.left], return_when=asyncio.FIRST_COMPLETED)
@@ -234,23 +238,26 @@ class RelayedStream:
             exchange.result()  # Raise the call's error, if any.
             return True
         finally:
+            renewals.clear()
             exchange.cancel()
             call.cancel()
 
-    async def _exchange(self, call: Any) -> None:
+    async def _exchange(self, call: Any, renewals: lag.Renewals) -> None:
         """Attach on ``call``, and then relay in both directions until the voter ends the stream."""
         sent_s = self._now()
         sending = None
         # The attach counts as unconfirmed until the voter responds (rule 5).
         self._attaches_in_doubt += 1
+        renewals.record_request(self._first)
         await _write(call, self._first)
         try:
             while (data := await call.read()) is not grpc.aio.EOF:
                 response = ConnectResponse.FromString(data)
+                renewals.record_response(response)
                 if sending is None:
                     # The first response confirms the attach, so the agent's requests can follow now.
                     self._record_attach(response, sent_s)
-                    sending = asyncio.create_task(self._send(call, self._backlog()))
+                    sending = asyncio.create_task(self._send(call, self._backlog(), renewals))
                 await self._deliver(response)
                 self.announce_drain(self._drain_ends_s)
         finally:
@@ -280,14 +287,16 @@ class RelayedStream:
             requests.append(request)
         return requests
 
-    async def _send(self, call: Any, backlog: list[ConnectRequest]) -> None:
+    async def _send(self, call: Any, backlog: list[ConnectRequest], renewals: lag.Renewals) -> None:
         """Send the backlog and then the agent's new requests. Close the sending side when the queue ends."""
         for request in backlog:
+            renewals.record_request(request)
             if not await _write(call, request):
                 return
         while (waiting := await self._to_voter.get()) is not None:
             request, arrived_s = waiting
             self.conversation.record_request(request, arrived_s, self._now())
+            renewals.record_request(request)
             if not await _write(call, request):
                 return
         with contextlib.suppress(grpc.aio.BaseError):

@@ -9,6 +9,9 @@ Rules:
 4. Each search resolves host names again. It also tries the peers that the last voter reported, on that voter's port, so
    the relay follows membership changes. TLS verifies that an address belongs to a voter.
 5. The relay uses only voters of its own cluster (see cluster.py).
+6. While renewals are overdue, the relay compares its voter with another ready one, and moves if its own lags (lag.py).
+7. A connection that is still being opened at the end of a search is kept for the next one. A slow name lookup therefore
+   succeeds in the end, and no search waits for it.
 
 ``trouble`` is the reason why a voter is not ready (or, in ``Voters``, why none is), and is empty otherwise. A *foreign*
 voter is one that rule 5 excludes. A voter's ``status`` is None if its last probe failed or found it foreign.
@@ -20,7 +23,8 @@ import asyncio
 import contextlib
 import itertools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import grpc
@@ -30,6 +34,7 @@ from tenure.v1.cluster_pb2 import GetStatusResponse
 
 from sidecar.config.values import is_loopback
 from sidecar.observability.logs import Log
+from sidecar.relay import lag
 from sidecar.relay.identity import Identity
 from sidecar.relay.rejections import Code, Context, details_of, rejection
 from sidecar.services.calls.wire import RELAY_CHECKS_SOCKET, RELAYED, RELAYED_CLUSTER, RELAYED_TENANT
@@ -48,6 +53,8 @@ PAUSE_MIN_S = 0.1
 RECOVERY_WAIT_S = 1.0
 # The time that in-flight calls get to finish at the old voter after a failover.
 CLOSE_DELAY_S = 2.0
+# The pause after a comparison doubles up to this limit while none finds a better voter, to spare a busy cluster.
+COMPARISON_PAUSE_MAX_S = 16.0
 # gRPC channel options. They make gRPC shuffle the addresses of a host name, so that relays do not all connect to the
 # same voter.
 OPTIONS = (
@@ -70,6 +77,7 @@ class Voter:
         self._identity = identity
         # This connection keeps its certificate, so it stays with this cluster even if the relay moves to another one.
         self.cluster = identity.cluster
+        self.credentials = identity.credentials
         self.trouble = "no answer"
         self.is_foreign = False
         self.status: GetStatusResponse | None = None
@@ -79,6 +87,11 @@ class Voter:
             self._channel = grpc.aio.insecure_channel(f"dns:///{address}", OPTIONS)
         else:
             self._channel = grpc.aio.secure_channel(f"dns:///{address}", identity.credentials, OPTIONS)
+
+    @property
+    def is_connecting(self) -> bool:
+        """True during the name lookup and the handshake."""
+        return self._channel.get_state() is grpc.ChannelConnectivity.CONNECTING
 
     def call(
         self, kind: str, method: str, request: object, timeout_s: float | None, agent_context: Context | None = None
@@ -118,7 +131,7 @@ class Voter:
     async def probe(self) -> Voter:
         """Query the voter, update ``status`` and ``trouble``, and return ``self``."""
         self.status = None
-        self.trouble = "no answer"
+        self.trouble = "no answer from it or from its name server" if self.is_connecting else "no answer"
         self.is_foreign = False
         try:
             status = await self.get_status(STATUS_TIMEOUT_S)
@@ -163,10 +176,9 @@ def _is_mismatch(error: grpc.aio.AioRpcError) -> bool:
     return "CERTIFICATE_VERIFY_FAILED" in (error.details() or "")
 
 
-def _timeout_for_last_probes(probed: Sequence[Voter]) -> float | None:
-    """Limit the wait once any voter has responded. Otherwise a silent voter would delay the next search."""
-    has_response = any(each.status is not None for each in probed)
-    return CHECK_TIMEOUT_S if has_response else None
+def _may_end_search(probed: Sequence[Voter], silent: Iterable[Voter]) -> bool:
+    """Return whether to stop waiting for the last probes, which delay the next search."""
+    return any(each.status is not None for each in probed) or all(each.is_connecting for each in silent)
 
 
 class Voters:
@@ -188,7 +200,10 @@ class Voters:
         self._checks = itertools.count(1)
         self._available = asyncio.Event()
         self._check_requested = asyncio.Event()
-        self._closing = asyncio.TaskGroup()
+        self._overdue = asyncio.Event()
+        self._choosing = asyncio.Lock()  # held by the task that may replace ``current``
+        self._connecting: dict[str, Voter] = {}  # by address (rule 7)
+        self._background = asyncio.TaskGroup()
 
     async def wait_for_voter(self, within_s: float | None) -> Voter:
         """Return the current voter, waiting for one if necessary. Raise ApiError after ``within_s`` seconds."""
@@ -204,19 +219,57 @@ class Voters:
         """Request an immediate check of the current voter."""
         self._check_requested.set()
 
+    def report_overdue(self, voter: Voter) -> None:
+        """Note that ``voter`` has left a renewal unanswered for ``lag.OVERDUE_S`` (rule 6)."""
+        if voter is self.current:
+            self._overdue.set()
+
     async def run(self) -> None:
         """Monitor the current voter and fail over when necessary, until this task is cancelled."""
         try:
-            # This task group closes the connections to earlier voters in the background.
-            async with self._closing:
+            async with self._background:
+                self._background.create_task(self._leave_lagging_voters())
                 while True:
                     self._check_requested.clear()
-                    if not await self._is_healthy() and not await self._recovers():
-                        await self._search()
+                    async with self._choosing:
+                        if not await self._is_healthy() and not await self._recovers():
+                            await self._search()
                     await self._wait_for_next_check()
         finally:
-            if self.current is not None:
-                await self.current.close()
+            for voter in (self.current, *self._connecting.values()):
+                if voter is not None:
+                    await voter.close()
+
+    async def _leave_lagging_voters(self) -> None:
+        """Apply rule 6. This runs beside the health checks, so that it never delays a failover."""
+        pause_s = CHECK_EVERY_S
+        while True:
+            if not self._overdue.is_set():
+                await self._overdue.wait()
+                pause_s = CHECK_EVERY_S
+            self._overdue.clear()
+            if self.current is not None and not self.trouble:
+                await self._leave_if_lagging(self.current)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, COMPARISON_PAUSE_MAX_S)
+
+    async def _leave_if_lagging(self, own: Voter) -> None:
+        probed: list[Voter] = []
+        # The present address is a candidate too, because its name may stand for several voters.
+        addresses = self._shuffle_addresses(own)
+        try:
+            other = await self._first_ready(probed, addresses, unlike=own.status.node_id if own.status else "")
+            if other is None:
+                return
+            if await lag.lags_behind(*(partial(each.get_status, CHECK_TIMEOUT_S) for each in (own, other))):
+                async with self._choosing:
+                    if self.current is own and other.status is not None and not other.find_objection(other.status):
+                        log.warning("leaving a voter that lags; check its disk and its link", address=own.address)
+                        self._switch_to(other)
+        except grpc.aio.AioRpcError:
+            pass  # The health checks deal with a silent voter.
+        finally:
+            await self._close_unused(probed)
 
     async def _wait_for_next_check(self) -> None:
         await asyncio.sleep(PAUSE_MIN_S)
@@ -264,7 +317,7 @@ class Voters:
         """Switch to the first ready voter, or else to any that responds (rule 3). Close the other connections."""
         probed: list[Voter] = []
         try:
-            found = await self._first_ready(probed)
+            found = await self._first_ready(probed, self._shuffle_addresses(self.current), self.current)
             trouble = "" if found else "; ".join(sorted({f"{each.address}: {each.trouble}" for each in probed}))
             if trouble and trouble != self.trouble:
                 log.warning("no voter is ready", why=trouble)
@@ -274,36 +327,57 @@ class Voters:
             self._switch_to(found)
             self.finds_only_foreign = self.current is None and any(each.is_foreign for each in probed)
         finally:
-            # Skip the voter that the relay has just left, because ``_switch_to`` closes it after a delay.
-            unused = [each for each in probed if each is not self.current and not each.left.done()]
-            await asyncio.gather(*(each.close() for each in unused))
+            await self._close_unused(probed)
 
-    async def _first_ready(self, probed: list[Voter]) -> Voter | None:
+    def _connect(self, address: str) -> Voter:
+        """Return the connection that an earlier search has started (rule 7), or else a new one."""
+        kept = self._connecting.get(address)
+        if kept is not None and kept.credentials is self._identity.credentials:
+            return self._connecting.pop(address)
+        return Voter(address, self._identity)
+
+    async def _close_unused(self, probed: list[Voter]) -> None:
+        """Close the connections that are neither in use nor worth keeping under rule 7."""
+        # Skip the voter that the relay has just left, because ``_switch_to`` closes it after a delay.
+        unused = [each for each in probed if each is not self.current and not each.left.done()]
+        earlier = list(self._connecting.values())
+        known = (*self._join, *self._peer_addresses)
+        self._connecting = {
+            each.address: each
+            for each in (*(each for each in unused if each.is_connecting), *earlier)
+            if each.address in known and each.credentials is self._identity.credentials
+        }
+        await asyncio.gather(*(each.close() for each in unused + earlier if each not in self._connecting.values()))
+
+    async def _first_ready(
+        self, probed: list[Voter], addresses: list[str], current: Voter | None = None, unlike: str = ""
+    ) -> Voter | None:
         """Probe voters and return the first that is ready, or None. Append each probed voter to ``probed``.
 
         The current connection is probed first. Its address is tried again last on a new connection, because the network
-        may have silently dropped the old one.
+        may have silently dropped the old one. The node ``unlike`` is never returned.
         """
-        current = self.current
-        addresses = self._shuffle_addresses(current)
-        probes: set[asyncio.Task[Voter]] = set()
+        probes: dict[asyncio.Task[Voter], Voter] = {}
         try:
             # Each pass starts one more probe while the earlier ones continue, so a silent voter delays it only briefly.
             while addresses or probes:
                 if addresses:
                     is_first_probe = not probed
-                    voter = current if current and is_first_probe else Voter(addresses.pop(0), self._identity)
+                    voter = current if current and is_first_probe else self._connect(addresses.pop(0))
                     probed.append(voter)
-                    probes.add(asyncio.create_task(voter.probe()))
-                timeout_s = PROBE_INTERVAL_S if addresses else _timeout_for_last_probes(probed)
-                done, probes = await asyncio.wait(probes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                    probes[asyncio.create_task(voter.probe())] = voter
+                timeout_s = PROBE_INTERVAL_S if addresses else CHECK_TIMEOUT_S
+                done, _ = await asyncio.wait(probes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 finished = [task.result() for task in done]
-                ready = [each for each in finished if not each.trouble]
+                probes = {task: each for task, each in probes.items() if task not in done}
+                ready = [
+                    each for each in finished if each.status and not each.trouble and each.status.node_id != unlike
+                ]
                 if ready:
                     # Prefer the voter that was probed first, which keeps the current connection if it is ready.
                     return min(ready, key=probed.index)
-                if not done and not addresses:
-                    break  # The last probes have timed out.
+                if not done and not addresses and _may_end_search(probed, probes.values()):
+                    break
             return None
         finally:
             for task in probes:
@@ -328,7 +402,7 @@ class Voters:
             self.moves += 1
             # The streams wait on ``left``. Unary calls get CLOSE_DELAY_S to finish.
             previous.left.set_result(None)
-            self._closing.create_task(previous.close(CLOSE_DELAY_S))
+            self._background.create_task(previous.close(CLOSE_DELAY_S))
         if voter is None or voter.status is None:
             self._available.clear()
             return

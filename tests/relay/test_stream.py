@@ -44,7 +44,7 @@ class End:
         pass
 
 
-def relayed(agent, calls, stopping=None, generation=7, **attach):
+def relayed(agent, calls, stopping=None, generation=7, on_overdue=lambda _: None, **attach):
     left = asyncio.Future()
     calls = iter(calls)
     voter = SimpleNamespace(address="n1", left=left, call=lambda *_: next(calls))
@@ -53,6 +53,7 @@ def relayed(agent, calls, stopping=None, generation=7, **attach):
         return voter
 
     voters = SimpleNamespace(current=voter, wait_for_voter=wait_for_voter, request_check=lambda: None)
+    voters.report_overdue = on_overdue
     first = ConnectRequest(attach={"open": {}, "generation": generation, "socket_id": "1:2:3", **attach})
     running = stream.RelayedStream(voters, agent, first, stopping or asyncio.Event(), "1:2:3").run()
     return asyncio.create_task(asyncio.wait_for(running, 30))
@@ -106,3 +107,37 @@ async def test_relay_reattaches_only_if_its_own_late_attach_took_the_session(gen
     attaches = [ConnectRequest.FromString(call.written[0]).attach for call in calls if call.written]
     assert [(each.session_id, each.generation) for each in attaches] == [(s, generation) for s in ("", "", "s")][:tries]
     assert attaches[0].open.request_id == attaches[1].open.request_id != ""
+
+
+@pytest.mark.parametrize("earlier", [(), (ATTACHED,)], ids=["first attach", "failover"])
+async def test_attach_overtaken_by_own_late_one_is_repeated(earlier, monkeypatch):
+    monkeypatch.setattr(stream, "RETRY_S", 0)
+    calls = [End(*earlier, Code.UNAVAILABLE), End(Code.UNAVAILABLE), End(Code.ABORTED), End(ATTACHED, grpc.aio.EOF)]
+    monkeypatch.setattr(stream, "details_of", lambda error: error.code() is Code.ABORTED)
+    await relayed(End(), calls)
+    assert calls[-1].written
+
+
+async def test_failover_does_not_make_an_unused_stream_used(monkeypatch):
+    monkeypatch.setattr(stream, "RETRY_S", 0)
+    agent = End()
+    calls = [End(ATTACHED, Code.UNAVAILABLE), End(ATTACHED)]
+    running = relayed(agent, calls, session_id="s")
+    await eventually(lambda: len(agent.written) == 3)  # attached, in jeopardy, and safe again
+    agent.given.put_nowait(grpc.aio.EOF)
+    await running
+    assert [(len(call.written), call.closed_in_order) for call in calls] == [(1, False)] * 2
+
+
+async def test_unanswered_attach_and_keepalive_are_overdue(monkeypatch):
+    monkeypatch.setattr(stream.lag, "OVERDUE_S", 0)
+    agent = End()
+    voter = End()
+    overdue = []
+    running = relayed(agent, [voter], on_overdue=overdue.append)
+    await eventually(lambda: len(overdue) == 1)
+    voter.given.put_nowait(ATTACHED)
+    agent.given.put_nowait(ConnectRequest(keep_alive={"id": 1}).SerializeToString())
+    await eventually(lambda: len(overdue) == 2)
+    agent.given.put_nowait(grpc.aio.EOF)
+    await running

@@ -1,0 +1,118 @@
+"""The choice of a voter, with fake channels."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from grpc_health.v1.health_pb2 import HealthCheckResponse
+from tenure.v1.cluster_pb2 import GetStatusResponse
+
+from sidecar.relay import lag, voters
+from sidecar.relay.cluster import KnownCluster
+from tests.support.waiting import eventually
+
+
+class Channel:
+    """A channel to a host. Its name lookup outlasts the first ``host.slow_calls`` calls."""
+
+    def __init__(self, host):
+        self.host = host
+        self.calls = 0
+        host.open.add(self)
+
+    def get_state(self):
+        return grpc.ChannelConnectivity["CONNECTING" if self.calls <= self.host.slow_calls else "READY"]
+
+    def unary_unary(self, method):
+        return lambda *_, **__: asyncio.create_task(self._answer(method))
+
+    async def _answer(self, method):
+        self.calls += 1
+        if self.calls <= self.host.slow_calls:
+            await asyncio.Event().wait()
+        if self.host.is_down:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, trailing_metadata=grpc.aio.Metadata())
+        if method.endswith("Check"):
+            return HealthCheckResponse(status="SERVING").SerializeToString()
+        return self.host.status.SerializeToString()
+
+    async def close(self):
+        self.host.open.discard(self)
+        self.host.closed += 1
+
+
+@pytest.fixture
+def hosts(monkeypatch):
+    hosts = {
+        name: SimpleNamespace(
+            status=GetStatusResponse(node_id=name, ready=True), slow_calls=0, is_down=False, open=set(), closed=0
+        )
+        for name in ("a:1", "b:1")
+    }
+    monkeypatch.setattr(grpc.aio, "insecure_channel", lambda target, _: Channel(hosts[target.removeprefix("dns:///")]))
+    for name in ("CHECK_EVERY_S", "CHECK_TIMEOUT_S", "PROBE_INTERVAL_S", "PAUSE_MIN_S"):
+        monkeypatch.setattr(voters, name, 0.01)
+    monkeypatch.setattr(lag, "SAMPLE_EVERY_S", 0)
+    yield hosts
+    assert not any(each.open for each in hosts.values())
+
+
+@asynccontextmanager
+async def choosing(join):
+    identity = SimpleNamespace(cluster=KnownCluster(""), credentials=None, tenant="default")
+    chooser = voters.Voters(list(join), identity, lambda _: None)
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(chooser.run())
+        yield chooser
+        running.cancel()
+
+
+@pytest.mark.parametrize("case", ["ahead", "equal", "not ready", "foreign", "same node", "down"])
+async def test_overdue_renewal_moves_only_to_a_voter_that_is_ahead(hosts, case):
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        (other,) = (host for name, host in hosts.items() if name != own.address)
+        other.status.applied_index = 0 if case == "equal" else 1
+        other.status.not_ready_reason = "no" if case in ("not ready", "foreign") else ""
+        other.status.second_cluster = case == "foreign"
+        other.status.node_id = own.address if case == "same node" else "other"
+        other.is_down = case == "down"
+        other.closed = 0
+        await eventually(lambda: chooser.report_overdue(own) or chooser.moves or other.closed >= 2)
+        assert (chooser.current is not own) == (case == "ahead")
+
+
+@pytest.mark.parametrize(("behind", "lags"), [(0, False), (lag.LAG_SAMPLES, False), (lag.LAG_SAMPLES + 1, True)])
+async def test_voter_may_trail_a_growing_log_briefly(hosts, behind, lags):
+    indexes = itertools.count(100)
+    latest = GetStatusResponse(ready=True)
+
+    async def other():
+        latest.applied_index = next(indexes)
+        return latest
+
+    async def own():
+        return GetStatusResponse(applied_index=latest.applied_index - behind)
+
+    assert await lag.lags_behind(own, other) == lags
+
+
+async def test_lookup_may_outlast_several_searches(hosts):
+    hosts["a:1"].slow_calls = 3
+    async with choosing(["a:1"]) as chooser:
+        assert (await chooser.wait_for_voter(10)).address == "a:1"
+
+
+async def test_hung_lookup_blocks_no_returning_voter(hosts):
+    hosts["a:1"].slow_calls = float("inf")
+    hosts["b:1"].is_down = True
+    async with choosing(hosts) as chooser:
+        await eventually(lambda: "name server" in chooser.trouble)
+        hosts["b:1"].is_down = False
+        assert (await chooser.wait_for_voter(10)).address == "b:1"
+        assert len(hosts["a:1"].open) == 1
