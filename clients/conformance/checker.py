@@ -20,6 +20,7 @@ REQUIREMENTS = {
     5: "use a new request_id for each new request",
     7: "give each unary call a deadline",
     9: "release a lease that was transferred to you, if you do not want it",
+    10: "send nothing else on a stream until its attach is answered",
     11: "send a keepalive every third of the ttl, and abandon a silent stream",
     12: "attach again with the same session_id and the next generation",
     13: "use increasing operation ids, and resend unanswered operations",

@@ -187,7 +187,8 @@ class FaultProxy(grpc.GenericRpcHandler):
         self._streams += 1
         breaks_s = loop.time() + BREAK_AFTER_S if self._streams == 1 else float("inf")
         sent: dict[int, float] = {}  # when each keepalive was sent, by id; id 0 is the attach
-        call = self._remote(path)(self._forward_requests(first, requests, sent))
+        answered = asyncio.Event()
+        call = self._remote(path)(self._forward_requests(first, requests, sent, answered))
         try:
             async for answer in call:
                 if answer.results and loop.time() > breaks_s:
@@ -196,6 +197,7 @@ class FaultProxy(grpc.GenericRpcHandler):
                 if self._silence_left_s(self._session):
                     answer.ClearField("keep_alive_acks")
                 self._on_response(answer, sent)
+                answered.set()
                 yield answer
         except grpc.aio.AioRpcError as error:
             await context.abort(error.code(), error.details(), tuple(error.trailing_metadata() or ()))
@@ -204,7 +206,11 @@ class FaultProxy(grpc.GenericRpcHandler):
             call.cancel()
 
     async def _forward_requests(
-        self, first: session_pb2.ConnectRequest, requests: AsyncIterator[Any], sent: dict[int, float]
+        self,
+        first: session_pb2.ConnectRequest,
+        requests: AsyncIterator[Any],
+        sent: dict[int, float],
+        answered: asyncio.Event,
     ) -> AsyncIterator[Any]:
         checker = self._checker
         loop = asyncio.get_running_loop()
@@ -212,6 +218,8 @@ class FaultProxy(grpc.GenericRpcHandler):
         sent[0] = loop.time()
         yield first
         async for request in requests:
+            if first.attach.session_id:
+                checker.record(10, kept=answered.is_set(), how="a message followed an attach that had no answer yet")
             if request.HasField("keep_alive"):
                 sent[request.keep_alive.id] = loop.time()
                 checker.on_renewal(self._session, loop.time(), 11)

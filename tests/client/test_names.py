@@ -138,6 +138,31 @@ async def test_a_dead_name_server_delays_a_connection_and_does_not_prevent_it(
         names.go.set()
 
 
+async def test_hung_lookup_blocks_no_other_address(server: Double, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(addresses, "LOOKUP_SLOW", 0.05)
+    names = SlowNames(monkeypatch)
+    try:
+        async with await _open(f"sidecar.test:1,{server.address}") as client:
+            await client._connection.io_thread.run_async(client._connection.resolve_channel)
+            assert str(client._connection._unary_address) == server.address
+            assert names.asked == 1
+    finally:
+        names.go.set()
+
+
+async def test_lookup_that_was_passed_over_still_connects(server: Double, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(addresses, "LOOKUP_SLOW", 0.05)
+    both = f"sidecar.test:{await _tcp_port(server)},{server.address}.none"
+    names = SlowNames(monkeypatch)
+    found = await addresses.probe(addresses.parse_addresses(both)[0], 30, has_alternatives=True)
+    assert "no name server has answered for sidecar.test" in found.problem
+    names.go.set()
+    await eventually(lambda: addresses.parse_addresses(both)[0] in addresses._cache)
+    names.go.clear()
+    async with await _open(both):
+        names.go.set()
+
+
 async def _open(address: str) -> tenure.Client:
     return await tenure.connect(address, insecure=True)
 

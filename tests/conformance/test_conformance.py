@@ -158,7 +158,7 @@ async def test_python_client_meets_requirements() -> None:
             await tested.over.wait()
         working.cancel()
     assert not [line for line in tested.verdict.values() if line.startswith("MISSED")], tested.verdict
-    assert {1, 3, 9, 11, 12, 13, 15} <= {
+    assert {1, 3, 9, 10, 11, 12, 13, 15} <= {
         requirement for requirement, line in tested.verdict.items() if line.startswith("kept")
     }
     assert tested.status == 0
@@ -181,3 +181,18 @@ async def test_late_stream_finalizer_does_not_use_freed_context(monkeypatch, tmp
         assert (await anext(answers)).HasField("attached")
         del context.peer
         await answers.aclose()
+
+
+async def test_message_before_the_attach_answer_is_reported(monkeypatch):
+    monkeypatch.syspath_prepend(Path(PROGRAM).parent)
+    conform = importlib.import_module("conform")
+    checker = conform.Checker()
+
+    async def requests():
+        yield session_pb2.ConnectRequest(keep_alive={"id": 1})
+
+    first = session_pb2.ConnectRequest(attach={"session_id": "s"})
+    async with grpc.aio.insecure_channel("unix:/unused") as channel:
+        forwarded = conform.FaultProxy(checker, channel)._forward_requests(first, requests(), {}, asyncio.Event())
+        assert len([each async for each in forwarded]) == 2
+    assert set(checker.missed) == {10}

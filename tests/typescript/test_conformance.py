@@ -39,5 +39,5 @@ async def test_the_client_misses_no_requirement() -> None:
             await client.communicate()
     assert not [line for line in tested.verdict.values() if line.startswith("MISSED")], tested.verdict
     kept = {requirement for requirement, line in tested.verdict.items() if line.startswith("kept")}
-    assert {1, 3, 9, 11, 12, 13, 15} <= kept, tested.verdict
+    assert {1, 3, 9, 10, 11, 12, 13, 15} <= kept, tested.verdict
     assert tested.status == 0

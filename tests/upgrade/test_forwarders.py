@@ -53,7 +53,8 @@ async def seconds_left_after_detach(address: str, session: str) -> float:
 
     async def detached(channel: grpc.aio.Channel) -> bool:
         nonlocal found
-        listed = await sidecars.sessions(channel).ListSessions(session_pb2.ListSessionsRequest(), timeout=STOP_S)
+        request = session_pb2.ListSessionsRequest(tenant="default")
+        listed = await sidecars.sessions(channel).ListSessions(request, timeout=STOP_S)
         found = next((each for each in listed.sessions if each.session_id == session), session_pb2.Session())
         return not found.connected
 

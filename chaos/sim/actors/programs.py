@@ -98,7 +98,7 @@ def patch_client_and_api(world: World) -> Iterator[None]:
     def now() -> float:
         return asyncio.get_running_loop().time()
 
-    async def probe(address: addresses.Address, timeout: float) -> addresses.ProbeResult:
+    async def probe(address: addresses.Address, timeout: float, **_: bool) -> addresses.ProbeResult:
         name = _name_of(address)
         listener = program().routes.listeners[name]
         if not listener.listening:

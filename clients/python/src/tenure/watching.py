@@ -103,7 +103,9 @@ class Watch(AsyncIterator[Event]):
         """Open the stream if there is none, read one response, and buffer its new events."""
         self._connection.check_usable()
         if self._call is None:
-            self._channel = self._connection.channel()
+            self._channel = await self._connection.resolve_channel()
+            if self._closed:
+                return
             if self._next_revision == 0:
                 # Resolve "now" to a revision first, so that a disconnect before the first event loses nothing.
                 self._next_revision = await self._current_revision(self._channel) + 1
@@ -152,7 +154,7 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
     failing_since = 0.0
     while True:
         connection.check_usable()
-        channel = connection.channel()
+        channel = await connection.resolve_channel()
         call = lease_pb2_grpc.LeaseServiceStub(channel).ObserveLease(request)
         forks.keep_from_child(wire_object=call)
         error: errors.TenureError = errors.Unavailable("the sidecar ended the observation")

@@ -148,7 +148,7 @@ async def test_unary_calls_leave_an_address_that_never_had_a_channel(connection,
     down, up = connection.options.addresses
     probed = []
 
-    async def probe(address, timeout):
+    async def probe(address, timeout, **_):
         probed.append(address)
         await asyncio.sleep(0)
         return addresses.ProbeResult(listening=address == up, gone=False)

@@ -1,14 +1,14 @@
 /** Opens a gRPC channel to one address, or explains why that failed. */
 
 import { statSync } from "node:fs";
-import { connect, isIP } from "node:net";
+import { connect, isIP, type LookupFunction } from "node:net";
 import { checkServerIdentity } from "node:tls";
 import { type ChannelOptions, Client, connectivityState, credentials, Metadata } from "@grpc/grpc-js";
 import type { Failure } from "./failures.js";
+import { lookUp } from "./lookups.js";
 import type { Address, Settings } from "./options.js";
 
 const CONNECT_MS = 1_000;
-const LOOKUP_MS = 15_000;
 
 const OPTIONS: ChannelOptions = {
   // The sidecar accepts at most one ping every 10 s.
@@ -66,9 +66,15 @@ function explain(address: Address, { code, message }: NodeJS.ErrnoException): Un
 }
 
 /** Connects once without gRPC, which hides the cause of a failure. Returns the gRPC target that accepted. */
-function probe(address: Address, signal: AbortSignal): Promise<string | Unreachable> {
+export function probe(address: Address, settings: Settings, signal: AbortSignal): Promise<string | Unreachable> {
+  const lookup: LookupFunction = (host, _, done) => {
+    lookUp(host, settings.addresses.length > 1).then(
+      (found) => done(null, found),
+      (error) => done(error, []),
+    );
+  };
   return new Promise((resolve) => {
-    const socket = connect(address);
+    const socket = connect({ ...address, lookup, autoSelectFamily: true });
     const giveUp = () => finish(unreachable(address, "no answer to a connection attempt"));
     const finish = (result: string | Unreachable) => {
       signal.removeEventListener("abort", giveUp);
@@ -77,7 +83,8 @@ function probe(address: Address, signal: AbortSignal): Promise<string | Unreacha
     };
     signal.addEventListener("abort", giveUp);
     const needsLookup = "host" in address && !isIP(address.host);
-    socket.setTimeout(needsLookup ? LOOKUP_MS : CONNECT_MS, giveUp);
+    socket.once("timeout", giveUp);
+    if (!needsLookup) socket.setTimeout(CONNECT_MS);
     socket.once("lookup", () => socket.setTimeout(CONNECT_MS));
     socket.on("error", (error) => finish(explain(address, error)));
     socket.once("connect", () => {
@@ -106,7 +113,7 @@ export async function openChannel(
   signal: AbortSignal,
   keepsWaiting = () => false,
 ): Promise<Client | Unreachable> {
-  const target = await probe(address, signal);
+  const target = await probe(address, settings, signal);
   if (typeof target !== "string") return target;
   const client = createClient(target, address, settings);
   const channel = client.getChannel();

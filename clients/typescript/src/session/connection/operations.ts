@@ -16,6 +16,7 @@ import {
 } from "../../base/generated/tenure/v1/session_pb.js";
 import { type Failure, fromDetail, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
 import type { Answer, ToThread } from "./messages.js";
+import { Window } from "./window.js";
 
 const PENDING_MAX = 1_000;
 const BATCH_BYTES = 1024 * 1024;
@@ -55,6 +56,7 @@ export class Operations {
   /** The calls to send again with the same id, because an earlier try may have happened. */
   private repeats = new Set<Call>();
   private readonly cancelled = new Set<bigint>();
+  private window = new Window();
 
   constructor(
     private readonly post: (answer: Answer) => void,
@@ -107,6 +109,7 @@ export class Operations {
     for (const call of this.pending.values())
       if (call.abandoned && !needsUndo(call)) this.pending.delete(call.operationId);
     this.repeats = new Set(this.pending.values());
+    this.window = new Window();
   }
 
   /** Returns the next message. Call it until one has neither operations nor cancellations. */
@@ -116,7 +119,7 @@ export class Operations {
     while (size < BATCH_BYTES && message.operations.length < BATCH_OPERATIONS) {
       const call = this.nextCall();
       if (!call) {
-        // A cancellation must not overtake its operation.
+        // Cancellations go last. One that overtakes a waiting repeat is ignored, and is sent again with that repeat.
         message.cancelledIds = [...this.cancelled];
         this.cancelled.clear();
         break;
@@ -137,6 +140,7 @@ export class Operations {
 
   /** Handles a result. Returns false if it shows that the session has ended. */
   receive({ id, outcome }: OperationResult): boolean {
+    this.window.release(id);
     const call = this.pending.get(id);
     if (!call) return true;
     if (outcome.case !== "error") {
@@ -205,15 +209,22 @@ export class Operations {
   private nextCall(): Call | undefined {
     const [repeat] = this.repeats;
     if (repeat) {
+      if (!this.admit(repeat, repeat.operationId)) return undefined;
       this.repeats.delete(repeat);
       return repeat;
     }
     const [call] = this.unsent;
-    if (!call || this.pending.size >= PENDING_MAX) return undefined;
+    if (!call || this.pending.size >= PENDING_MAX || !this.admit(call, this.lastId + 1n)) return undefined;
     this.unsent.delete(call);
     call.operationId = ++this.lastId;
     this.pending.set(call.operationId, call);
     return call;
+  }
+
+  private admit({ body, size }: Call, operationId: bigint): boolean {
+    // These may be queued in the cluster for hours, which must not hold up other operations.
+    const mayWait = body.case === "acquireLease" || body.case === "beginRecord";
+    return mayWait || this.window.admit(operationId, size);
   }
 
   /** Returns the id up to which no operation waits for an answer. */

@@ -2,7 +2,8 @@
  * The thread that keeps one session attached (requirements 2 and 10 to 12). The main thread terminates it.
  *
  * A stream that breaks is replaced at once. A stream that stalls or drains stays open until its successor has attached,
- * because closing it could cut the session to its grace period.
+ * because closing it could cut the session to its grace period. Until then the successor carries nothing but its attach,
+ * so from feature level 3 its end cuts nothing.
  *
  * To *attach* binds the session to a stream, and the *link* is the stream that carries it now. Each attach has a higher
  * *generation*. A sidecar that sees a stream end may *cut* the session: shorten it from its TTL to a grace period.
@@ -14,7 +15,8 @@ import { workerData } from "node:worker_threads";
 import { Client } from "@grpc/grpc-js";
 import { now } from "../../base/clock.js";
 import { type Attached, type ConnectResponse, DisconnectRule } from "../../base/generated/tenure/v1/session_pb.js";
-import { dialTimeoutMs, metadataOf, openChannel, socketId, unreachable } from "./channel.js";
+import { supports } from "../older-sidecars.js";
+import { dialTimeoutMs, metadataOf, openChannel, probe, socketId, unreachable } from "./channel.js";
 import { type Failure, retryDelayMs } from "./failures.js";
 import type { Answer, Post, ThreadData, ToThread } from "./messages.js";
 import { Operations } from "./operations.js";
@@ -29,6 +31,8 @@ import { Watchdog } from "./watchdog.js";
 const TICK_MS = 500;
 /** A refusal this soon after a direct stream broke shows that the sidecar's exit broke it. */
 const EXIT_NOTICED_MS = 250;
+/** An exiting process may close its streams before its listener, so one probe is not enough. */
+const EXIT_PROBE_EVERY_MS = 25;
 const UNANSWERED_MAX = 16;
 /** As `Link.keptAliveAt`, this makes the next tick send a keepalive. */
 const LONG_AGO = Number.NEGATIVE_INFINITY;
@@ -73,8 +77,8 @@ class Keeper {
   private link: Link | undefined;
   private nextIndex = addressIndex;
   private dialing = false;
-  /** The address and the time at which a direct stream broke. See `EXIT_NOTICED_MS`. */
-  private broken: { index: number; at: number } | undefined;
+  /** Whether an unanswered attach may cut the session. A feature level never falls while a session lives. */
+  private attachMayCut = true;
   /** The time of the warning that no sidecar answers, until one does. */
   private outageWarnedAt: number | undefined;
   private timer: NodeJS.Timeout | undefined;
@@ -230,15 +234,11 @@ class Keeper {
   /** Tries once to attach the session. Returns the failure, if any. */
   private async dial(index: number): Promise<Failure | undefined> {
     const address = addresses[index] as Address;
-    // Giving up an attach starts the grace period, which is pointless while there is nowhere else to go.
+    // Giving up an attach is pointless while there is nowhere else to go.
     const keepsWaiting = () => addresses.length === 1 && this.link !== undefined;
     const id = socketId(address);
     const client = await openChannel(address, settings, this.ended.signal, keepsWaiting);
-    if (!(client instanceof Client)) {
-      const failure = client;
-      if (failure.refused) this.noteRefusal(index);
-      return failure;
-    }
+    if (!(client instanceof Client)) return client;
 
     const stream = new Stream(client, metadataOf(settings));
     const open = this.sessionId ? undefined : { tenant, requestId: this.openingId, info, ttlMs: BigInt(ttlMs) };
@@ -249,10 +249,13 @@ class Keeper {
   }
 
   /** Lifts the grace period if nothing listens where the stream has just broken. An exited sidecar cuts no session. */
-  private noteRefusal(index: number): void {
-    const { broken } = this;
-    if (broken?.index !== index) return;
-    if (now() - broken.at <= EXIT_NOTICED_MS) this.validity.sidecarExited(broken.at);
+  private async watchForExit(address: Address, brokeAt: number): Promise<void> {
+    while (!this.link) {
+      const found = await probe(address, settings, this.ended.signal);
+      if (now() - brokeAt > EXIT_NOTICED_MS) return;
+      if (typeof found !== "string" && found.refused) return this.validity.sidecarExited(brokeAt);
+      await sleep(EXIT_PROBE_EVERY_MS);
+    }
   }
 
   /** Adopts the stream if its first message confirms the attach. Otherwise closes it, and returns the failure. */
@@ -267,9 +270,9 @@ class Keeper {
       const fail = (failure: Failure) => {
         clearInterval(timer);
         stream.close();
-        // An unanswered attach may have moved the session to this stream, whose end then starts the grace period.
+        // An unanswered attach may have moved the session to this stream, and an old sidecar cuts it at its end.
         const isUnanswered = failure.reason === "" || failure.reason === "NO_SIDECAR";
-        if (this.sessionId && isUnanswered) this.assumeCut();
+        if (this.sessionId && isUnanswered && this.attachMayCut) this.assumeCut();
         resolve(failure.reason ? failure : { ...failure, message: `${address.text}: ${failure.message}` });
       };
       const giveUp = () => fail(unreachable(address, "connected, but the sidecar did not attach the session"));
@@ -304,13 +307,12 @@ class Keeper {
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
     this.operations.resend();
     for (const run of attached.runs) this.watchdog.runs.remember(run);
-    this.watchdog.featureLevel = attached.switches?.featureLevel ?? 0;
+    this.noteLevel(attached.switches?.featureLevel ?? 0);
 
     if (this.outageWarnedAt !== undefined) {
       const after = ((now() - this.outageWarnedAt) / 1_000).toFixed(1);
       post({ type: "log", level: "info", message: `sidecar ${attached.nodeId} answers after ${after} s` });
     }
-    this.broken = undefined;
     this.outageWarnedAt = undefined;
     this.operations.problem = undefined;
 
@@ -319,6 +321,11 @@ class Keeper {
     // The event goes first, so that the switches are known before anybody can use the session.
     post({ type: "event", event: { case: "attached", value: attached } });
     post({ type: "attached", sessionId: session.sessionId, addressIndex: index });
+  }
+
+  private noteLevel(featureLevel: number): void {
+    this.watchdog.featureLevel = featureLevel;
+    if (supports({ featureLevel }, "harmlessAttaches")) this.attachMayCut = false;
   }
 
   /** Handles pushes first, because a pushed loss is never newer than a result in the same message. */
@@ -332,7 +339,7 @@ class Keeper {
         const run = kind.case === "runAssigned" ? kind.value.run : undefined;
         post({ type: "event", event: kind, baton: run && this.watchdog.runs.add(run) });
       }
-      if (kind.case === "switches") this.watchdog.featureLevel = kind.value.featureLevel;
+      if (kind.case === "switches") this.noteLevel(kind.value.featureLevel);
       if (kind.case === "draining") link.draining = true;
     }
     for (const ack of keepAliveAcks) {
@@ -360,14 +367,14 @@ class Keeper {
       this.lose("another process has taken it over", { needsClosing: false });
     } else if (takenOver) {
       // This thread has sent a newer attach, which may itself have taken the session from this stream.
-      this.assumeCut();
+      if (this.attachMayCut) this.assumeCut();
     } else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") {
       this.lose(failure.message, { needsClosing: true });
     } else if (link.rule !== DisconnectRule.TTL) {
       // The sidecar may cut the session: its rule is GRACE, or it is too old to state a rule.
       const at = this.assumeCut();
-      if (link.rule === DisconnectRule.GRACE) this.broken = { index: link.index, at };
-      // Dial the same sidecar first. A refusal then shows that it has exited.
+      if (link.rule === DisconnectRule.GRACE) void this.watchForExit(addresses[link.index] as Address, at);
+      // Dial the same sidecar first, because it has answered last.
       if (!this.dialing) this.nextIndex = link.index;
     }
     this.wake();

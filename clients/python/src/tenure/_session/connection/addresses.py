@@ -197,15 +197,16 @@ class ProbeResult:
     direct: bool = False
 
 
-async def probe(address: Address, timeout: float) -> ProbeResult:
+async def probe(address: Address, timeout: float, *, has_alternatives: bool = False) -> ProbeResult:
     """Check whether something is listening at an address. Network errors are returned in the result, never raised.
 
-    ``timeout`` limits only the connection attempt. The DNS lookup has its own timeouts (see `_resolve`).
+    ``timeout`` limits only the connection attempt. The DNS lookup has its own timeouts (see `_resolve`). With
+    ``has_alternatives``, a slow lookup fails the probe early, and continues for a later one.
     """
     try:
         if address.path is not None:
             return _probe_socket(address.path)
-        candidates = await _resolve(address)
+        candidates = await _resolve(address, has_alternatives)
         async with asyncio.timeout(timeout):
             found_at = await _connect_first(address, candidates)
     except TimeoutError:
@@ -244,7 +245,7 @@ class _Lookup:
     def __init__(self, address: Address) -> None:
         self.loop = asyncio.get_running_loop()
         self._address = address
-        self._started_at = self.loop.time()
+        self.started_at = self.loop.time()
         self.candidates = asyncio.ensure_future(
             self.loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
         )
@@ -252,7 +253,7 @@ class _Lookup:
 
     def _on_done(self, candidates: asyncio.Future[_Candidates]) -> None:
         _lookups.pop(self._address, None)
-        took = self.loop.time() - self._started_at
+        took = self.loop.time() - self.started_at
         if took >= LOOKUP_SLOW:
             log.warning("%s: the DNS lookup took %.1f s; a name server is not responding", self._address, took)
         if not candidates.cancelled() and candidates.exception() is None:
@@ -263,7 +264,7 @@ _cache: dict[Address, _Candidates] = {}
 _lookups: dict[Address, _Lookup] = {}
 
 
-async def _resolve(address: Address) -> _Candidates:
+async def _resolve(address: Address, has_alternatives: bool) -> _Candidates:
     """Resolve the host name. If the lookup is slow or fails, return the cached result if there is one."""
     # Share a lookup that is still running, unless it belongs to another event loop.
     lookup = _lookups.get(address)
@@ -274,9 +275,10 @@ async def _resolve(address: Address) -> _Candidates:
         await asyncio.wait({lookup.candidates}, timeout=LOOKUP_KNOWN)
         has_succeeded = lookup.candidates.done() and lookup.candidates.exception() is None
         return lookup.candidates.result() if has_succeeded else cached
-    await asyncio.wait({lookup.candidates}, timeout=LOOKUP_TIMEOUT)
+    timeout = lookup.started_at + LOOKUP_SLOW - lookup.loop.time() if has_alternatives else LOOKUP_TIMEOUT
+    await asyncio.wait({lookup.candidates}, timeout=timeout)
     if not lookup.candidates.done():
-        raise OSError(errno.ETIMEDOUT, f"no name server has answered for {address.host} within {LOOKUP_TIMEOUT:g} s")
+        raise socket.gaierror(socket.EAI_AGAIN, f"no name server has answered for {address.host} yet")
     return lookup.candidates.result()
 
 

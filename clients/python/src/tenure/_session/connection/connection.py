@@ -66,6 +66,7 @@ BACKOFF_MAX = 0.5
 # exit broke the stream. After a longer gap that is not certain: the sidecar may have started the session's disconnect
 # grace period and exited only afterwards. Through a forwarder, a refusal proves nothing about the sidecar.
 DEATH_NOTICED_WITHIN = 0.25
+DEATH_PROBES = 5  # An exiting process may close its streams before its listener.
 CLOSE_TIMEOUT = 2.0
 # The longest timeout of a call in seconds, including time spent queued. The stream has no timeout (requirement 7).
 CALL_MAX = 86_460.0
@@ -538,6 +539,8 @@ class Connection:
             session.on_disconnect(self.options.clock(), shortened=False)
         else:
             self._mark_disconnected(stream.address if stream.direct else None, session)
+            if stream.direct:
+                self.spawn(self._watch_for_death(stream.address, session))
 
     def _is_takeover_harmless(self, stream: Stream, session: Session) -> bool:
         """Return whether the session has moved to a stream of this client that has not started the grace period."""
@@ -618,9 +621,12 @@ class Connection:
             return None
         return stream
 
+    async def _probe(self, address: addresses.Address) -> addresses.ProbeResult:
+        return await addresses.probe(address, PROBE_TIMEOUT, has_alternatives=len(self.options.addresses) > 1)
+
     async def _dial(self, address: addresses.Address, session: Session, timeout: float | None) -> Stream:
         """Open a stream to ``address``, and resume the session on it, or open the session if it has no id yet."""
-        found = await addresses.probe(address, PROBE_TIMEOUT)
+        found = await self._probe(address)
         if not found.listening:
             self._note_death(address, session, found)
             raise errors.ConnectError(found.problem, reason="NO_SIDECAR")
@@ -683,6 +689,14 @@ class Connection:
             ttl_ms=options.timing.ttl_ms,
             disconnect_grace_ms=options.grace_ms,
         )
+
+    async def _watch_for_death(self, address: addresses.Address, session: Session) -> None:
+        """Probe the address of a stream that has just broken, because the dial may be waiting for another sidecar."""
+        for _ in range(DEATH_PROBES):
+            if self._broken is None or not session.validity.cut:
+                return
+            self._note_death(address, session, await self._probe(address))
+            await asyncio.sleep(DEATH_NOTICED_WITHIN / DEATH_PROBES)
 
     def _note_death(self, address: addresses.Address, session: Session, found: addresses.ProbeResult) -> None:
         """Lift the grace period if a refused dial shows that the sidecar's exit broke the stream."""
@@ -845,17 +859,18 @@ class Connection:
         connection that never opened from one that broke.
         """
         dials = self._unary_dials
-        found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
+        found = await self._probe(self._unary_address)
         if not found.listening:
             self._leave_address(dials)  # for the next call too, if this one has no time to retry
             raise errors.ConnectError(found.problem, reason="NO_SIDECAR")
-        self._unary_found_at = found.found_at
+        if dials == self._unary_dials:  # Otherwise a concurrent call has moved on to another address.
+            self._unary_found_at = found.found_at
 
     async def _explain(self, error: errors.TenureError) -> errors.TenureError:
         """Return a ConnectError with advice if no sidecar is listening. Otherwise return ``error``."""
         if error.reason:  # Only an error from gRPC's transport has no reason.
             return error
-        found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
+        found = await self._probe(self._unary_address)
         return error if found.listening else errors.ConnectError(found.problem, reason="NO_SIDECAR")
 
     @property
@@ -874,6 +889,16 @@ class Connection:
             forks.keep_from_child(wire_object=self._unary)
             self._unary_channels.add(self._unary)
         return self._unary
+
+    async def resolve_channel(self) -> grpc.aio.Channel:
+        """Return `channel` for a server stream. It has no timeout, so first pass over names whose lookup hangs."""
+        for _ in self.options.addresses:
+            if self._unary is not None or not self._unary_address.named:
+                break
+            with suppress(errors.ConnectError):
+                await self._probe_unary_address()
+                break
+        return self.channel()
 
     def next_channel(self) -> None:
         """Move to the next address, or resolve the name again, after a failure. Running calls keep their channel."""

@@ -29,6 +29,7 @@ from google.protobuf.message import Message
 from tenure._base import errors
 from tenure._session.connection import causes
 from tenure._session.connection.quota_log import log_if_exhausted
+from tenure._session.connection.window import Window
 from tenure._session.older_sidecars import Feature
 from tenure.clock import Clock, ClusterClock, Validity
 from tenure.v1 import budget_pb2, dedup_pb2, error_pb2, job_pb2, lease_pb2, session_pb2, switch_pb2
@@ -240,6 +241,7 @@ class Session:
         self.leases: dict[tuple[str, int], HeldLease] = {}
         self._pending: dict[int, Operation[Any]] = {}
         self._outbox: deque[int] = deque()
+        self._window = Window()
         self._cancelled: list[int] = []
         self._last_id = 0
         self._keep_alives = _KeepAlives()
@@ -300,6 +302,7 @@ class Session:
             elif not operation.sent:
                 operation.refresh()
         self._outbox = deque(self._pending)
+        self._window = Window()
         self._cancelled = [each.id for each in self._pending.values() if each.abandoned and each.kind is ACQUIRE]
         self.forget_keepalives()
         self.hooks.wake()
@@ -315,7 +318,10 @@ class Session:
         operations = message.operations
         size = 0
         while self._outbox and len(operations) < OPERATIONS_PER_MESSAGE_MAX and size < MESSAGE_BYTES_TARGET:
-            operation = self._pending.get(self._outbox.popleft())
+            operation = self._pending.get(self._outbox[0])
+            if operation is not None and not self._admit(operation):
+                break
+            self._outbox.popleft()
             if operation is not None:
                 operation.sent += 1
                 # An abandoned operation is sent only to learn its outcome, so its caller's deadline no longer applies.
@@ -323,15 +329,21 @@ class Session:
                 fields: dict[str, Any] = {operation.kind.field: operation.request}
                 operations.add(id=operation.id, timeout_ms=max(left_ms, 1), **fields)
                 size += operation.size
-        if not self._outbox:
+        if self._cancelled:
             # Send cancellations only after the operations that they refer to.
-            message.cancelled_ids.extend(self._cancelled)
-            self._cancelled.clear()
+            queued = set(self._outbox)
+            message.cancelled_ids.extend(each for each in self._cancelled if each not in queued)
+            self._cancelled = [each for each in self._cancelled if each in queued]
         if self._keep_alives.due:
             message.keep_alive.id = self._record_keep_alive()
         elif not operations and not message.cancelled_ids:
-            return None  # every queued operation was abandoned
+            return None  # every queued operation was abandoned, or must wait for answers
         return message
+
+    def _admit(self, operation: Operation[Any]) -> bool:
+        # These may be queued in the cluster for hours, which must not hold up other operations.
+        may_wait = operation.kind is ACQUIRE or operation.kind is BEGIN
+        return may_wait or self._window.admit(operation.id, operation.size)
 
     def _compute_acknowledged_id(self) -> int:
         """Return the id up to which no operation is pending. ``_pending`` is in the order of its ids."""
@@ -437,6 +449,9 @@ class Session:
         self.hooks.rearm()
 
     def _on_result(self, result: session_pb2.OperationResult) -> None:
+        self._window.release(result.id)
+        if self._outbox:
+            self.hooks.wake()
         operation = self._pending.get(result.id)
         if operation is None:
             return
