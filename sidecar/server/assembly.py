@@ -259,7 +259,7 @@ class Assembly:
         vitals.own = self.runtime.vitals_now
         self.runtime.readiness_checks.append(self.transport.describe_rejection)
         self.runtime.warnings.append(node.other_clusters.warnings)
-        self.runtime.warnings.append(node.mismatches.warnings)
+        self.runtime.warnings.append(node.warnings)
         self.runtime.warnings.append(webhooks.warnings)
         self.runtime.warnings.append(lambda: members.warnings(self.runtime))
         self.runtime.prepare_for_peer = self._prepare_for_peer
