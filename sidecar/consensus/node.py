@@ -963,6 +963,10 @@ class Node:
         """
         self._digests.compare(index, captured, is_requested=is_requested)
 
+    def member_levels(self) -> set[int]:
+        """Return the highest feature level of each member."""
+        return {version.level for version in self._versions.voters.values()}
+
     def note_checksum(self, index: int, *, matches: bool) -> None:
         """Report from ``Application.apply`` whether the log's checksum of entry ``index`` equals this node's."""
         self.mismatches.on_checksum(index, matches=matches)

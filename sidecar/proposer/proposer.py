@@ -111,6 +111,7 @@ class ProposerNode(Protocol):
     def compare(self, index: int, captured: Captured, *, is_requested: bool) -> None: ...
     def note_checksum(self, index: int, *, matches: bool) -> None: ...
     def describe_difference(self) -> str: ...
+    def member_levels(self) -> set[int]: ...
 
 
 class Observer(Protocol):
@@ -186,6 +187,9 @@ class Captured:
     def digest(self, give_way: Callable[[], object] = never_yield) -> str:
         rest = b"".join(map(msgspec.msgpack.encode, self._later_fields))
         return hashlib.blake2b(self._machine.digest(give_way).encode() + rest, digest_size=16).hexdigest()
+
+    def list_incomparable_levels(self) -> set[int]:
+        return self._machine.list_incomparable_levels()
 
 
 class Proposer:
@@ -939,7 +943,10 @@ class Proposer:
         )
         if starts_new_period or batch.compare:
             # The condition depends only on the log, so all nodes compare their states at the same entry.
-            self._node.compare(index, self.capture(), is_requested=batch.compare)
+            captured = self.capture()
+            # Beside a release that encodes this state differently, a comparison would outvote a healthy node.
+            if not any(level in self._node.member_levels() for level in captured.list_incomparable_levels()):
+                self._node.compare(index, captured, is_requested=batch.compare)
 
     def feature_level(self) -> int:
         return self.machine.level

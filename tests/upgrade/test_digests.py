@@ -20,7 +20,7 @@ from tests.upgrade.test_mixed_clients import JOB, Fleet
 
 pytestmark = pytest.mark.process
 
-RELEASES = [("0.3.0", "0.3.0"), ("0.4.0", "0.4.0"), ("0.6.0", "0.6.0")]
+RELEASES = [("0.3.0", "0.3.0"), ("0.4.0", "0.4.0"), ("0.6.0", "0.6.0"), ("0.3.0", "0.4.0"), ("0.3.0", "0.6.0")]
 
 
 async def spend(run: tenure.Run) -> None:
