@@ -31,5 +31,5 @@ def warn_of_clocks(offsets_ms: Mapping[str, int]) -> list[str]:
 
 
 def is_host_warning(text: str) -> bool:
-    """Return whether a warning in a health report is one of these, which only releases before 0.7.0 need as text."""
+    """Return whether a warning in a health report is one of these, in the wording of any release."""
     return text.startswith(("a write to the disk of ", "the clock of ", "the clocks of "))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from sidecar.cli.terminal.stubs import overview_pb2
 
+RESTART_MS = 30_000
+
 
 def list_voters(now: overview_pb2.GetOverviewResponse) -> list[overview_pb2.NodeSummary]:
     learners = {member.node_id for member in now.status.members if not member.voter}
@@ -12,6 +14,15 @@ def list_voters(now: overview_pb2.GetOverviewResponse) -> list[overview_pb2.Node
 
 def is_unavailable(node: overview_pb2.NodeSummary) -> bool:
     return not node.connected or bool(node.not_ready_reason)
+
+
+def lacks_voter(now: overview_pb2.GetOverviewResponse) -> bool:
+    """Return True if a voter cannot vote, or has been unreachable for longer than a restart takes."""
+    started_ms = next((each.started_wall_ms for each in now.nodes if each.node_id == now.status.node_id), 0)
+    return any(
+        each.cannot_vote or (not each.connected and now.wall_ms - max(each.heard_wall_ms, started_ms) > RESTART_MS)
+        for each in list_voters(now)
+    )
 
 
 def describe_state(node: overview_pb2.NodeSummary) -> str:

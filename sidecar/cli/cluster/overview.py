@@ -37,8 +37,7 @@ async def show_all(target: Target) -> None:
     else:
         print_verdict(target, now.status, now)
     is_alerting = any(each.election.alerting for each in now.troubled_elections)
-    lacks_voter = any(map(nodes.is_unavailable, nodes.list_voters(now)))
-    if now.troubled_total or is_alerting or lacks_voter or not now.status.ready:
+    if now.troubled_total or is_alerting or nodes.lacks_voter(now) or not now.status.ready:
         raise SystemExit(REFUSED)
 
 

@@ -35,7 +35,8 @@ async def status(
         Option(
             "--all",
             help="List more than three problems of a kind. Exit status 1 if a voter, a job, or an election with an "
-            "owner needs attention. 'No leader' counts only after five minutes, unless it follows failing terms.",
+            "owner needs attention. 'No leader' counts only after five minutes, unless it follows failing terms. "
+            "An unreachable voter counts after 30 s.",
         ),
     ] = False,
 ) -> None:

@@ -32,11 +32,12 @@ class Nodes:
         heard = self._collect_vitals()
         leader = status.leader or ""
         offsets = runtime.clock_offsets_ms()
+        of_hosts = runtime.host_warnings()
         for node, health in runtime.assess_members().items():
             report = heard.get(node, PeerReport(Vitals(), 0))
             vitals = report.vitals
-            # The status has the warnings about all disks and clocks.
-            others = [each for each in vitals.warnings if not is_host_warning(each)]
+            # An older release blames the followers for its leader's clock.
+            confirmed = [each for each in vitals.warnings if each in of_hosts or not is_host_warning(each)]
             yield overview_pb2.NodeSummary(
                 node_id=node,
                 release=status.versions[node].release,
@@ -46,7 +47,7 @@ class Nodes:
                 cannot_vote=health.cannot_vote,
                 heard_wall_ms=report.wall_ms,
                 not_ready_reason=health.not_ready,
-                warnings=others if warnings and health.connected else (),
+                warnings=confirmed if warnings and health.connected else (),
                 started_wall_ms=report.started_wall_ms,
                 clock_offset_ms=offsets.get(node),
                 write_ms=vitals.write_ms,

@@ -1,5 +1,6 @@
 """What the status says about stuck and lost voters, slow disks and wrong clocks."""
 
+import json
 import signal
 from unittest.mock import AsyncMock
 
@@ -21,6 +22,8 @@ STUCK = UP | {"not_ready_reason": "its disk hangs", "cannot_vote": True}
         ((UP, STUCK, UP), True, 1, "continues while a majority is up (now 2 of 3)", "stops"),
         ((STUCK, {}, UP), True, 1, "stops without a majority (now 1 of 3)", "continues"),
         ((UP, {}, UP), False, 1, "needs a majority", "continues"),
+        ((UP, {"heard_wall_ms": 40_000}, UP), True, 0, "n3 is unreachable", "stops"),
+        ((UP, UP | {"not_ready_reason": "draining"}, UP), True, 0, "n3 is not ready", "majority"),
         ((UP, UP, {}), True, 0, "n4 is unreachable", "majority"),
         ((UP, {"unreachable_reason": "the DNS lookup failed"}, UP), True, 1, "n1: the DNS lookup failed", "machine"),
     ],
@@ -29,6 +32,7 @@ def test_only_working_voters_count(monkeypatch, capsys, tmp_path, form, peers, r
     nodes = {f"n{at}": each for at, each in enumerate((UP, *peers), 1)}
     now = overview_pb2.GetOverviewResponse(
         status={"node_id": "n1", "ready": ready, "members": [{"node_id": n, "voter": n != "n4"} for n in nodes]},
+        wall_ms=60_000,
         attention=[{"kind": "ATTENTION_KIND_NODES", "names": [name for name in nodes if nodes[name] != UP]}],
         nodes=[{"node_id": name, **each} for name, each in nodes.items()],
     )
@@ -81,3 +85,5 @@ def test_slow_disks_are_only_warnings(hosts, tmp_path):
     for node in hosts.nodes:
         hosts.wait_for("n2", f"the disk of {node} takes", hosts.write)
     assert hosts.wait_for("n2", "is ready, but there are warnings").count("WARNING") == 3
+    hosts.cli("n2", "status --all --json")
+    assert all("the disk of" in node["warnings"][0] for node in json.loads(hosts.text)["nodes"])
