@@ -23,6 +23,7 @@ from bench.command import (
     require_disk,
     run_until_signal,
 )
+from bench.commits import command as commits
 from bench.cost import kill
 from bench.cost import timing as cost
 from bench.durable import soak
@@ -36,6 +37,7 @@ from bench.workloads import QUICK, Context, Size, Workload
 EXIT_USAGE = 2
 REPORT = Path("bench-report")
 STANDALONE = {
+    "commits": commits.main,
     "cost": cost.main,
     "disk": disk_writes.main,
     "fleet": fleet.main,
@@ -55,6 +57,7 @@ jobs         scheduled jobs, steps, takeover, agent loops and replays, compared 
 neighbours   the effect of a noisy tenant on another tenant
 fleet        thousands of agents behind relays (non-voting sidecars)
 snapshot     how long a large snapshot blocks the event loop of each node
+commits      a lock, a step, an effect and a job in syncs and round trips, and what an idle voter writes
 disk         the bytes that a node writes for each byte of step results
 soak         memory and effects during an hour of agent loops and deploys
 footprint    the code, memory and CPU time of a program with one leader

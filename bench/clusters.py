@@ -9,7 +9,7 @@ import shutil
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from bench.schedulers import NotMeasured
 from sidecar.dev.links import Mesh
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import Process, describe_exit
-from sidecar.dev.sidecars import Sidecar
+from sidecar.dev.sidecars import SERVE, Sidecar
 from sidecar.dev.state_dir import StateDir
 from sidecar.tls.issue import write_development_certificates
 
@@ -176,11 +176,12 @@ class Tenure(Cluster):
         breakable: bool = False,
         settings: Mapping[str, str] | None = None,
         checkout: Path | None = None,
+        prefix: Sequence[str] = (),
     ) -> None:
         """Set up the cluster.
 
         ``settings`` holds environment variables for each sidecar. With ``checkout``, the sidecars and the client
-        library come from that checkout.
+        library come from that checkout. ``prefix`` precedes each node's command.
         """
         super().__init__(folder, size, breakable=breakable)
         if checkout is None or _has_setting(checkout, "page_listen"):
@@ -195,7 +196,8 @@ class Tenure(Cluster):
                 settings = NEW_CLUSTER | settings
         write_development_certificates(folder.certificates, self.names, "bench")
         sidecars = {
-            node: Sidecar(node, "bench", self.peers(node), folder, lambda _: None, settings) for node in self.names
+            node: Sidecar(node, "bench", self.peers(node), folder, lambda _: None, settings, (*prefix, *SERVE))
+            for node in self.names
         }
         self.nodes = sidecars
         self.addresses = {node: sidecar.address for node, sidecar in sidecars.items()}

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import cast
 
@@ -42,8 +42,8 @@ class Etcd(Cluster):
             return found
         raise NotMeasured("etcd is not installed: apt-get install etcd-server")
 
-    def __init__(self, folder: StateDir, size: int = 3, *, breakable: bool = False) -> None:
-        program = self.program()
+    def __init__(self, folder: StateDir, size: int = 3, *, breakable: bool = False, prefix: Sequence[str] = ()) -> None:
+        program = [*prefix, self.program()]
         super().__init__(folder, size, breakable=breakable)
         self._hosts = {node: f"192.0.2.{number}" for number, node in enumerate(self.names, 1)}
         names = {node: (host, "127.0.0.1") for node, host in self._hosts.items()}
@@ -55,7 +55,7 @@ class Etcd(Cluster):
         self.nodes = {node: self._node(program, node) for node in self.names}
         self._ids: dict[int, str] = {}
 
-    def _node(self, program: str, node: str) -> Process:
+    def _node(self, program: Sequence[str], node: str) -> Process:
         certificates = self.folder.certificates
         client = f"http://{self.addresses[node]}"
         known = {
@@ -77,7 +77,7 @@ class Etcd(Cluster):
             "peer-key-file": certificates / f"{node}.key",
             "peer-trusted-ca-file": certificates / "ca.pem",
         }
-        command = [program, *(f"--{option}={value}" for option, value in options.items())]
+        command = [*program, *(f"--{option}={value}" for option, value in options.items())]
         proxy = f"http://127.0.0.1:{self._proxies[node]}" if self._proxies else ""
         environment = {"HTTPS_PROXY": proxy, "https_proxy": proxy, "NO_PROXY": "", "no_proxy": ""}
         return Process(node, command, environment, self.folder.log(node), lambda _: None)
