@@ -155,6 +155,9 @@ class Node:
     def read_barrier(self, done: Callable[[bool], None]) -> None:
         done(True)
 
+    def read_delay_s(self) -> float:
+        return 0.0
+
     def status(self) -> Node:
         return self
 

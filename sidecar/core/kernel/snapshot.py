@@ -117,10 +117,10 @@ class Captured:
             digest.update(piece)
         return digest.hexdigest()
 
-    def list_incomparable_levels(self) -> set[int]:
+    def list_incomparable_levels(self) -> list[int]:
         """Return the highest levels of the releases that compute another digest for this same state."""
         firsts = (table.in_full_from for table, rows in self._tables if self._level < table.in_full_from and len(rows))
-        return {level for first in firsts for level in range(first, _LAST_ALWAYS_IN_FULL + 1)}
+        return [level for first in firsts for level in range(first, _LAST_ALWAYS_IN_FULL + 1)]
 
     def _pieces(self, give_way: Callable[[], object], *, share_results: bool) -> Iterator[bytes]:
         """Yield the encoded snapshot. ``share_results`` avoids copying large results, and gives the same bytes."""
