@@ -188,7 +188,7 @@ class Captured:
         rest = b"".join(map(msgspec.msgpack.encode, self._later_fields))
         return hashlib.blake2b(self._machine.digest(give_way).encode() + rest, digest_size=16).hexdigest()
 
-    def list_incomparable_levels(self) -> set[int]:
+    def list_incomparable_levels(self) -> list[int]:
         return self._machine.list_incomparable_levels()
 
 
