@@ -254,6 +254,15 @@ _JOBS = Shape(
 
 _CLIENTS = replace(_JOBS, workers=0, programs=4, job_count=4, switch_weight=2)
 
+_RECONNECTING = replace(
+    _CLIENTS,
+    program_kind="reconnecting",
+    agents=0,
+    job_count=1,
+    faults=(("slow_disk", 10), ("slow_disks", 5), ("transfer", 5)),
+    gap_us=(2 * SECOND, 6 * SECOND),
+)
+
 _UPGRADE = replace(
     _JOBS,
     release=LATEST_OF_LOWER_LEVEL,
@@ -701,6 +710,14 @@ PROFILES: dict[str, Profile] = {
             gap_us=(SECOND, 5 * SECOND),
         ),
         seconds=(14, 20),
+    ),
+    "client-reconnect": Profile(
+        "real clients hold leases while their streams break or stall, and their attaches are slow or unanswered",
+        _RECONNECTING,
+        seconds=(20, 26),
+    ),
+    "relays-reconnect": Profile(
+        "stalled streams and slow attaches, behind relays", replace(_RECONNECTING, route="relay"), seconds=(20, 26)
     ),
     "client-freeze": Profile(
         "real clients that never check run.valid, and freeze when a run arrives or a keepalive has just left",

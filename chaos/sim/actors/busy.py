@@ -90,3 +90,24 @@ class HoldingClient(Client):
         with suppress(tenure.TenureError):
             async with client.lease(LEASES[self._tenant][0], wait=5) as held:
                 await self._hold(client, held, self._world.between(3, 8))
+
+
+class ReconnectingClient(HoldingClient):
+    """A holder whose stream breaks or stalls, also on a Unix socket, and whose next attach takes long."""
+
+    def _inject_fault(self, program: Program) -> None:
+        world = self._world
+        lasts_us = world.between(500 * MILLISECOND, 6 * SECOND)
+        if not program.connections or world.chance(500):
+            return
+        # Relays get killed, and a kill just after such a break is outside the guarantee (DEATH_NOTICED_WITHIN).
+        if world.shape.route == "direct" and world.chance(400):
+            world.reach("client's stream broke before a slow reconnect")
+            for link in program.connections[-3:]:
+                # Both ends of a Unix socket learn of its end at once, even while answers are withheld.
+                link.make_half_open()
+                link.loop.call_soon(link.fail)
+            program.partition(program.connections[-1].host.name, (True,), lasts_us // 3)
+        else:
+            world.reach("client's attaches are unanswered")
+            program.withhold_answers(lasts_us)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.sim.actors.busy import BlockingClient, HoldingClient, SlowClient
+from chaos.sim.actors.busy import BlockingClient, HoldingClient, ReconnectingClient, SlowClient
 from chaos.sim.actors.careless import CarelessClient
 from chaos.sim.actors.clients import Client
 from chaos.sim.checkers.leases import HistoryChecker
@@ -19,6 +19,7 @@ _KINDS: dict[str, type[Client]] = {
     "blocking": BlockingClient,
     "slow": SlowClient,
     "holding": HoldingClient,
+    "reconnecting": ReconnectingClient,
 }
 
 

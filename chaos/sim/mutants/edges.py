@@ -15,7 +15,6 @@ from sidecar.relay import stream
 from sidecar.relay.cluster import KnownCluster
 from sidecar.relay.stream import RelayedStream
 from sidecar.services.calls import disconnects
-from sidecar.services.sessions.stream import AgentStream
 
 # ---- disconnects -----------------------------------------------------------------------------------------------------
 
@@ -26,19 +25,7 @@ def take_a_forwarder_for_the_agent() -> Patches:
     yield disconnects, "agreed_to_grace", lambda attach, socket_id: bool(socket_id)
 
 
-@register_mutant("client", "forwarders", "client-freeze", breaks="expired-early two-holders")
-def shorten_sessions_for_unused_streams() -> Patches:
-    """Shorten a session when a stream ends that the client has abandoned before the answer to its attach."""
-    release = AgentStream._release
-
-    def release_as_used(self: AgentStream) -> None:
-        self._is_in_use = True
-        release(self)
-
-    yield AgentStream, "_release", release_as_used
-
-
-@register_mutant("client", breaks="expired-early two-holders")
+@register_mutant("client-reconnect", breaks="expired-early two-holders")
 def keep_the_ttl_after_a_used_stream() -> Patches:
     """Make the client treat the end of every stream like that of an unused one, which starts no grace period."""
     yield Stream, "keeps_ttl", True

@@ -60,6 +60,7 @@ class Dialer:
         self.connections: list[Connection] = []
         self._partitions: list[tuple[str, tuple[bool, ...], int]] = []  # sidecar, directions and end time
         self._redirects: dict[str, Host] = {}
+        self._muted_until_us = 0
         routes.dialers.append(self)
 
     @staticmethod
@@ -81,6 +82,7 @@ class Dialer:
             if sidecar == name and until_us > self.world.now_us:
                 link.stall(directions, until_us - self.world.now_us)
         link.open()
+        link.muted_until_us = self._muted_until_us
         return link
 
     def partition(self, sidecar: str, directions: tuple[bool, ...], lasts_us: int) -> None:
@@ -89,6 +91,12 @@ class Dialer:
         for link in self.connections:
             if link.host.name == sidecar:
                 link.stall(directions, lasts_us)
+
+    def withhold_answers(self, lasts_us: int) -> None:
+        """Delay the answers on present and future connections. Unlike in a partition, connections still open."""
+        self._muted_until_us = self.world.now_us + lasts_us
+        for link in self.connections:
+            link.muted_until_us = self._muted_until_us
 
     def redirect(self, voter: str, other: Host, lasts_us: int) -> None:
         """Let the address of a voter lead to another host for a while. Connections are reset at both changes."""

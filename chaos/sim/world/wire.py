@@ -120,6 +120,7 @@ class Connection:
         self._life = host.life
         self._ended = False  # true once the sidecar's side has closed
         self._arrival_us = {True: 0, False: 0}  # latest arrival time, keyed by ``to_sidecar``
+        self.muted_until_us = 0  # Until then, the open connection delivers nothing to the agent.
         self._stalled_until_us = {True: 0, False: 0}  # end of the current stall, keyed by ``to_sidecar``
         self._refused = refused or host.state is HostState.DOWN
         self.tap: Tap | None = None
@@ -139,6 +140,8 @@ class Connection:
         now_us = self.world.now_us
         arrival_us = now_us + self.world.between(*self._latency_us)
         arrival_us = max(arrival_us, self._arrival_us[to_sidecar], self._stalled_until_us[to_sidecar])
+        if not to_sidecar and self.state is grpc.ChannelConnectivity.READY:
+            arrival_us = max(arrival_us, self.muted_until_us)
         self._arrival_us[to_sidecar] = arrival_us
         self.world.after(arrival_us - now_us, partial(self._arrive, to_sidecar, action))
 
