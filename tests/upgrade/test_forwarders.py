@@ -53,8 +53,9 @@ async def seconds_left_after_detach(address: str, session: str) -> float:
 
     async def detached(channel: grpc.aio.Channel) -> bool:
         nonlocal found
-        request = session_pb2.ListSessionsRequest(tenant="default")
+        request = session_pb2.ListSessionsRequest(tenant="default", page_size=1_000)
         listed = await sidecars.sessions(channel).ListSessions(request, timeout=STOP_S)
+        assert not listed.next_page_token
         found = next((each for each in listed.sessions if each.session_id == session), session_pb2.Session())
         return not found.connected
 

@@ -122,6 +122,8 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new) and name not in WORDS:
         pairs = zip(old, new, strict=True)
         return [each for one, other in pairs for each in differences(one, other, path, objects=objects)]
+    if (name, old) == ("snapshot_index", 0) and isinstance(new, int):
+        return []  # Since 0.7.0, a new cluster takes a snapshot.
     if PASSING.search(path) or name in WORDS or ((COUNTED.search(name) or SETUP.search(path)) and not objects):
         return (
             []
