@@ -193,8 +193,9 @@ class Runtime:
     def host_warnings(self) -> list[str]:
         """Return a warning for each slow disk and each wrong clock in the cluster."""
         peers = filter(self.is_connected, self.node.status().peers)
-        write_ms = {peer: self._last_report(peer).write_ms for peer in peers}
-        write_ms[self.settings.node_id] = round(self.node.write_s() * 1000)
+        write_ms = {peer: self._last_report(peer).write_ms for peer in peers if not self._last_report(peer).is_stuck}
+        if not self.describe_stall():  # The finished writes of a stuck node would understate its problem.
+            write_ms[self.settings.node_id] = round(self.node.write_s() * 1000)
         return [*warn_of_disks(write_ms), *warn_of_clocks(self.clock_offsets_ms())]
 
     def uptime_ms(self) -> int:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 import msgspec
 
 from sidecar.consensus.messages import HandOver, HandOverRejected, VotingStatus
-from sidecar.consensus.ports import Clock
+from sidecar.consensus.ports import TRANSFER_TIMED_OUT, Clock
 from sidecar.consensus.raft import Outgoing, Raft
 
 logger = logging.getLogger("tenure.consensus")
@@ -159,7 +159,7 @@ class Handover:
         elif raft.term() != request.term and raft.leader() == request.leader:
             self._end(f"{request.leader} was elected again")
         elif now > request.deadline_s:
-            self._end(f"{request.to or 'another node'} has not taken over in time")
+            self._end(f"{request.to or 'another node'} {TRANSFER_TIMED_OUT}")
         elif (
             raft.leads()
             and raft.progress[request.to].match == raft.last_index()

@@ -14,6 +14,8 @@ import msgspec
 
 # The ``amnesiac_term`` of a node that has neither bootstrapped nor been admitted (bootstrap.py).
 NOT_A_VOTER_YET = 0
+# The end of the reason for a leadership transfer that may still happen. Peers exchange it as text.
+TRANSFER_TIMED_OUT = "has not taken over in time"
 
 
 class Clock(Protocol):

@@ -11,7 +11,7 @@ from functools import partial
 
 from tenure.v1 import cluster_pb2
 
-from sidecar.consensus.ports import StoreError
+from sidecar.consensus.ports import TRANSFER_TIMED_OUT, StoreError
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.kernel import field_bounds
@@ -221,6 +221,8 @@ class Cluster(Resource):
         try:
             async with asyncio.timeout(caller.timeout_ms / 1000):
                 failed = await transferred
+                if failed is not None and failed.endswith(TRANSFER_TIMED_OUT):
+                    raise outcome_unknown(f"{failed}, but may still do so", "DEADLINE")
                 if failed is not None:
                     leader = runtime.node.status().leader or ""
                     raise problem(Problem.LEADERSHIP_NOT_TRANSFERRED, failed, leader=leader)

@@ -122,6 +122,12 @@ async def test_clock_that_ran_ahead_causes_warning(cluster: Cluster, monkeypatch
     assert shown.due[0].due_wall_ms == passed_over_ms + minute_ms
 
 
+async def test_timed_out_transfer_has_an_unknown_outcome(shared: Cluster, monkeypatch) -> None:
+    node = shared[0].runtime.node
+    monkeypatch.setattr(node, "transfer_leadership", lambda to, done: done("n2 has not taken over in time"))
+    assert (await refused(move(shared.stubs()))).reason == "OUTCOME_UNKNOWN"
+
+
 async def test_single_node_rejects_leadership_transfer(shared: Cluster) -> None:
     stubs = shared.stubs()
     alone = await refused(stubs.cluster.TransferLeadership(cluster_pb2.TransferLeadershipRequest(), timeout=DEADLINE_S))

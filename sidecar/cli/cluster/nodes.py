@@ -5,6 +5,7 @@ from __future__ import annotations
 from sidecar.cli.terminal.stubs import overview_pb2
 
 RESTART_MS = 30_000
+NOT_READY_RUNBOOK = "docs/operate/runbook-sidecars.md#not-ready"
 
 
 def list_voters(now: overview_pb2.GetOverviewResponse) -> list[overview_pb2.NodeSummary]:
@@ -13,7 +14,8 @@ def list_voters(now: overview_pb2.GetOverviewResponse) -> list[overview_pb2.Node
 
 
 def is_unavailable(node: overview_pb2.NodeSummary) -> bool:
-    return not node.connected or bool(node.not_ready_reason)
+    """Return True unless the node is ready, or still votes during a graceful shutdown."""
+    return not node.connected or node.cannot_vote or node.not_ready_reason not in ("", "draining")
 
 
 def lacks_voter(now: overview_pb2.GetOverviewResponse) -> bool:
@@ -45,7 +47,7 @@ def describe_majority(now: overview_pb2.GetOverviewResponse, node: overview_pb2.
 def advise(now: overview_pb2.GetOverviewResponse, node: overview_pb2.NodeSummary) -> str:
     if node.connected:
         hosts = (each.address.rpartition(":")[0] for each in now.status.members if each.node_id == node.node_id)
-        return f"read its sidecar's log on {next(hosts, '') or 'its machine'}"
+        return f"if this lasts, repair it on {next(hosts, '') or 'its machine'} ({NOT_READY_RUNBOOK})"
     if cause := node.unreachable_reason:
         return f"seen from {now.status.node_id}: {cause}. Repair that, or start its sidecar if it has stopped"
     return "check its machine and network, and start its sidecar"

@@ -80,6 +80,7 @@ def allow_fallback(target: Target, command: str) -> Iterator[None]:
         # Flush now, so that the stale state appears before the error when stdout and stderr go to the same pipe.
         sys.stdout.flush()
         todo = (
+            "run 'tenure status' for the cause. Use another node, or "
             "restore a majority (docs/operate/runbook-sidecars.md#no-majority). "
             "--stale accepts this state, also with --json"
         )

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -145,23 +145,44 @@ class Target:
     async def _choose_address(
         self, candidates: Sequence[SidecarAddress], credentials: grpc.ChannelCredentials | None, *, prefer_ready: bool
     ) -> SidecarAddress:
-        from tenure._session.connection import addresses
         from tenure.errors import ConnectError
 
         problems = []
         not_ready = []
-        for candidate in candidates:
-            with self.notice_if_slow(str(candidate), self.timeout):
-                found = await addresses.probe(candidate, self.timeout)
-            if not found.listening:
-                problems.append(found.problem)
-            elif prefer_ready and not await self._is_ready(candidate, credentials):
-                not_ready.append(candidate)
-            else:
-                return candidate
+        async with aclosing(self._probe_in_turn(candidates)) as results:
+            async for candidate, problem in results:
+                if problem:
+                    problems.append(problem)
+                elif prefer_ready and not await self._is_ready(candidate, credentials):
+                    not_ready.append(candidate)
+                else:
+                    return candidate
         if not_ready:
             return not_ready[0]
         raise ConnectError("; ".join(problems))
+
+    async def _probe_in_turn(self, candidates: Sequence[SidecarAddress]) -> AsyncGenerator[tuple[SidecarAddress, str]]:
+        """Yield each resolved address, with the problem if nothing listens. A slow probe continues beside the next."""
+        from tenure._session.connection import addresses
+
+        async def probe(candidate: SidecarAddress) -> tuple[SidecarAddress, str]:
+            with self.notice_if_slow(str(candidate), self.timeout):
+                found = await addresses.probe(candidate, self.timeout)
+            return replace(candidate, found_at=found.found_at), found.problem
+
+        waiting = list(candidates)
+        probes: list[asyncio.Task[tuple[SidecarAddress, str]]] = []
+        try:
+            while waiting or probes:
+                if waiting:
+                    probes.append(asyncio.create_task(probe(waiting.pop(0))))
+                await asyncio.wait(probes, timeout=READY_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+                for task in [each for each in probes if each.done()]:
+                    probes.remove(task)
+                    yield task.result()
+        finally:
+            for task in probes:
+                task.cancel()
 
     async def _is_ready(self, address: SidecarAddress, credentials: grpc.ChannelCredentials | None) -> bool:
         """Return whether the sidecar at ``address`` is ready. If it is not, tell the user that it is skipped."""

@@ -9,6 +9,7 @@ from tenure.v1 import budget_pb2, election_pb2
 from tenure.v1 import overview_pb2 as pb
 
 from sidecar.core.coordination.lease_rows import Lease
+from sidecar.duties.vitals import DRAINING
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.display import pluralize
 
@@ -38,7 +39,7 @@ def list_attention(
         if problem.shortage is not None:
             exhausted.add(problem.shortage.budget.key)
     budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in sorted(exhausted)]
-    down = [node.node_id for node in nodes if node.not_ready_reason or not node.connected]
+    down = [node.node_id for node in nodes if _is_unavailable(node)]
     replicas = {each.replica.session_id for each in sick}
     election_names = [f"{row.tenant}/{row.name}" for row in elections]
     totals = (
@@ -53,6 +54,10 @@ def list_attention(
         _total(pb.ATTENTION_KIND_APPROVALS, approvals, "approval", "pending"),
     )
     return [each for each in totals if each.count]
+
+
+def _is_unavailable(node: pb.NodeSummary) -> bool:
+    return not node.connected or node.cannot_vote or node.not_ready_reason not in ("", DRAINING)
 
 
 def _is_used_up(use: budget_pb2.BudgetUse) -> bool:

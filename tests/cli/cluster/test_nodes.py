@@ -9,6 +9,8 @@ from tenure.v1 import overview_pb2
 
 from sidecar.cli.app import run
 from sidecar.cli.terminal import calls
+from sidecar.duties.vitals import DRAINING
+from sidecar.services.overview.attention import list_attention
 from tests.support.bad_hosts import Hosts
 
 UP = {"connected": True}
@@ -23,7 +25,7 @@ STUCK = UP | {"not_ready_reason": "its disk hangs", "cannot_vote": True}
         ((STUCK, {}, UP), True, 1, "stops without a majority (now 1 of 3)", "continues"),
         ((UP, {}, UP), False, 1, "needs a majority", "continues"),
         ((UP, {"heard_wall_ms": 40_000}, UP), True, 0, "n3 is unreachable", "stops"),
-        ((UP, UP | {"not_ready_reason": "draining"}, UP), True, 0, "n3 is not ready", "majority"),
+        ((UP, UP | {"not_ready_reason": "catching up"}, UP), True, 0, "n3 is not ready", "majority"),
         ((UP, UP, {}), True, 0, "n4 is unreachable", "majority"),
         ((UP, {"unreachable_reason": "the DNS lookup failed"}, UP), True, 1, "n1: the DNS lookup failed", "machine"),
     ],
@@ -40,6 +42,15 @@ def test_only_working_voters_count(monkeypatch, capsys, tmp_path, form, peers, r
     assert run(["status", "--all", *form, "--address", f"unix:{tmp_path}/s"]) == status
     text = capsys.readouterr().out
     assert said in text and unsaid not in text
+
+
+def test_draining_voter_needs_no_attention(monkeypatch, capsys, tmp_path):
+    nodes = [{"node_id": "n1", **UP}, {"node_id": "n2", "not_ready_reason": DRAINING, **UP}]
+    now = overview_pb2.GetOverviewResponse(status={"node_id": "n1", "ready": True}, nodes=nodes)
+    assert not list_attention([], 0, now.nodes, [], 0, [], [])
+    monkeypatch.setattr(calls, "send", AsyncMock(return_value=now))
+    assert run(["status", "--all", "--address", f"unix:{tmp_path}/s"]) == 0
+    assert "Nothing needs attention" in capsys.readouterr().out
 
 
 @pytest.fixture

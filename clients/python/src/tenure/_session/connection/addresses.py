@@ -8,6 +8,7 @@ import ipaddress
 import logging
 import os
 import socket
+import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -246,10 +247,19 @@ class _Lookup:
         self.loop = asyncio.get_running_loop()
         self._address = address
         self.started_at = self.loop.time()
-        self.candidates = asyncio.ensure_future(
-            self.loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
-        )
+        self.candidates: asyncio.Future[_Candidates] = self.loop.create_future()
         self.candidates.add_done_callback(self._on_done)
+        # In the event loop's thread pool, a hung lookup would delay other lookups and the process's exit.
+        threading.Thread(target=self._look_up, name="tenure-lookup", daemon=True).start()
+
+    def _look_up(self) -> None:
+        with suppress(RuntimeError):  # The event loop has closed.
+            try:
+                found = socket.getaddrinfo(self._address.host, self._address.port, type=socket.SOCK_STREAM)
+            except Exception as error:  # noqa: BLE001 - the callers raise it
+                self.loop.call_soon_threadsafe(self.candidates.set_exception, error)
+            else:
+                self.loop.call_soon_threadsafe(self.candidates.set_result, found)
 
     def _on_done(self, candidates: asyncio.Future[_Candidates]) -> None:
         _lookups.pop(self._address, None)
