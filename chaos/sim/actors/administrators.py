@@ -37,6 +37,7 @@ class Administrator(Operator):
         super().__init__(world, checker, "admin", [])
         self._signed: dict[str, Any] = {"actor": self.name, "reason": _REASON}
         self._token_names = [""]
+        self._last_election: dict[str, Any] = {}
 
     def _live(self) -> Step:
         world = self._world
@@ -56,6 +57,9 @@ class Administrator(Operator):
                 yield from world.rng.choice(chores)()
         while not self.finished:
             yield self._sleep(SECOND)
+        if self._last_election:  # A retirement succeeds only once the replicas' sessions have expired.
+            yield self._sleep(4 * SECOND)
+            yield from self._call(c.RetireElection(**self._last_election, **self._signed))
 
     def _send_command(self, sidecar_host: Host, command: c.Command, key: c.RequestKey | None) -> Wait:
         role = self._world.rng.choice((Role.AGENT, Role.ADMIN, Role.ADMIN))
@@ -186,6 +190,7 @@ class Administrator(Operator):
         granted = yield from self._call(c.AcquireLease(**lease, session=session, election=spec, steps_down=True))
         if not isinstance(granted, LeaseGranted):
             return
+        self._last_election = lease
         held = lease | {"token": granted.token}
         stall = c.ReportedStall(world.rng.choice(list(c.StallCause)), lease["name"])
         yield from self._call(c.ReportStalls(tenant=TENANT, session=session, stalls=(stall,) * world.between(0, 1)))

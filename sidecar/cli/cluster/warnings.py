@@ -14,7 +14,9 @@ SCHEDULE_LAG_SHOWN_MS = 2_000
 
 def list_warnings(status: cluster_pb2.GetStatusResponse, now: overview_pb2.GetOverviewResponse) -> Iterator[str]:
     of_nodes = (each for node in now.nodes for each in node.warnings)
-    for warning in dict.fromkeys((*status.warnings, *of_nodes)):
+    # Warnings from two calls could name one disk twice, with different figures.
+    of_cluster = now.status.warnings or status.warnings
+    for warning in dict.fromkeys((*of_cluster, *of_nodes)):
         yield f"WARNING   {warning}"
     for limit in now.limits:
         if limit.used > NEARLY_FULL * limit.of:
