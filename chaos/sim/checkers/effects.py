@@ -122,8 +122,10 @@ class EffectsChecker:
 
     def _on_ended(self, host: str, work: Work, outcome: str, reason: str) -> None:
         self._world.reach(f"occurrence {outcome}")
-        # A due time that has failed or timed out may leave the history before anyone retries it. A trigger may not.
-        has_failed = outcome == "failed" or (outcome == "unknown" and reason.startswith("timeout"))
+        # A due time that has failed, timed out or lost too many workers may leave the history before anyone retries it.
+        # A trigger may not.
+        is_at_limit = reason.startswith(("timeout", "holder_lost: workers lost too often"))
+        has_failed = outcome == "failed" or (outcome == "unknown" and is_at_limit)
         if outcome == "succeeded" or (has_failed and work.job == SCHEDULED):
             self._owed.set(work, self._index, False)
         if outcome == "succeeded":
