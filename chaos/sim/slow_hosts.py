@@ -86,7 +86,8 @@ class SlowHosts:
             replica.shut_down()
         self._write_gap_us = 150 * MILLISECOND
         await asyncio.sleep(_LIMIT_S)
-        await self._expect_new_leader(world.rng.choice((_SYNC_MAX_US, _LIMIT_S * SECOND)))
+        # At the shortest of these, its heartbeats still come in time, so only a hand-over replaces the leader.
+        await self._expect_new_leader(world.rng.choice((_SYNC_MAX_US // 2, _SYNC_MAX_US, _LIMIT_S * SECOND)))
 
     async def _expect_steady(self, condition: str, lift: Callable[[], None], seconds: int) -> None:
         world = self._world

@@ -64,6 +64,7 @@ def vote_with_an_empty_disk() -> Patches:
 def count_lives_anew() -> Patches:
     """Reset a node's count of process starts on a new disk, so that old log entries seem to answer new requests."""
     yield log_store, "next_incarnation", lambda last, wall_ms: last + 1
+    yield Raft, "needs_snapshot", lambda self: False  # An empty node applies such entries under an older leader.
 
 
 @register_mutant("lost-disks", breaks="storm")
