@@ -1,1 +1,1 @@
-"""What a commit costs: the latency of calls in syncs and round trips, and the writes of an idle voter."""
+"""The cost of commits: the latency of calls in syncs and round trips, and the writes of an idle voter."""

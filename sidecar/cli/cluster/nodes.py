@@ -1,4 +1,4 @@
-"""What ``tenure status`` prints about an unavailable node: its state, the effect on the majority, and the remedy."""
+"""The text of ``tenure status`` for an unavailable node: its state, the effect on the majority, and the remedy."""
 
 from __future__ import annotations
 

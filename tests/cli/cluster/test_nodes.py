@@ -1,4 +1,4 @@
-"""What the status says about stuck and lost voters, slow disks and wrong clocks."""
+"""Tests of the status for stuck and lost voters, slow disks and wrong clocks."""
 
 import json
 import signal
