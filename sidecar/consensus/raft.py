@@ -27,6 +27,7 @@ Rules
 9. Old entries may give another state when they are applied again, because a feature level keeps its bugs. So a node
    replaces a snapshot from before the current level (``needs_snapshot``), and an empty node gets a new snapshot of the
    leader's state. Only a leader without a snapshot, whose state comes from its whole log, sends that log instead.
+   During a repair, or if the write fails, the empty node gets the stored snapshot.
 
 bootstrap.py describes how a node becomes a voter, and members.py describes membership changes.
 
