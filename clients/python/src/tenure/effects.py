@@ -210,6 +210,7 @@ def effect(
         which = identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]
         call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, decorated=True)
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
+        call.key_for = (lambda other: run.key(f"{other}/{which}")) if definition.has_key else None
         call.arguments = definition.digest_arguments(args, kwargs)
         call.has_job_scope = scope == "job"
         if (call.name, identity.digest) in run.mutated:

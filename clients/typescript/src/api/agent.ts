@@ -123,7 +123,7 @@ export class Agent implements AsyncDisposable {
     const isReload = this.#jobs.has(name);
     if (isReload) noteReload();
     this.#jobs.set(name, { handler, schema, definition });
-    registered.set(handler, { name, handler, schema, definition });
+    registered.set(handler, { name, handler, schema, definition, isStrict: this.#connection.isStrict });
     if (this.#replica) serveJobs(this.#replica, this.#jobs, this.#slots);
     return handler;
   }

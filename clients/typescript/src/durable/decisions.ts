@@ -247,6 +247,24 @@ export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, try
   return call.decorated ? { action: "hold", why: "" } : REPLAY;
 }
 
+/** Decides whether an effect that has happened answers this call. `wasCalled` is true for a repeat. See Merge. */
+export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: boolean }): Decision {
+  // A key is its author's word that the calls are one. So is the name of an older form.
+  if (!facts.isStrict || call.keyDefinition || !call.isWrapped) return REPLAY;
+  const record = facts.effects.get(call.key);
+  const isInsideReplayedCall = record && enclosingIds(record).some((id) => facts.replayed.has(id));
+  if (!(given.wasCalled || isInsideReplayedCall) || facts.accepted.merge.has(call.key)) return REPLAY;
+  const problem = `the effect ${show(call)} was called again with identical arguments, and has happened only once`;
+  const remedy =
+    "If once is right, give it { key }. If each call should happen, pass an argument that tells them apart";
+  return { action: "hold", why: `${problem}. ${remedy}` };
+}
+
+/** Decides whether a replayed call continues although one of its recorded changes is missing. See Unrestored state. */
+export function decideUnrestored(facts: Facts, key: string): Decision {
+  return !facts.isStrict || facts.accepted.state.has(key) ? REPLAY : { action: "hold", why: "" };
+}
+
 // ---- a model turn, and the handler's return
 
 /** Decides whether a turn without a stored response asks the model. `lostMs` is when it was saved, or 0. */

@@ -22,7 +22,14 @@ import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
-import { decideLookup, decideOtherArguments, hasOtherArguments, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
+import {
+  decideLookup,
+  decideMerge,
+  decideOtherArguments,
+  hasOtherArguments,
+  isEarlierDoubt,
+  mayRepeatDoubt,
+} from "./decisions.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { holdPath } from "./holds.js";
 import { Passage } from "./passages.js";
@@ -41,6 +48,7 @@ interface Rules<T> {
   /** The fingerprint of the arguments, if a key identifies the effect. */
   arguments: string;
   keyDefinition: string;
+  keyFor?: EffectCall["keyFor"];
   /** As `Placement.arguments`. */
   digests?: string;
   hasJobScope?: boolean;
@@ -75,6 +83,7 @@ class Effect<T> {
       isWrapped: call.isWrapped ?? false,
       inside: state.scope.inside,
       keyDefinition: rules.keyDefinition,
+      keyFor: rules.keyFor,
       digests: rules.digests ?? "",
       isRetry: passage.trail.isRetry,
       hasJobScope: rules.hasJobScope ?? false,
@@ -401,6 +410,8 @@ class Effect<T> {
       }
       throw error;
     }
+    const merge = decideMerge(state.facts, this.#effect, { wasCalled: state.effectArguments.has(key) });
+    if (merge.action === "hold") throw await holdPath(state, this.#effect, merge.why, "merge");
     this.#compareWithFirstCall(begun);
 
     const isSettledByOperator = begun.record?.resolved;

@@ -24,6 +24,8 @@ export interface EffectCall extends Named {
   inside: readonly string[];
   /** How `{ key }` derives the key, or "" without that option. */
   keyDefinition: string;
+  /** With `{ key }`: returns the key that the effect of this name would have for the same value. */
+  keyFor?: ((name: string) => string) | undefined;
   /** A digest of each argument, separated by ".". */
   digests: string;
   /** True if the call, or one that has led to it, failed in an earlier attempt. */
@@ -47,7 +49,15 @@ export interface FailedCall {
 /** The answer of an effect's `inDoubt` function. `false` and an empty collection are unclear. */
 export type Lookup = "found" | "not_found" | "unclear";
 
+/** The subject of a hold whose record is no effect. The record's key ends in "QUESTION-TOKEN". */
+export type Question =
+  | "path" // May the occurrence leave its recorded path?
+  | "merge" // Are the identical calls of one effect meant to happen once?
+  | "state"; // May the handler continue without the changes of one call?
+
 export class Facts {
+  isStrict = false;
+
   // ---- the record of the earlier attempts
 
   /** By key, oldest first. */
@@ -58,6 +68,8 @@ export class Facts {
   readonly leftOut = new Set<string>();
   /** The agents whose loops have started again, by that run's token. */
   readonly replacedLoops = new Map<number, string>();
+  /** The keys of the calls whose own holds a person has accepted. */
+  readonly accepted = { merge: new Set<string>(), state: new Set<string>() };
   readonly #effectsById = new Map<string, Record>();
   #clearedToken = 0n;
 
@@ -107,11 +119,22 @@ export class Facts {
     for (const record of records.toSorted((a, b) => Number(a.begunMs - b.begunMs))) {
       this.effects.set(record.key, record);
       this.#effectsById.set(this.idOf(record.key), record);
-      if (record.cleared && record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
+      this.#loadAnswer(record);
     }
     // A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
     if (records.some(isOpenPathHold)) {
       this.whyNoEffects = "an earlier attempt has left its recorded path, and nobody has accepted the new one";
+    }
+  }
+
+  #loadAnswer(record: Record): void {
+    const question = questionOf(record);
+    if (question !== "path") {
+      // An older sidecar reports such a record as cleared, although the answer is about one call.
+      const isAccepted = record.resolved && [RecordState.COMPLETED, RecordState.RETRYABLE].includes(record.state);
+      if (isAccepted) this.accepted[question].add(record.placement?.standsFor ?? "");
+    } else if (record.cleared) {
+      if (record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
     }
   }
 
@@ -243,7 +266,7 @@ export class Facts {
   isSameWorkConfirmed(token: number): boolean {
     return [...this.effects.values()].some((hold) => {
       const effect = this.effects.get(hold.placement?.standsFor ?? "");
-      const isConfirmed = hold.state === RecordState.COMPLETED && !hold.cleared;
+      const isConfirmed = hold.state === RecordState.COMPLETED && !hold.cleared && !hold.placement?.wholePath;
       if (!effect || !isConfirmed) return false;
       return effect.runToken < token && token <= hold.runToken;
     });
@@ -263,6 +286,11 @@ export function enclosingIds(record: Record): string[] {
 
 export function show({ name, detail }: Omit<Named, "key">): string {
   return detail ? `${name} (${detail})` : name;
+}
+
+function questionOf(record: Record): Question {
+  const found = record.placement?.wholePath && /[-/](merge|state)-\d+$/.exec(record.key);
+  return found ? (found[1] as Question) : "path";
 }
 
 function isOpenPathHold(record: Record): boolean {

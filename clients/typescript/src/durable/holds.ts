@@ -5,6 +5,7 @@ import type { RecordUnknown } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy, type Placement } from "../base/generated/tenure/v1/dedup_pb.js";
 import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import { Attempt } from "../session/records/records.js";
+import type { Question } from "./facts.js";
 import { holdError } from "./path.js";
 import type { RunState } from "./state.js";
 
@@ -15,15 +16,21 @@ interface Subject {
   placement?: Partial<Omit<Placement, "$typeName" | "$unknown">> | undefined;
 }
 
-/** Holds the occurrence until a person lets it leave its recorded path. Returns the error for the handler. */
-export async function holdPath(state: RunState, about: Subject, why: string): Promise<RecordUnknown> {
+/** Holds the occurrence until a person has answered the question. Returns the error for the handler. */
+export async function holdPath(
+  state: RunState,
+  about: Subject,
+  why: string,
+  question: Question = "path",
+): Promise<RecordUnknown> {
   const { context } = state;
   const error = holdError(why);
   const isFirst = state.facts.claimHold(why);
   state.stopEffects(why);
   state.reject(Symbol(), error);
-  if (isFirst) {
-    const key = runKey(context.message, `path-${context.message.token}`);
+  // A cluster without the journal cannot store the question, so the attempt only fails.
+  if (isFirst && state.replay.isOn) {
+    const key = runKey(context.message, `${question}-${context.message.token}`);
     const placement = { decorated: true, standsFor: about.key, wholePath: true };
     await putInDoubt(context, { ...about, key, placement }, why);
   }

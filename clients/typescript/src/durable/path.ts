@@ -78,6 +78,7 @@ export class Path {
 
   constructor(private readonly context: RunContext) {
     this.facts = new Facts(context.message, callId, isDefined);
+    this.facts.isStrict = context.connection.isStrict ?? false;
     this.effectScan = new EffectScan(context);
   }
 

@@ -401,6 +401,7 @@ class Agent(AgentCalls):
             self._handlers = self._handlers or wiring.handlers.Handlers()
             self._handlers.add(job, function)
             wiring.load_for(function)
+            wiring.handler_specs.remember_strict(function, is_strict=self._options.get("strict", False))
             if spec is not None:
                 wiring.handler_specs.remember_spec(function, job, spec)
             self._jobs[job] = register_with  # `_register_handlers` calls this for each client that opens later.

@@ -111,6 +111,11 @@ class ConnectOptions(TypedDict, total=False):
     """
     fail_open: bool
     """Continue work when the kill switch state is unknown, and log a warning each minute. Defaults to False."""
+    strict: bool
+    """Hold a run for review if it has left an earlier attempt's path, or would continue on incomplete state.
+
+    An effect is then repeated only on its author's word, such as ``one_write=True``. Recommended; defaults to False.
+    """
     credentials: grpc.ChannelCredentials | None
     """TLS credentials for a sidecar on another machine."""
     insecure: bool
@@ -140,6 +145,9 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -
     in_flight_max = options.get("in_flight_max", IN_FLIGHT_MAX)
     if not 0 < in_flight_max <= IN_FLIGHT_MAX:
         raise ValueError(f"in_flight_max must be 1 to {IN_FLIGHT_MAX}, not {in_flight_max}")
+    strict = options.get("strict", False)
+    if not isinstance(strict, bool):
+        raise errors.InvalidArgument(f"strict must be True or False, not {strict!r}", facts={"field": "strict"})
     where = addresses.parse_addresses(address)
     credentials = options.get("credentials")
     addresses.require_protected(where, credentials, options.get("insecure", False))
@@ -156,6 +164,7 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -
         switch_staleness=_staleness(options.get("switch_staleness")),
         fail_open=options.get("fail_open", False),
         connect_timeout=connect_timeout,
+        strict=strict,
     )
 
 

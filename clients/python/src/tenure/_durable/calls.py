@@ -86,6 +86,8 @@ class Call:
         self.parent = current_call.get()
         # Identifies how the key is derived from the arguments. Empty unless this is a decorated effect with a key.
         self.key_definition = ""
+        # With a key: returns the key that the effect of this name would have for the same value.
+        self.key_for: Callable[[str], str] | None = None
         self.arguments = ""  # as in `Placement`. Empty unless this is a call of `tenure.effect`.
         self.has_job_scope = False
         self.has_passage = False  # True if the journal has an entry for it

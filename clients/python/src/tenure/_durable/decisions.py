@@ -62,7 +62,17 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from tenure._durable.facts import EffectCall, Facts, FailedCall, Lookup, Named, enclosing_ids, may_have_happened, show
+from tenure._durable.facts import (
+    EffectCall,
+    Facts,
+    FailedCall,
+    Lookup,
+    Named,
+    Question,
+    enclosing_ids,
+    may_have_happened,
+    show,
+)
 from tenure._durable.journal.entries import Entry, Outcome, Owed, StoppedCall
 from tenure.v1.dedup_pb2 import RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
 from tenure.v1.job_pb2 import ActionDecision
@@ -273,6 +283,29 @@ def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: in
     is_last_try_settled = record is not None and record.resolved and record.attempt == try_number - 1
     if is_last_try_settled:
         return _RUN  # Otherwise the same answer would hold the effect again after every decision.
+    return Decision(Action.HOLD)
+
+
+def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decision:
+    """Decide whether an effect that has happened answers this call. ``was_called`` is True for a repeat (Merge)."""
+    # A key is its author's word that the calls are one. So is the name of an older form, which has no arguments.
+    if not facts.is_strict or call.key_definition or not call.arguments:
+        return _REPLAY
+    record = facts.effects.get(call.key)
+    is_inside_replayed_call = record is not None and not facts.replayed.isdisjoint(enclosing_ids(record))
+    if not (was_called or is_inside_replayed_call) or (Question.MERGE, call.key) in facts.accepted:
+        return _REPLAY
+    why = (
+        f"the effect {show(call)} was called again with identical arguments, and has happened only once. If once is "
+        "right, give it key=. If each call should happen, pass an argument that tells them apart"
+    )
+    return Decision(Action.HOLD, why)
+
+
+def decide_unrestored(facts: Facts, key: str) -> Decision:
+    """Decide whether a replayed call continues although one of its recorded changes is missing (Unrestored state)."""
+    if not facts.is_strict or (Question.STATE, key) in facts.accepted:
+        return _REPLAY
     return Decision(Action.HOLD)
 
 

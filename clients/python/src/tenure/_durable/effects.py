@@ -38,7 +38,7 @@ from tenure._durable.changes.stored import detach
 from tenure._durable.databases.transactions import has_open_transaction
 from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
-from tenure._durable.facts import Lookup
+from tenure._durable.facts import Lookup, Question
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.idempotency import EffectOptions, keep, perform
 from tenure._durable.passages import Passage
@@ -140,7 +140,7 @@ class Effect:
         if call.has_job_scope:
             elsewhere = await self._find_in_job(driver)
             if elsewhere is not None:
-                return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
+                return await self._replay(driver, await self._load_changes(driver, elsewhere), Admission(call.key))
 
         self._check_not_stopped()
         await self._check_may_start(driver)
@@ -154,7 +154,7 @@ class Effect:
         admission = await state.admit(driver, call)
         begun = await self._begin_in_order(driver, admission)
         if not isinstance(begun, Attempt):
-            return self._replay(await self._load_changes(driver, begun), admission)
+            return await self._replay(driver, await self._load_changes(driver, begun), admission)
         return await self._start(driver, state_of(begun), check, is_after_request)
 
     async def _begin_in_order(self, driver: Driver, admission: Admission) -> BeginResult:
@@ -456,14 +456,14 @@ class Effect:
         self._state.stop_effects(why)
         return errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
 
-    def _replay(self, begun: Known, admission: Admission) -> Any:
+    async def _replay(self, driver: Driver, begun: Known, admission: Admission) -> Any:
         """Return the recorded result, or raise the recorded failure or doubt."""
         state = self._state
         call = self._call
         state.facts.note_replay(call.key)
         has_happened = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
         if has_happened:
-            self._compare_with_first_call()
+            await self._compare_with_first_call(driver)
             if self._was_settled and call.parent is not None:
                 call.parent.has_settled_effect = True
         state.account.note_replayed()
@@ -476,8 +476,8 @@ class Effect:
                 state.stop_effects(f"the effect {call} is in doubt")
             raise self._explain_doubt(error, admission) from None
 
-    def _compare_with_first_call(self) -> None:
-        """Report a replay that shares its record with another call, of this attempt or of another occurrence."""
+    async def _compare_with_first_call(self, driver: Driver) -> None:
+        """Report or hold a replay that shares its record with a call of this attempt or of another occurrence."""
         state = self._state
         call = self._call
         is_repeat = call.key in state.callers
@@ -496,6 +496,9 @@ class Effect:
         # With job scope, the record may come from another occurrence, which `_compare_arguments` does not see.
         if call.has_job_scope and not self._has_arguments(self._recorded_arguments):
             state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+        decision = decisions.decide_merge(state.facts, call, was_called=is_repeat)
+        if decision.action is Action.HOLD:
+            raise await hold_path(state, driver, call, decision.why, Question.MERGE)
         # This attempt has called a decorated effect twice with one identity, and it has happened only once.
         if call.arguments and is_repeat:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)

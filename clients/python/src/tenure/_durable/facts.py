@@ -9,6 +9,7 @@ Like the decisions, this module has no lock, clock or I/O. Three kinds of name a
 from __future__ import annotations
 
 import math
+import re
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -20,7 +21,17 @@ from tenure._durable.journal.requests import UnreachedRequests
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
 
-__all__ = ["EffectCall", "Facts", "FailedCall", "Lookup", "Named", "enclosing_ids", "may_have_happened", "show"]
+__all__ = [
+    "EffectCall",
+    "Facts",
+    "FailedCall",
+    "Lookup",
+    "Named",
+    "Question",
+    "enclosing_ids",
+    "may_have_happened",
+    "show",
+]
 
 
 class Named(Protocol):
@@ -34,6 +45,7 @@ class Named(Protocol):
 class EffectCall(Named, Protocol):
     decorated: bool  # False for the older forms
     key_definition: str  # how ``key=`` derives the key, or "" without that option
+    key_for: Callable[[str], str] | None  # with ``key=``: the key that a named effect would have for the same value
     arguments: str  # a digest of each argument, separated by "."
     is_retry: bool  # True if it, or an earlier call of its task, has failed in an earlier attempt
 
@@ -57,18 +69,28 @@ class Lookup(StrEnum):
     UNCLEAR = "unclear"  # False or an empty collection
 
 
+class Question(StrEnum):
+    """The subject of a hold whose record is no effect. The record's key ends in "QUESTION-TOKEN"."""
+
+    PATH = "path"  # May the occurrence leave its recorded path?
+    MERGE = "merge"  # Are the identical calls of one effect meant to happen once?
+    STATE = "state"  # May the handler continue without the changes of one call?
+
+
 class Facts:
     def __init__(self, run: job_pb2.Run, id_of: Callable[[str], str], is_defined: Callable[[str, str], bool]) -> None:
         """Create the facts. ``is_defined`` tells whether the code has an effect with a name and a key definition."""
         self.run = run
         self.id_of = id_of
         self.is_defined = is_defined
+        self.is_strict = False
 
         # The record of the earlier attempts.
         self.effects: dict[str, Record] = {}  # by key, oldest first
         self.owed: dict[str, Owed] = {}  # by id
         self.left_out: set[str] = set()  # the ids of owed calls whose enclosing call has since succeeded without them
         self.replaced_loops: dict[int, str] = {}  # the agents whose loops have started again, by that run's token
+        self.accepted: set[tuple[Question, str]] = set()  # the holds of single calls, each with that call's key
         self._keys: dict[str, str] = {}  # by id
         self._cleared_token = 0
 
@@ -96,13 +118,23 @@ class Facts:
     # ---- the driver's notes --------------------------------------------------------------------------------------
 
     def load_effects(self, records: list[Record]) -> None:
-        self._cleared_token = max((each.run_token for each in records if each.cleared), default=0)
+        for record in records:
+            self._load_answer(record)
         self._keys = {self.id_of(each.key): each.key for each in records}
         oldest_first = sorted(records, key=lambda each: each.begun_ms)
         self.effects = {each.key: each for each in oldest_first}
         # A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
         if any(map(_is_open_path_hold, records)):
             self.why_no_effects = "an earlier attempt has left its recorded path, and nobody has accepted the new one"
+
+    def _load_answer(self, record: Record) -> None:
+        question = question_of(record)
+        if question is not Question.PATH:
+            # An older sidecar reports such a record as cleared, although the answer is about one call.
+            if record.resolved and record.state in (RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE):
+                self.accepted.add((question, record.placement.stands_for))
+        elif record.cleared:
+            self._cleared_token = max(self._cleared_token, record.run_token)
 
     def note_call(self, call: EffectCall) -> None:
         """Record that this attempt has called an effect, and so has reached it."""
@@ -213,12 +245,17 @@ class Facts:
         """
         for hold in self.effects.values():
             effect = self.effects.get(hold.placement.stands_for)
-            if effect is None:
+            if effect is None or hold.placement.whole_path:
                 continue  # This record is not the hold for an effect.
             is_confirmed = hold.state == RECORD_STATE_COMPLETED and not hold.cleared
             if is_confirmed and effect.run_token < token <= hold.run_token:
                 return True
         return False
+
+
+def question_of(record: Record) -> Question:
+    found = record.placement.whole_path and re.search(r"[-/](merge|state)-\d+$", record.key)
+    return Question(found[1]) if found else Question.PATH
 
 
 def _is_open_path_hold(record: Record) -> bool:

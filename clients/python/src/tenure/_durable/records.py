@@ -9,6 +9,7 @@ from contextlib import suppress
 from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call
+from tenure._durable.facts import Question
 from tenure._durable.state import RunState
 from tenure._session.connection.session import FAIL, GET_RECORD
 from tenure._session.records.late_outcomes import report_late, send_in_any_session
@@ -18,12 +19,16 @@ from tenure.v1 import dedup_pb2
 __all__ = ["hold_path", "report_never_started"]
 
 
-async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> errors.RecordUnknown:
-    """Hold the occurrence until a person lets it leave its recorded path. Return the error for the handler."""
+async def hold_path(
+    run: RunState, driver: Driver, about: Call, why: str, question: Question = Question.PATH
+) -> errors.RecordUnknown:
+    """Hold the occurrence until a person has answered the question. Return the error for the handler."""
     is_first = run.path.claim_hold(why)
     run.stop_effects(why)
+    if not run.replay.is_on:  # This cluster cannot store the question, so the attempt only fails.
+        return run.reject(errors.RecordUnknown(why, reason="RECORD_UNKNOWN"))
     if is_first:
-        key = run.key(f"path-{run.token}")
+        key = run.key(f"{question}-{run.token}")
         admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)
         begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)
         await driver.io(run.connection.io_thread, lambda: begin(admission=admission))

@@ -66,6 +66,7 @@ class RunState:
         list_effects = functools.partial(_list_effects, connection, session, message, self.effect_scan)
         self.path = Path(message, list_effects, connection.replay_quiet_s)
         self.facts = self.path.facts
+        self.facts.is_strict = connection.options.strict
         self._replay: Replay | None = None
         self._creating_replay = threading.RLock()
         self.changes = Tracker(message.token)

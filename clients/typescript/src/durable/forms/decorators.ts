@@ -4,7 +4,7 @@ import { checkChoice, checkOptions, invalid, wrongValue } from "../../base/argum
 import { checkFunction, checkInDoubt, checkName } from "../../base/checks.js";
 import { digestArguments, isSubject } from "../../base/codec/instances.js";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
-import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "../../base/codec/keys.js";
+import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint, runKey } from "../../base/codec/keys.js";
 import { findSecretParameters, MASK } from "../../base/codec/secrets.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { TenureError } from "../../base/errors.js";
@@ -94,12 +94,14 @@ export function effect<A extends unknown[], T, This = unknown>(
     const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
     // An approver's rejection still counts after a deploy has removed the option `approval`.
     const checksApproval = approval !== false || state.context.message.decisions.length > 0;
+    const keyFor = (other: string) => runKey(state.context.message, decoratedEffectSuffix(other, values, key));
     return performEffect(state, call, decoratedEffectSuffix(name, values, key), {
       policy: { decorated: true, repeat: inDoubt !== "throw" },
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
       approval: checksApproval ? { isNeeded, values, shown, self } : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
       keyDefinition: keySourceDigest + shapeOf(key),
+      keyFor: key === undefined ? undefined : keyFor,
       digests: digestArguments(values, self),
       hasJobScope: options.scope === "job",
     });

@@ -132,7 +132,7 @@ async function runAttempts<Payload>(
   failuresMax = Number.POSITIVE_INFINITY,
 ): Promise<HandlerResult> {
   const { attempts = 1, approve = true, schema = registered.get(handler)?.schema } = options;
-  const cluster = new MemoryCluster(history, options);
+  const cluster = new MemoryCluster(history, options, registered.get(handler)?.isStrict);
   const approvalRequests: [string, unknown][] = [];
   // Attempts that ask for an approval or only replay errors do not count against `attempts`.
   let uncounted = 0;

@@ -23,6 +23,7 @@ const closed = (): AgentClosed => new AgentClosed("the agent has been closed", {
 
 export class SidecarConnection implements Connection, SessionHost {
   readonly tenant: string;
+  readonly isStrict: boolean;
   readonly lateOutcomes: LateOutcomes;
   addressIndex: number | undefined;
   readonly work = new Map<object, Work>();
@@ -38,6 +39,7 @@ export class SidecarConnection implements Connection, SessionHost {
     readonly log: Logger,
   ) {
     this.tenant = settings.tenant;
+    this.isStrict = settings.isStrict;
     this.calls = new UnaryCalls(settings);
     this.lateOutcomes = new LateOutcomes(log);
   }

@@ -31,6 +31,11 @@ export interface ConnectionOptions {
   version?: string;
   /** Labels that a job's selector can match. The client adds `pid`. */
   labels?: Readonly<Record<string, string>>;
+  /**
+   * Holds a run for review if it has left an earlier attempt's path, or would continue on incomplete state. An effect
+   * is then repeated only on its author's word, such as `oneWrite`. Recommended; defaults to false.
+   */
+  strict?: boolean;
 }
 
 export const CONNECTION_OPTIONS = {
@@ -42,6 +47,7 @@ export const CONNECTION_OPTIONS = {
   timeout: "any",
   version: "string",
   labels: "object",
+  strict: "boolean",
 } as const;
 
 export type Address = { text: string } & ({ path: string } | { host: string; port: number });
@@ -155,5 +161,5 @@ export function toSettings(name: string, options: ConnectionOptions) {
   };
   const tenant = (options.tenant ?? (process.env.TENURE_TENANT || "default")).normalize("NFC");
   if (!tenant) throw wrong("tenant", "is empty; leave it out to use the default tenant");
-  return { addresses, tls, token, ttlMs, timeoutMs, tenant, info };
+  return { addresses, tls, token, ttlMs, timeoutMs, tenant, info, isStrict: options.strict ?? false };
 }

@@ -69,6 +69,8 @@ export interface Session {
 
 export interface Connection {
   readonly tenant: string;
+  /** The agent's option `strict`. */
+  readonly isStrict?: boolean;
   /** Unset in the test helper, whose session never expires. */
   readonly settings?: { readonly ttlMs: number };
   /** Shortens the time that a new effect waits for other calls to replay. Only the test helper sets it. */

@@ -111,6 +111,7 @@ class Options:
     fail_open: bool = False
     connect_timeout: float = 10.0
     clock: clock.Clock = clock.now
+    strict: bool = False
 
 
 class OpenAttempt(Protocol):
