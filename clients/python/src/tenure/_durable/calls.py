@@ -144,6 +144,7 @@ class Call:
     def observe_requests(self) -> None:
         """Start to record the requests of this call. The requests of inner steps and effects are not included."""
         watch_requests(_observe_request)
+        self.requests.start(self.name)
         self.is_observed = True
         with _observing:
             _older_threads[self] = threading.enumerate()

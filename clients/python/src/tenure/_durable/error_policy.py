@@ -68,6 +68,8 @@ class ProofPolicy:
         # A tool that has only read may describe the failure to the model, as its ordinary result.
         may_report_error = self._is_tool and not call.has_written
         if call.requests.has_only_failures and not may_report_error:
+            if why := call.requests.explain_doubt():
+                return errors.Indefinite(f"{call.name} returned, but {why}")
             message = f"{call.name} returned although none of its HTTP requests succeeded, lookups and logins aside"
             remedy = "Return the response, or raise an error for its status"
             return errors.Indefinite(f"{message}, so it is in doubt. {remedy}")
@@ -119,6 +121,8 @@ def find_unconfirmed_write(call: Call | None) -> errors.Indefinite | None:
     """Return the error for a function that has returned without knowing the outcome of one of its requests."""
     if call is None or not call.requests.has_unconfirmed_write:
         return None
+    if why := call.requests.explain_doubt():
+        return errors.Indefinite(f"{call.name} returned, but {why}")
     message = f"{call.name} returned although one of its requests or emails has an unknown outcome"
     return errors.Indefinite(f"{message}, so it is in doubt. Make each write an effect of its own")
 

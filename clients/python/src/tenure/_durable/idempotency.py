@@ -129,6 +129,10 @@ async def perform(
     if call is not None:
         call.has_pending_work = tracker.has_pending_work()
         call.stop_observing_threads()
+        call.requests.end()
+        if error is None and call.requests.awaits_response:
+            *_, cancelled_later = await driver.finish(attempt.connection.io_thread, call.requests.wait_for_responses)
+            cancelled = cancelled or cancelled_later
 
     # A function can also fail without raising, such as by returning an HTTP 500 response. ``judged_error`` covers both
     # cases and decides what is recorded. ``error`` is the exception for the caller.

@@ -1,135 +1,130 @@
 """The HTTP requests and the emails that one effect has sent, and what they show about its outcome.
 
+A request counts for the effect in whose context it starts. A queue breaks that link, because it sends one effect's
+request in the context of another. Its sign is a *stray*: a write that outlives its function, or starts after it.
+
 Rules
   * The writes decide. Without a write, the reads do, because some services act on a GET.
-  * A login and an export of telemetry are no writes. They are recognized narrowly, because they may be repeated.
   * A write with an unknown outcome is a doubt, unless a repeat of that same request has succeeded.
-  * An email is a write from the command DATA on. One that the server rejects counts as no request, at whichever stage.
+  * A return is judged once the requests that were then open have ended, or after ``OPEN_WAIT_S``. They may be another
+    effect's, so their success makes up for no failure before the return. Later requests do not count.
+  * A stray may belong to any effect that was running at its start, and has the same name or has used the same host.
+    The rejections that such an effect has seen may be another's, so only its own error can prove one.
+  * A stray whose reply is lost counts for the next of those effects that ends without a write.
 """
 
 from __future__ import annotations
 
-import hashlib
-import re
-import smtplib  # Loading it here also has it observed if an effect is the first to import it.
-from enum import Enum, auto
+import asyncio
+import itertools
+import os
+import threading
+from contextlib import suppress
+from weakref import WeakSet
 
 from tenure._base.runtime.host_process.requests import OnRequestEnd
-from tenure._base.runtime.sent_requests import SentEmail, SentRequest
-from tenure._durable.library_errors.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
-from tenure._jobs.library_errors.retry_after import status_of
+from tenure._base.runtime.sent_requests import SentRequest
+from tenure._durable.request_outcomes import Purpose, Request, read_request
 
 __all__ = ["ObservedRequests"]
 
-# A function that returns after one of these statuses has usually found that its work was done already.
-ALREADY_DONE = (404, 409, 410)
-GONE = (404, 410)
-READING_METHODS = ("GET", "HEAD", "OPTIONS")
-IDEMPOTENT_METHODS = ("PUT", "DELETE")
+OPEN_WAIT_S = 5.0
+POLL_S = 0.01
 
-_AROUND_PATH = re.compile(r"^[^/]*//[^/]*|\?.*")
-_TELEMETRY_PATH = re.compile(r"(/(v1|v0\.\d)/traces|/api/v2/spans|/api/\d+/envelope/?)$")
-_LOGIN_PATH = re.compile(
-    r"(/(oauth2?|connect|openid-connect)(/v[\d.]+)?/(access_?)?token"
-    r"|^(/(api|auth|latest|v[\d.]+))*/(token|login|sign_?in|authenticate))/?$",
-    re.IGNORECASE,
-)
-# The form of an OAuth grant, or of a request for temporary AWS credentials.
-_LOGIN_FORM = re.compile(
-    rb"(\w+=[^&\s]*&)*grant_type=(client_credentials|refresh_token|password|urn)|Action=AssumeRole"
-)
-
-
-class _Purpose(Enum):
-    WRITE = auto()
-    READ = auto()
-    LOGIN = auto()
-    TELEMETRY = auto()
-    NONE = auto()  # a rejected email
-
-
-def _purpose_of(sent: SentRequest) -> _Purpose:
-    path = _AROUND_PATH.sub("", sent.url)
-    if sent.method in READING_METHODS:
-        return _Purpose.READ
-    if _TELEMETRY_PATH.search(path) or sent.headers.get("user-agent", "").startswith("OTel-OTLP"):
-        return _Purpose.TELEMETRY
-    # Deleting a token is no login, although it may have the same path.
-    if sent.method == "DELETE":
-        return _Purpose.WRITE
-    if _LOGIN_PATH.search(path) or _LOGIN_FORM.match(sent.body or b""):
-        return _Purpose.LOGIN
-    return _Purpose.WRITE
-
-
-def _identify(sent: SentRequest) -> object:
-    """Return a value that is equal for a request and its repeat."""
-    # With such a method, a later request to the URL replaces the earlier one, whatever its body.
-    if sent.url and sent.method in IDEMPOTENT_METHODS:
-        return sent.method, sent.url
-    if sent.body is None:
-        return object()  # Without its body, no other request is known to be the same.
-    return sent.method, sent.url, hashlib.sha256(sent.body).digest()
-
-
-class _Request:
-    def __init__(self, sent: SentRequest) -> None:
-        self.purpose = _purpose_of(sent)
-        self.identity = _identify(sent)
-        self.is_idempotent = sent.method in IDEMPOTENT_METHODS or any("idempotency" in each for each in sent.headers)
-        self.is_rejected = False
-        self._method = sent.method
-        self._status = 0  # 0 without a response
-
-    def end(self, result: object) -> None:
-        if isinstance(result, BaseException):
-            self.is_rejected = outcome_of(result, retries_known=True, strict=True) == NOT_DONE
-        else:
-            self.is_rejected = outcome_of_response(result, strict=True) == NOT_DONE
-            self._status = status_of(result) or 0
-
-    @property
-    def has_succeeded(self) -> bool:
-        if self._method == "DELETE" and self._status in GONE:
-            return True
-        has_response = self._status > 0
-        return has_response and self._status < 400 and not self.is_rejected
-
-    @property
-    def has_failed(self) -> bool:
-        return not self.has_succeeded and self._status not in ALREADY_DONE
-
-
-class _Email(_Request):
-    def __init__(self, sent: SentEmail) -> None:
-        super().__init__(sent)
-        self.purpose = _Purpose.WRITE
-        # An LMTP server replies once for each recipient, and smtplib reads only the first reply.
-        self._has_unread_replies = sent.is_lmtp and len(sent.recipients) != 1
-
-    def end(self, result: object) -> None:
-        match result:
-            case (int(code), _) if 200 <= code < 300:
-                self._status = code
-            case (int(code), _) if 400 <= code < 600 and not self._has_unread_replies:
-                self.purpose = _Purpose.NONE
-            case smtplib.SMTPDataError():  # The server has rejected the command, so the text was not sent.
-                self.purpose = _Purpose.NONE
+_lock = threading.RLock()
+_running: WeakSet[ObservedRequests] = WeakSet()
+# Orders the starts of functions and requests.
+_ticks = itertools.count()
 
 
 class ObservedRequests:
     def __init__(self) -> None:
-        self._all: list[_Request] = []
+        self._name = ""
+        self._started_at = 0
+        self._has_ended = False
+        self._all: dict[Request, int] = {}  # with the ticks of their starts
+        self._outliving: set[Request] = set()
+        self._strays: dict[Request, str] = {}  # those that started during the function, with their effects' names
+        self._may_be_mixed_up = False
+
+    def start(self, name: str) -> None:
+        """Note the start of the effect's function."""
+        with _lock:
+            self._name = name
+            self._started_at = next(_ticks)
+            _running.add(self)
 
     def add(self, sent: SentRequest) -> OnRequestEnd:
-        request = _Email(sent) if isinstance(sent, SentEmail) else _Request(sent)
-        self._all.append(request)
+        request = read_request(sent)
+        with _lock:
+            if self._has_ended:
+                self._announce_stray(request, next(_ticks))
+            else:
+                self._all[request] = next(_ticks)
         return request.end
+
+    def end(self) -> None:
+        """Note the end of the effect's function."""
+        with _lock:
+            self._has_ended = True
+            self._outliving = {each for each in self._all if each.is_open}
+            for each in self._outliving:
+                self._announce_stray(each, self._all[each])
+            _running.discard(self)
+            hosts = {each.host for each in self._all}
+            strays = [each for each, name in self._strays.items() if name == self._name or each.host in hosts]
+            self._strays.clear()
+            self._may_be_mixed_up = bool(strays)
+            if self._outliving.issuperset(self._list(Purpose.WRITE)):
+                self._adopt_lost(strays)
+
+    def _announce_stray(self, request: Request, started_at: int) -> None:
+        if request.purpose is Purpose.WRITE:
+            for each in _running:
+                if each._started_at < started_at:
+                    each._strays[request] = self._name
+
+    def _adopt_lost(self, strays: list[Request]) -> None:
+        """Count the first lost stray that no effect has adopted, together with its repeats."""
+        ended = [each for each in strays if not each.is_open and not each.is_adopted]
+        from_lost = list(itertools.dropwhile(lambda each: not each.is_unknown, ended))
+        for each in from_lost:
+            if each.identity == from_lost[0].identity:
+                each.is_adopted = True
+                self._all[each] = next(_ticks)
+
+    @property
+    def awaits_response(self) -> bool:
+        """True if the meaning of the function's return depends on a request that is still open."""
+        purposes = {each.purpose for each in self._outliving if each.is_open}
+        if not purposes or Purpose.WRITE in purposes:
+            return bool(purposes)
+        return self.has_only_failures and any(each.is_open for each in self._list_behind_return())
+
+    async def wait_for_responses(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(OPEN_WAIT_S):
+                while self.awaits_response:  # noqa: ASYNC110  requests end in other threads
+                    await asyncio.sleep(POLL_S)
+
+    def explain_doubt(self) -> str:
+        """Return the cause and the remedy of a doubt about a return, or "" if there is no sign of a queue."""
+        remedy = "Wait for each request inside its effect. If a queue sends them, limit the calls of the effect instead"
+        if self.awaits_response:
+            return f"a request was still open {OPEN_WAIT_S:g} s later, so it is in doubt. {remedy}"
+        if self._may_be_mixed_up:
+            return f"a request that may be its own has failed, so it is in doubt. {remedy}"
+        return ""
 
     @property
     def shows_tries(self) -> bool:
         """True if the library that does the work is observed, so that its earlier tries are known."""
-        return bool(self._list_deciding())
+        return bool(self._list_deciding()) and not self._may_be_mixed_up
+
+    @property
+    def has_only_rejected_writes(self) -> bool:
+        """True if there is a write, all were clearly rejected, and nothing suggests that they are another effect's."""
+        return bool(self._list(Purpose.WRITE)) and not self.has_written and not self._may_be_mixed_up
 
     @property
     def may_have_acted(self) -> bool:
@@ -137,41 +132,55 @@ class ObservedRequests:
 
     @property
     def has_written(self) -> bool:
-        return not all(each.is_rejected for each in self._list(_Purpose.WRITE))
+        return not all(each.is_rejected for each in self._list(Purpose.WRITE))
 
     @property
     def has_only_reads(self) -> bool:
-        return bool(self._list(_Purpose.READ)) and not self._list(_Purpose.WRITE)
+        return bool(self._list(Purpose.READ)) and not self._list(Purpose.WRITE)
 
     @property
     def has_only_failures(self) -> bool:
         """True if all deciding requests have failed, or all logins if the effect has got no further."""
-        requests = self._list_deciding() or self._list(_Purpose.LOGIN)
+        requests = self._list_behind_return()
         return bool(requests) and all(each.has_failed for each in requests)
 
     @property
     def has_unconfirmed_write(self) -> bool:
         """True if a write has an unknown outcome, and no repeat of it has succeeded."""
         unconfirmed: set[object] = set()
-        for write in self._list(_Purpose.WRITE):
-            if write.has_succeeded:
-                unconfirmed.discard(write.identity)
-            elif not write.is_rejected:
+        for write in self._list(Purpose.WRITE):
+            if write.is_unknown:
                 unconfirmed.add(write.identity)
+            elif write.has_succeeded and write not in self._outliving:
+                unconfirmed.discard(write.identity)
         return bool(unconfirmed)
 
     @property
     def may_have_written_twice(self) -> bool:
         """True if a write that is not idempotent had an unknown outcome, and was then repeated with success."""
-        unknown = (each for each in self._list(_Purpose.WRITE) if not each.has_succeeded and not each.is_rejected)
-        if all(each.is_idempotent for each in unknown):
+        if all(each.is_idempotent for each in self._list(Purpose.WRITE) if each.is_unknown):
             return False
         # If no write is left unconfirmed, a repeat of each unknown one has succeeded.
         return not self.has_unconfirmed_write
 
-    def _list_deciding(self) -> list[_Request]:
-        """Return the requests that decide the outcome: the writes, or the reads if there is no write."""
-        return self._list(_Purpose.WRITE) or self._list(_Purpose.READ)
+    def _list_behind_return(self) -> list[Request]:
+        """Return the requests of which one must succeed. Those that ended before the function take precedence."""
+        unseen_rejections = [each for each in self._list(Purpose.NONE) if each in self._outliving]
+        requests = self._list(Purpose.WRITE) or unseen_rejections or self._list_deciding() or self._list(Purpose.LOGIN)
+        return [each for each in requests if each not in self._outliving] or requests
 
-    def _list(self, purpose: _Purpose) -> list[_Request]:
-        return [each for each in self._all if each.purpose is purpose]
+    def _list_deciding(self) -> list[Request]:
+        """Return the requests that decide the outcome: the writes, or the reads if there is no write."""
+        return self._list(Purpose.WRITE) or self._list(Purpose.READ)
+
+    def _list(self, purpose: Purpose) -> list[Request]:
+        return [each for each in list(self._all) if each.purpose is purpose]
+
+
+def _after_fork_in_child() -> None:
+    global _lock
+    _lock = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)

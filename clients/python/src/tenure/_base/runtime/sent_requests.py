@@ -39,9 +39,8 @@ def start_email(connection: object) -> None:
 
 
 def note_recipient(connection: object, recipient: object, reply: object) -> None:
-    with suppress(Exception):
-        if isinstance(reply, tuple) and reply[0] < 400:
-            vars(connection)[_RECIPIENTS].append(str(recipient))
+    if isinstance(reply, tuple) and reply[0] < 400:
+        vars(connection).get(_RECIPIENTS, []).append(str(recipient))
 
 
 def _describe_email(connection: object, message: object, *, is_lmtp: bool) -> SentEmail:

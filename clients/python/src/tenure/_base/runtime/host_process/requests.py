@@ -1,4 +1,7 @@
-"""The technique ``requests``: wraps the methods with which HTTP libraries send a request, and smtplib an email."""
+"""The technique ``requests``: wraps the methods with which HTTP libraries send a request, and smtplib an email.
+
+A wrapper changes neither a request nor its result, even if the code that observes it fails.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from tenure._base.notices import warn_once
 from tenure._base.runtime.host_process.techniques import enabled
 from tenure._base.runtime.sent_requests import (
     SentRequest,
@@ -39,6 +43,8 @@ _unwrapped_senders = {
     "aiohttp": (("ClientResponse", "start"),),
     "smtplib": (("SMTP", "data"),),
 }
+# Their methods are async, even if another tool has wrapped them in a plain function.
+_ASYNC_SENDERS = ("AsyncClient", "ClientResponse")
 
 
 def watch_requests(on_request: OnRequest) -> None:
@@ -52,7 +58,16 @@ def watch_requests(on_request: OnRequest) -> None:
         return
     with _wrapping:
         for library, methods in list(_unwrapped_senders.items()):
-            _wrap_library_if_loaded(library, methods)
+            _call_safely(_wrap_library_if_loaded, library, methods)
+
+
+def _call_safely(function: Callable[..., Any], *args: object, otherwise: Callable[[], Any] = lambda: None) -> Any:
+    try:
+        return function(*args)
+    except Exception as error:  # noqa: BLE001  the request continues
+        # The error's text could quote the request.
+        warn_once("could not fully observe a request (%s). Please report this as a bug of Tenure", type(error).__name__)
+    return otherwise()
 
 
 def _wrap_library_if_loaded(library: str, methods: Sequence[tuple[str, str]]) -> None:
@@ -60,8 +75,8 @@ def _wrap_library_if_loaded(library: str, methods: Sequence[tuple[str, str]]) ->
     if not all(classes):  # Another thread may still be importing the library.
         return
     del _unwrapped_senders[library]
-    for sender, (_, method) in zip(classes, methods, strict=True):
-        setattr(sender, method, _wrap_sender(getattr(sender, method)))
+    for sender, (class_name, method) in zip(classes, methods, strict=True):
+        setattr(sender, method, _wrap_sender(getattr(sender, method), is_async=class_name in _ASYNC_SENDERS))
     # In these libraries, the wrapped method is not given the whole request, so a further wrapper has to note it.
     if library == "http.client":
         _wrap_connection(classes[0])
@@ -88,7 +103,7 @@ def _wrap_connection(connection: Any) -> None:
 
     @functools.wraps(original)
     def send(self: object, data: object) -> Any:
-        note_bytes(self, data)
+        _call_safely(note_bytes, self, data)
         return original(self, data)
 
     connection.send = send
@@ -100,7 +115,7 @@ def _wrap_aiohttp_request(request: Any) -> None:
 
     async def send(self: object, *args: Any, **kwargs: Any) -> Any:
         response = await original(self, *args, **kwargs)
-        note_body(response, self)
+        _call_safely(note_body, response, self)
         return response
 
     if inspect.iscoroutinefunction(original):
@@ -114,24 +129,27 @@ def _wrap_envelope(smtp: Any) -> None:
 
     @functools.wraps(original_mail)
     def mail(self: object, *args: Any, **kwargs: Any) -> Any:
-        start_email(self)
+        _call_safely(start_email, self)
         return original_mail(self, *args, **kwargs)
 
     @functools.wraps(original_rcpt)
     def rcpt(self: object, recip: object, *args: Any, **kwargs: Any) -> Any:
         reply = original_rcpt(self, recip, *args, **kwargs)
-        note_recipient(self, recip, reply)
+        _call_safely(note_recipient, self, recip, reply)
         return reply
 
     smtp.mail = mail
     smtp.rcpt = rcpt
 
 
-def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_sender(original: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
     """Wrap a plain or async method, so that the observers see each request and its response or error."""
 
     @functools.wraps(original)
     def send(*args: Any, **kwargs: Any) -> Any:
+        # urllib3 1.x first tries this option of Python 2, catches the TypeError, and calls ``getresponse`` again.
+        if "buffering" in kwargs:
+            return original(*args, **kwargs)
         finish = _start_request(*args, *kwargs.values())
         try:
             response = original(*args, **kwargs)
@@ -152,7 +170,7 @@ def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
         finish(response)
         return response
 
-    return send_async if inspect.iscoroutinefunction(original) else send
+    return send_async if is_async else send
 
 
 def _start_request(*args: object) -> OnRequestEnd:
@@ -160,13 +178,17 @@ def _start_request(*args: object) -> OnRequestEnd:
 
     ``args`` are those of the wrapped method: its ``self``, and then the request if it takes one.
     """
-    request = describe_request(*args[:2])
-    ends = [observer(request) for observer in _request_observers]
+    request = _call_safely(describe_request, *args[:2], otherwise=SentRequest)
+    # An observer that fails on a request gets it again without its details, so that it still counts.
+    ends = [
+        _call_safely(observer, request, otherwise=functools.partial(_call_safely, observer, SentRequest()))
+        for observer in _request_observers
+    ]
 
     def finish(result: object) -> None:
         for end in ends:
             if end is not None:
-                end(result)
+                _call_safely(end, result)
 
     return finish
 
@@ -183,7 +205,7 @@ def watch_websockets(on_connect: Callable[[str], None]) -> None:
 
         @functools.wraps(original)
         def send_request(self: object, request: Any) -> Any:
-            on_connect(request.path)
+            _call_safely(lambda: on_connect(request.path))
             return original(self, request)
 
         protocol.send_request = send_request
