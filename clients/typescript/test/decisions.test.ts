@@ -9,7 +9,7 @@ import { RecordSchema } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { ActionDecisionSchema, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import * as decisions from "../src/durable/decisions.js";
 import { type EffectCall, Facts, type Lookup } from "../src/durable/facts.js";
-import { newEntry, Owed } from "../src/durable/journal/entries.js";
+import { type Entry, newEntry, Owed } from "../src/durable/journal/entries.js";
 
 type Answer = decisions.Decision | string;
 type CallFields = Partial<EffectCall> & { key: string; arguments?: string; lookup?: Lookup; tryNumber?: number };
@@ -33,6 +33,10 @@ interface Known {
   verdicts?: Record<string, string>;
   succeededToken?: number;
   restored?: boolean;
+  decided?: [string, boolean][];
+  journal?: Record<string, Partial<Entry>>;
+  concurrent?: boolean;
+  strict?: boolean;
 }
 
 interface Case {
@@ -72,7 +76,8 @@ function buildRecord(key: string, { state = "completed", repeats, ...fields }: J
 
 function buildCall(fields: CallFields): EffectCall {
   const { key, decorated = true, keyDefinition = "", isRetry = false, arguments: digests = "" } = fields;
-  return { ...nameOf(key), decorated, isWrapped: decorated, inside: [], keyDefinition, digests, isRetry };
+  const keyFor = keyDefinition ? (other: string) => `${other} ${nameOf(key).detail}` : undefined;
+  return { ...nameOf(key), decorated, isWrapped: decorated, inside: [], keyDefinition, keyFor, digests, isRetry };
 }
 
 function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
@@ -82,9 +87,13 @@ function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
     checkpointRevision: BigInt(known.checkpointAt ?? 0),
     succeededToken: BigInt(known.succeededToken ?? 0),
     restored: known.restored,
+    decisions: known.decided?.map(([effect, approved]) => ({ effect, approved })),
   });
   const facts = new Facts(run, String, (name, definition) => Boolean(definition) && !known.deleted?.includes(name));
+  facts.isStrict = known.strict ?? false;
   facts.loadEffects(records);
+  const entries = Object.entries(known.journal ?? {}).map(([call, own]) => ({ ...newEntry(call, call), call, ...own }));
+  facts.loadCalls(entries, { isConcurrent: known.concurrent ?? false });
   for (const [key, name] of Object.entries(known.owed ?? {})) facts.owed.set(key, Owed[name]);
   for (const key of known.leftOut ?? []) facts.leftOut.add(key);
   const requests = known.requests?.map((key) => ({ ...newEntry(key, key), call: key, answered: true }));
@@ -172,6 +181,10 @@ function ask(row: Case): Answer | Answer[] {
     case "lookup":
       assert.ok(row.call?.lookup && row.call.tryNumber);
       return decisions.decideLookup(facts, call, row.call.lookup, row.call.tryNumber);
+    case "merge":
+      return decisions.decideMerge(facts, call, { wasCalled: given("wasCalled") });
+    case "unrestored":
+      return decisions.decideUnrestored(facts, call.key);
     case "lost turn":
       return decisions.decideLostTurn(facts, call, "loop", BigInt(known.lostStepAt ?? 0));
     case "return": {

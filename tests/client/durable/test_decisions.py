@@ -55,6 +55,7 @@ def build_call(fields: Fields) -> Call:
     name, _, detail = fields["key"].partition(" ")
     call = Call(fields["key"], name, detail, decorated=fields.get("decorated", True))
     call.key_definition = fields.get("keyDefinition", "")
+    call.key_for = (lambda other: f"{other} {detail}") if call.key_definition else None
     call.arguments = fields.get("arguments", "")
     call.is_retry = fields.get("isRetry", False)
     return call
@@ -68,9 +69,13 @@ def build_facts(record: Fields, known: Fields) -> Facts:
         checkpoint_revision=known.get("checkpointAt"),
         succeeded_token=known.get("succeededToken"),
         restored=known.get("restored"),
+        decisions=[job_pb2.ActionDecision(effect=key, approved=approved) for key, approved in known.get("decided", ())],
     )
     facts = Facts(run, str, lambda name, definition: bool(definition) and name not in known.get("deleted", ()))
+    facts.is_strict = known.get("strict", False)
     facts.load_effects(records)
+    entries = [Entry(key, key, call=key, **fields) for key, fields in known.get("journal", {}).items()]
+    facts.load_calls(entries, is_concurrent=known.get("concurrent", False))
     facts.owed = {key: Owed[name] for key, name in known.get("owed", {}).items()}
     facts.left_out = set(known.get("leftOut", ()))
     requests = {Entry(key, key, call=key, answered=True): 0 for key in known.get("requests", ())}
@@ -162,6 +167,8 @@ def ask(case: Fields) -> list[Any]:
         "effect": lambda: ask_effect(facts, call, given),
         "meets doubt": lambda: "stop" if decisions.is_earlier_doubt(facts, call) else "continue",
         "lookup": lambda: decisions.decide_lookup(facts, call, Lookup(fields["lookup"]), fields["tryNumber"]),
+        "merge": lambda: decisions.decide_merge(facts, call, was_called="wasCalled" in given),
+        "unrestored": lambda: decisions.decide_unrestored(facts, call.key),
         "lost turn": lambda: decisions.decide_lost_turn(facts, call, "loop", known.get("lostStepAt", 0)),
     }
     return [asks[case["ask"]]()]

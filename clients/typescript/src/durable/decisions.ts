@@ -54,11 +54,23 @@
  *   work list may have dropped an item between its two effects.
  * - Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.
  *
+ * Strict. These rules apply only to a strict agent, because each also stops a correct twin of the fault that it finds.
+ * - Merge. A second identical call of an effect without a key is held. Accepting that excuses only this effect.
+ * - Unrestored state. A replayed call is held if one of its recorded changes is missing, with the same narrow excuse.
+ * - Same path. No key excuses an unreached effect at the return. Before a new effect it does only if calls have
+ *   overlapped or were cancelled, because items may then come in any order, and never for a new effect with the same
+ *   value, which may be the other branch. So no success depends on a wait.
+ * - Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
+ *   error the handler is not known to have caught. Another occurrence may take over an effect with job scope.
+ * - One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
+ * A merge by key stays a notice: the key is its author's word. So do other arguments, which any reloaded row has.
+ *
  * facts.ts defines key, id and token. *Decorated* means made by `effect()` or an agent loop, and not by `run.once`.
  */
 
 import { type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
+import * as explanations from "./explanations.js";
 import {
   type EffectCall,
   enclosingIds,
@@ -71,10 +83,6 @@ import {
 } from "./facts.js";
 import { type Entry, Owed, type Stop } from "./journal/entries.js";
 
-const AFTER_LOSS = "a step has lost its result";
-const AFTER_REQUEST = "a recorded model request has changed or was not made";
-const AFTER_RETRY = "a call whose error the handler had caught was tried again";
-const AFTER_SWAP = "a task may have the result of another task's identical step";
 /** An equal name outweighs any number of equal arguments. */
 const SAME_NAME_SCORE = 1_000;
 
@@ -167,9 +175,9 @@ export function decideOtherArguments(facts: Facts, call: EffectCall, given: { ha
   const record = facts.effects.get(call.key);
   if (!record || facts.isCleared(record.runToken)) return REPLAY;
   let cause: string;
-  if (followsLoss(facts, record)) cause = explainLoss(facts, record);
-  else if (facts.owes(record) === Owed.ARGUMENTS) cause = AFTER_RETRY;
-  else if (given.hasSwappedSteps) cause = AFTER_SWAP;
+  if (followsLoss(facts, record)) cause = explanations.explainLoss(facts, record);
+  else if (facts.owes(record) === Owed.ARGUMENTS) cause = explanations.AFTER_RETRY;
+  else if (given.hasSwappedSteps) cause = explanations.AFTER_SWAP;
   else return REPLAY;
   const why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
   return { action: "hold", why, holdsPath: true };
@@ -254,10 +262,7 @@ export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: 
   const record = facts.effects.get(call.key);
   const isInsideReplayedCall = record && enclosingIds(record).some((id) => facts.replayed.has(id));
   if (!(given.wasCalled || isInsideReplayedCall) || facts.accepted.merge.has(call.key)) return REPLAY;
-  const problem = `the effect ${show(call)} was called again with identical arguments, and has happened only once`;
-  const remedy =
-    "If once is right, give it { key }. If each call should happen, pass an argument that tells them apart";
-  return { action: "hold", why: `${problem}. ${remedy}` };
+  return { action: "hold", why: explanations.explainMerge(call) };
 }
 
 /** Decides whether a replayed call continues although one of its recorded changes is missing. See Unrestored state. */
@@ -288,19 +293,46 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   const skipped = listSkipped(facts);
   // The rules Owed effects and Loss.
   for (const record of skipped) {
-    if (facts.owes(record) >= Owed.CALL) return [holdMissing(record, AFTER_RETRY)];
-    if (followsLoss(facts, record)) return [holdMissing(record, explainLoss(facts, record))];
+    if (facts.owes(record) >= Owed.CALL) return [holdMissing(record, explanations.AFTER_RETRY)];
+    if (followsLoss(facts, record)) return [holdMissing(record, explanations.explainLoss(facts, record))];
   }
 
   // The rule Half-done item.
   for (const handOver of handOvers) {
     const before = skipped.findLast((each) => each.runToken <= handOver.token);
-    if (before) return [holdHalfDone(before, handOver)];
+    if (before) return [holdPath(before, explanations.explainHalfDone(before, handOver))];
   }
 
   // The rule Abandoned try. A record with a fingerprint belongs to an idempotent function, and is left alone.
   const abandoned = skipped.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
-  return abandoned.map(holdAbandoned);
+  const holds = abandoned.map((about): Hold => ({ action: "hold", why: explanations.explainAbandoned(about), about }));
+  // Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
+  return facts.isStrict ? [...holds, ...listDepartures(facts, skipped).slice(0, 1)] : holds;
+}
+
+/** Returns a hold for each effect that a strict agent's return lacks. See Same path, Dropped effect and One answer. */
+function listDepartures(facts: Facts, skipped: Record[]): Hold[] {
+  const settled = [...facts.effects.values()].filter((each) => each.resolved && facts.reached.has(each.key));
+  const answered = new Set(settled.map((each) => each.placement?.standsFor));
+  const missing = skipped.filter((each) => !answered.has(each.key) && !facts.isAccepted(each.runToken));
+  return [
+    ...missing.map((each) => holdPath(each, explanations.explainOtherPath(each))),
+    ...listDropped(facts).map((each) => holdPath(each, explanations.explainDropped(each))),
+  ];
+}
+
+/** Returns the effects that an earlier attempt meant to make, and that this one has not called. */
+export function listDropped(facts: Facts): Record[] {
+  const notDone = [...facts.effects.values()].filter((each) => isLeftUndone(facts, each));
+  const due = [...notDone, ...facts.listApproved()].filter((each) => !facts.isAccepted(each.runToken));
+  // A call that another occurrence's record has answered is replayed, although it has reached no record of its own.
+  return due.filter((each) => !isReached(facts, each) && !facts.replayed.has(facts.idOf(each.key)));
+}
+
+function isLeftUndone(facts: Facts, record: Record): boolean {
+  const wasTried = Boolean(record.placement?.decorated) && !record.placement?.standsFor;
+  const isNotDone = record.state === RecordState.RETRYABLE && !mayHaveHappened(record);
+  return wasTried && isNotDone && !facts.caught.has(facts.idOf(record.key));
 }
 
 /** Returns the decorated effects that may have happened, and that the attempt has not reached. */
@@ -313,11 +345,12 @@ export function listSkipped(facts: Facts): Record[] {
 /** Yields the earlier effects that the attempt must still reach before `call` may start. */
 function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
   const blockers = getBlockers(facts, call);
-  if (!blockers.size) return;
+  const rivals = listRivals(facts, call);
+  if (!blockers.size && !rivals.length) return;
 
   const callId = facts.idOf(call.key);
   const lastTry = facts.effects.get(call.key);
-  for (const record of blockers) {
+  for (const record of chain(blockers, rivals)) {
     if (isReached(facts, record)) {
       blockers.delete(record);
       continue;
@@ -326,6 +359,19 @@ function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
     const isInsideCall = enclosingIds(record).includes(callId);
     if (!isInsideCall) yield record;
   }
+}
+
+function* chain<T>(...parts: Iterable<T>[]): Generator<T> {
+  for (const part of parts) yield* part;
+}
+
+/** Returns the effects that only their keys excuse, although those have the same value as the call's. See Same path. */
+function listRivals(facts: Facts, call: EffectCall): Record[] {
+  const { keyFor } = call;
+  if (!facts.isStrict || !keyFor) return [];
+  const sameValue = [...facts.keyedNames].flatMap((name) => facts.effects.get(keyFor(name)) ?? []);
+  const possible = sameValue.filter((each) => mayHaveHappened(each) && !facts.isAccepted(each.runToken));
+  return possible.filter((each) => isExcused(facts, each, call) && !isOwed(facts, each, call));
 }
 
 /** Returns the cached set of earlier effects that no rule excuses for `call`. Some may have been reached since. */
@@ -347,17 +393,24 @@ function isReached(facts: Facts, record: Record): boolean {
   if (facts.leftOut.size && facts.leftOut.has(facts.idOf(record.key))) return false;
   if (enclosingIds(record).some((id) => facts.replayed.has(id))) return true;
   if (!facts.hasLoadedCheckpoint) return false;
-  const hasEnded = record.state !== RecordState.IN_PROGRESS;
+  const hasEnded = ![RecordState.UNSPECIFIED, RecordState.IN_PROGRESS].includes(record.state);
   return hasEnded && record.endedRevision <= facts.run.checkpointRevision;
 }
 
 /** Returns whether `call` need not wait for the record, by the rules Owed effects and Keys. */
 function isExcused(facts: Facts, record: Record, call: EffectCall): boolean {
+  return isOwed(facts, record, call) || (trustsKey(facts, record) && isKnownByKey(facts, record, call));
+}
+
+function isOwed(facts: Facts, record: Record, call: EffectCall): boolean {
   // A retried task does not wait for the calls that only ran beside its error either.
   const owedMin = call.isRetry ? Owed.BESIDE : Owed.CALL;
-  const isOwed = facts.owes(record) >= owedMin;
-  if (isOwed && !followsLoss(facts, record)) return true;
-  return isKnownByKey(facts, record, call);
+  return facts.owes(record) >= owedMin && !followsLoss(facts, record);
+}
+
+/** Returns whether a key can excuse the record before a new effect at all. See Same path and One answer. */
+function trustsKey(facts: Facts, record: Record): boolean {
+  return !facts.isStrict || facts.mayChangeOrder || facts.isAccepted(record.runToken);
 }
 
 /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
@@ -405,14 +458,12 @@ function followsLoss(facts: Facts, record: Record): boolean {
   return followsLostStep || facts.followsUnreachedRequest(record);
 }
 
-// ---- holds, and their explanations
+// ---- holds
 
 /** Returns the hold of a new effect, which stands for the most similar of the unreached ones. */
 function holdNewEffect(facts: Facts, call: EffectCall, unreached: Record[]): Hold {
   const closest = unreached.reduce((best, each) => (likeness(call, each) > likeness(call, best) ? each : best));
-  const missing = unreached.length === 1 ? "the earlier effect" : `${unreached.length} earlier effects, such as`;
-  const problem = `this attempt has not reached ${missing} ${show(closest)}, so ${show(call)} did not start`;
-  const why = `${problem}. It may be the same work in another form${explainReplacedLoop(facts, closest)}`;
+  const why = explanations.explainNewEffect(facts, call, closest, unreached.length);
   return { action: "hold", why, about: closest };
 }
 
@@ -425,33 +476,9 @@ function likeness(call: EffectCall, record: Record): number {
 }
 
 function holdMissing(record: Record, cause: string): Hold {
-  const why = `${cause}, and the handler has returned without reaching the earlier effect ${show(record)}`;
-  return { action: "hold", why, about: record, holdsPath: true };
+  return holdPath(record, explanations.explainMissing(record, cause));
 }
 
-function holdHalfDone(record: Record, handOver: Stop): Hold {
-  const problem = `the handler has returned without reaching that call or the earlier effect ${show(record)}`;
-  const remedy = "That item may be half done. Make the work list a step";
-  const why = `an earlier attempt was handed over before ${handOver.call}, and ${problem}. ${remedy}`;
-  return { action: "hold", why, about: record, holdsPath: true };
-}
-
-function holdAbandoned(record: Record): Hold {
-  const problem = `the last try of ${show(record)} is in doubt`;
-  return { action: "hold", why: `${problem}, and the handler has returned without calling it again`, about: record };
-}
-
-function explainLoss(facts: Facts, record: Record): string {
-  return facts.followsUnreachedRequest(record) ? AFTER_REQUEST : AFTER_LOSS;
-}
-
-/** Returns further sentences for a hold if an agent's loop has started again since the record, or else "". */
-function explainReplacedLoop(facts: Facts, record: Record): string {
-  for (const [token, agent] of facts.replacedLoops) {
-    if (record.runToken >= token) continue;
-    const cause = `The agent ${JSON.stringify(agent)} has another prompt than was recorded, so its loop has started again`;
-    const remedy = "If it is the same work, settle this as completed, which continues the recorded loop";
-    return `. ${cause}. ${remedy}. Pass { key } to its adapter`;
-  }
-  return "";
+function holdPath(about: Record, why: string): Hold {
+  return { action: "hold", why, about, holdsPath: true };
 }

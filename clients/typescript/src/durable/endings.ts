@@ -2,11 +2,13 @@
 
 import { callId } from "../base/codec/keys.js";
 import { RecordInProgress, TenureError } from "../base/errors.js";
+import { RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import type { ProviderErrors } from "../jobs/extensions.js";
 import { isDeferred, unwrap } from "../jobs/failures.js";
 import { listCauses } from "../jobs/reporting/stacks.js";
-import { decideReturn, listSkipped } from "./decisions.js";
+import { decideReturn, listDropped, listSkipped } from "./decisions.js";
 import { holdPath, putInDoubt } from "./holds.js";
 import { type Entry, hasFailed, isNewWork } from "./journal/entries.js";
 import { type AttemptFacts, decideEnding, type FailureFacts } from "./journal/releases.js";
@@ -19,7 +21,8 @@ export async function checkSuccess(state: RunState): Promise<void> {
   const { context, facts, replay } = state;
   if (!context.message.hasPath || state.approvals.requests.size) return;
   await replay.load();
-  const holds = replay.isOn ? decideReturn(facts, replay.journal.stops.values()) : [];
+  if (facts.isStrict) await reachTakenOver(state);
+  const holds = replay.isOn || facts.isStrict ? decideReturn(facts, replay.journal.stops.values()) : [];
   for (const { about, why, holdsPath } of holds) {
     if (holdsPath) throw await holdPath(state, about, why);
     await putInDoubt(context, about, why).catch((error) => {
@@ -27,6 +30,26 @@ export async function checkSuccess(state: RunState): Promise<void> {
     });
   }
   for (const record of listSkipped(facts)) state.notices.add(CallNotice.SKIPPED, record);
+}
+
+/** Counts the unfinished effects with job scope as reached if another occurrence has taken them over. */
+async function reachTakenOver({ context, facts }: RunState): Promise<void> {
+  const abandoned = listSkipped(facts).filter((each) => each.state === RecordState.RETRYABLE);
+  for (const { key, placement } of [...abandoned, ...listDropped(facts)]) {
+    // One effect that is still this occurrence's own is enough for a hold.
+    if (!placement?.jobScope || !(await isTakenOver(context, key))) return;
+    facts.reached.add(key);
+  }
+}
+
+async function isTakenOver({ session }: RunContext, key: string): Promise<boolean> {
+  try {
+    await session.call("beginRecord", { key, peek: true, placement: { decorated: true, jobScope: true } });
+  } catch (error) {
+    if (error instanceof TenureError && error.reason === "RECORD_NOT_FOUND") return false;
+    if (!(error instanceof RecordInProgress)) throwAsRunEnded(error);
+  }
+  return true;
 }
 
 /** Saves the journal for the next attempt. Returns true if that should start at once, and this one not count. */
@@ -39,7 +62,9 @@ export async function closeJournal(
   const { journal } = replay;
   if (!replay.isOn || state.context.remainingMs() <= 0) return false;
 
-  const ending = decideEnding(describeAttempt(state), failure && describeFailure(state, failure.error, providers));
+  const described = failure && describeFailure(state, failure.error, providers);
+  const ending = decideEnding(describeAttempt(state), described);
+  if (state.facts.isStrict) noteUnfinished(state, new Set(described && [...described.ending, ...described.uncaught]));
   for (const [owed, released] of ending.releases) {
     if (released.length) journal.release(released, owed, state.path.withOtherArguments);
   }
@@ -53,6 +78,17 @@ export async function closeJournal(
   // If this fails, the saved pages still cover every effect, as they do after a crash.
   const isSaved = await replay.save().catch(() => false);
   return isSaved && journal.isUncounted;
+}
+
+/** Has the journal keep the failed and the waiting calls, for the rule Dropped effect. */
+function noteUnfinished({ approvals, replay: { journal } }: RunState, uncaught: Set<Entry>): void {
+  const asked = new Map([...approvals.requests.values()].map((each) => [callId(each.effect ?? ""), each.jobScope]));
+  for (const entry of journal.listOwn()) {
+    if (!hasFailed(entry) && !asked.has(entry.call)) continue;
+    entry.uncaught = uncaught.has(entry);
+    entry.job_scope = asked.get(entry.call) ?? false;
+    journal.amend(entry);
+  }
 }
 
 function describeAttempt(state: RunState): AttemptFacts<Entry> {

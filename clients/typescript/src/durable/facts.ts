@@ -7,9 +7,10 @@
  * - A *token* is the fencing token of one attempt's run. A later attempt has a higher one.
  */
 
-import { OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
+import { create } from "@bufbuild/protobuf";
+import { OwnerLossPolicy, type Record, RecordSchema, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../base/generated/tenure/v1/job_pb.js";
-import { Owed } from "./journal/entries.js";
+import { type Entry, Owed } from "./journal/entries.js";
 import { UnreachedRequests } from "./journal/requests.js";
 
 /** A call or a record. */
@@ -70,8 +71,16 @@ export class Facts {
   readonly replacedLoops = new Map<number, string>();
   /** The keys of the calls whose own holds a person has accepted. */
   readonly accepted = { merge: new Set<string>(), state: new Set<string>() };
+  /** The names of the functions that have made an effect with a key. */
+  readonly keyedNames = new Set<string>();
+  /** True if calls have overlapped, or the handler has cancelled one. */
+  mayChangeOrder = false;
+  /** The ids of the calls that have ended without ending an attempt. */
+  readonly caught = new Set<string>();
+  readonly #lastCalls = new Map<string, { token: number; jobScope: boolean }>();
   readonly #effectsById = new Map<string, Record>();
   #clearedToken = 0n;
+  #acceptedToken = 0n;
 
   // ---- how far this attempt has followed that record
 
@@ -120,6 +129,7 @@ export class Facts {
       this.effects.set(record.key, record);
       this.#effectsById.set(this.idOf(record.key), record);
       this.#loadAnswer(record);
+      if (record.placement?.keyDefinition) this.keyedNames.add(record.name);
     }
     // A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
     if (records.some(isOpenPathHold)) {
@@ -135,7 +145,22 @@ export class Facts {
       if (isAccepted) this.accepted[question].add(record.placement?.standsFor ?? "");
     } else if (record.cleared) {
       if (record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
+      // Once a held effect has started, its record has the token of an attempt that nobody has seen.
+      const firstUnseen = record.placement?.standsFor ? record.runToken + 1n : record.runToken;
+      if (firstUnseen > this.#acceptedToken) this.#acceptedToken = firstUnseen;
     }
+  }
+
+  /** Keeps what the journal has recorded, because this attempt will overwrite its entries. */
+  loadCalls(entries: Entry[], journal: { isConcurrent: boolean }): void {
+    for (const { call, token, job_scope, owed } of entries.toSorted((a, b) => a.token - b.token)) {
+      this.#lastCalls.set(call, { token, jobScope: job_scope });
+      this.caught.add(call);
+      // Several tries of a call share its id, and the highest `Owed` applies.
+      if (owed) this.owed.set(call, Math.max(owed, this.owed.get(call) ?? Owed.NO));
+    }
+    this.mayChangeOrder = journal.isConcurrent || entries.some((each) => each.outcome === "cancelled");
+    for (const each of entries) if (each.uncaught || each.outcome === "open") this.caught.delete(each.call);
   }
 
   /** Marks the call's effect as reached. */
@@ -239,6 +264,25 @@ export class Facts {
   /** Returns whether an operator has accepted a new path since the run with this token. */
   isCleared(token: bigint): boolean {
     return token < this.#clearedToken;
+  }
+
+  /** Like `isCleared`, but including the attempt that was held. */
+  isAccepted(token: bigint): boolean {
+    return token < this.#acceptedToken;
+  }
+
+  /** Returns a record without a state for each effect that people have only approved, and that has never begun. */
+  listApproved(): Record[] {
+    const keys = new Set(this.run.decisions.map((each) => each.effect));
+    for (const each of this.run.decisions) if (!each.approved) keys.delete(each.effect);
+    return [...keys].filter((key) => key && !this.effects.has(key)).map((key) => this.#describe(key));
+  }
+
+  #describe(key: string): Record {
+    const { token = 0, jobScope = false } = this.#lastCalls.get(this.idOf(key)) ?? {};
+    // A verdict names only the key, which has the function's name and the value of `{ key }` before its hashes.
+    const name = key.slice(this.run.idempotencyKey.length).replace(/^[-/]|(-[0-9a-f]{16,})+$/g, "");
+    return create(RecordSchema, { key, name, runToken: BigInt(token), placement: { jobScope } });
   }
 
   /** Returns the effects that may have happened, and that no operator has cleared. */

@@ -3,7 +3,7 @@
 import { InvalidArgument, LimitReached } from "../base/errors.js";
 import type { RunContext } from "../jobs/context.js";
 import { supports } from "../session/older-sidecars.js";
-import { type Entry, Owed } from "./journal/entries.js";
+import type { Entry } from "./journal/entries.js";
 import { Journal } from "./journal/journal.js";
 import { JournalPages } from "./journal/journal-pages.js";
 import { Order } from "./order.js";
@@ -79,10 +79,7 @@ export class Replay {
     const happened = needsEffects ? await path.listHappened() : new Map();
     journal.restore(pages, happened);
 
-    // Several tries of a call share its id, and the highest `Owed` applies.
-    for (const { call, owed } of journal.recorded.keys()) {
-      if (owed) facts.owed.set(call, Math.max(owed, facts.owed.get(call) ?? Owed.NO));
-    }
+    facts.loadCalls([...journal.recorded.keys()], journal);
     for (const { call } of journal.leftOut) facts.leftOut.add(call);
     facts.unreachedRequests.expect(journal.recorded.values(), journal.lastPage?.token);
     this.expected = journal.listExpected();

@@ -53,6 +53,17 @@ holds any occurrence with an effect in doubt. A return is also held by the rules
   * Half-done item. It has skipped both an effect and the call before which an earlier attempt was handed over. A live
     work list may have dropped an item between its two effects.
   * Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.
+
+Strict. These rules apply only to a strict agent, because each also stops a correct twin of the fault that it finds.
+  * Merge. A second identical call of an effect without a key is held. Accepting that excuses only this effect.
+  * Unrestored state. A replayed call is held if one of its recorded changes is missing, with the same narrow excuse.
+  * Same path. No key excuses an unreached effect at the return. Before a new effect it does only if calls have
+    overlapped or were cancelled, because items may then come in any order, and never for a new effect with the same
+    value, which may be the other branch. So no success depends on a wait.
+  * Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
+    error the handler is not known to have caught. Another occurrence may take over an effect with job scope.
+  * One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
+A merge by key stays a notice, because the key is its author's word. So do other arguments, which any reloaded row has.
 """
 
 from __future__ import annotations
@@ -61,7 +72,9 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import chain
 
+from tenure._durable import explanations
 from tenure._durable.facts import (
     EffectCall,
     Facts,
@@ -74,13 +87,14 @@ from tenure._durable.facts import (
     show,
 )
 from tenure._durable.journal.entries import Entry, Outcome, Owed, StoppedCall
-from tenure.v1.dedup_pb2 import RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
+from tenure.v1.dedup_pb2 import (
+    RECORD_STATE_IN_PROGRESS,
+    RECORD_STATE_RETRYABLE,
+    RECORD_STATE_UNKNOWN,
+    RECORD_STATE_UNSPECIFIED,
+    Record,
+)
 from tenure.v1.job_pb2 import ActionDecision
-
-AFTER_LOSS = "a step has lost its result"
-AFTER_REQUEST = "a recorded model request has changed or was not made"
-AFTER_SWAP = "a step has got the result of another, identical call"
-AFTER_RETRY = "a call whose error the handler had caught was tried again"
 
 
 class Action(StrEnum):
@@ -183,11 +197,11 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
     if has_accepted_new_path:
         return _REPLAY
     if _follows_loss(facts, record):
-        cause = _explain_loss(facts, record)
+        cause = explanations.explain_loss(facts, record)
     elif has_swapped_steps:
-        cause = AFTER_SWAP
+        cause = explanations.AFTER_SWAP
     elif facts.owes(record) == Owed.ARGUMENTS:
-        cause = AFTER_RETRY
+        cause = explanations.AFTER_RETRY
     else:
         return _REPLAY
     why = f"{cause}, and the effect {show(call)} is now called with other arguments than when it happened"
@@ -295,11 +309,7 @@ def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decisio
     is_inside_replayed_call = record is not None and not facts.replayed.isdisjoint(enclosing_ids(record))
     if not (was_called or is_inside_replayed_call) or (Question.MERGE, call.key) in facts.accepted:
         return _REPLAY
-    why = (
-        f"the effect {show(call)} was called again with identical arguments, and has happened only once. If once is "
-        "right, give it key=. If each call should happen, pass an argument that tells them apart"
-    )
-    return Decision(Action.HOLD, why)
+    return Decision(Action.HOLD, explanations.explain_merge(call))
 
 
 def decide_unrestored(facts: Facts, key: str) -> Decision:
@@ -339,19 +349,45 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
     # The rules Owed effects and Loss.
     for record in skipped:
         if facts.owes(record) >= Owed.CALL:
-            return [_hold_missing(record, AFTER_RETRY)]
+            return [_hold_path(record, explanations.explain_missing(record, explanations.AFTER_RETRY))]
         if _follows_loss(facts, record):
-            return [_hold_missing(record, _explain_loss(facts, record))]
+            return [_hold_path(record, explanations.explain_missing(record, explanations.explain_loss(facts, record)))]
 
     # The rule Half-done item. The last effect before the hand-over is the likeliest to belong to that item.
     for hand_over in hand_overs:
         before = [each for each in skipped if each.run_token <= hand_over.token]
         if before:
-            return [_hold_half_done(before[-1], hand_over)]
+            return [_hold_path(before[-1], explanations.explain_half_done(before[-1], hand_over))]
 
     # The rule Abandoned try. A record with a fingerprint cannot be held, because the hold's request has no fingerprint.
     abandoned = [each for each in skipped if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
-    return [_hold_abandoned(each) for each in abandoned]
+    holds = [Decision(Action.HOLD, explanations.explain_abandoned(each), each) for each in abandoned]
+    # Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
+    return holds + _list_departures(facts, skipped)[:1] if facts.is_strict else holds
+
+
+def _list_departures(facts: Facts, skipped: list[Record]) -> list[Decision]:
+    """Return a hold for each effect that a strict agent's return lacks (Same path, Dropped effect, One answer)."""
+    answered = {
+        each.placement.stands_for for each in facts.effects.values() if each.resolved and each.key in facts.reached
+    }
+    missing = [each for each in skipped if each.key not in answered and not facts.is_accepted(each.run_token)]
+    holds = [_hold_path(each, explanations.explain_other_path(each)) for each in missing]
+    return holds + [_hold_path(each, explanations.explain_dropped(each)) for each in list_dropped(facts)]
+
+
+def list_dropped(facts: Facts) -> list[Record]:
+    """Return the effects that an earlier attempt meant to make, and that this one has not called (Dropped effect)."""
+    not_done = [each for each in facts.effects.values() if _is_left_undone(facts, each)]
+    due = [each for each in not_done + facts.list_approved() if not facts.is_accepted(each.run_token)]
+    # A call that another occurrence's record has answered is replayed, although it has reached no record of its own.
+    return [each for each in due if not _is_reached(facts, each) and facts.id_of(each.key) not in facts.replayed]
+
+
+def _is_left_undone(facts: Facts, record: Record) -> bool:
+    was_tried = record.placement.decorated and not record.placement.stands_for
+    is_not_done = record.state == RECORD_STATE_RETRYABLE and not may_have_happened(record)
+    return was_tried and is_not_done and facts.id_of(record.key) not in facts.caught
 
 
 def list_skipped(facts: Facts) -> list[Record]:
@@ -367,7 +403,7 @@ def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
     blockers = _list_blockers(facts, call)
     call_id = facts.id_of(call.key)
     last_try = facts.effects.get(call.key)
-    for record in blockers:
+    for record in chain(blockers, _list_rivals(facts, call)):
         if last_try is not None and _is_after_try(facts, record, last_try):
             continue
         # An effect inside this call can be reached only after the call has started.
@@ -389,6 +425,15 @@ def _list_blockers(facts: Facts, call: EffectCall) -> deque[Record]:
     return blockers
 
 
+def _list_rivals(facts: Facts, call: EffectCall) -> list[Record]:
+    """Return the effects that only their keys excuse, although those have the same value as the call's (Same path)."""
+    if not facts.is_strict or call.key_for is None:
+        return []
+    same_value = filter(None, (facts.effects.get(call.key_for(name)) for name in facts.keyed_names))
+    possible = [each for each in same_value if may_have_happened(each) and not facts.is_accepted(each.run_token)]
+    return [each for each in possible if _is_excused(facts, each, call) and not _is_owed(facts, each, call)]
+
+
 def _is_reached(facts: Facts, record: Record) -> bool:
     """Return whether the attempt has called an effect, replayed a call around it, or loaded a later checkpoint."""
     if record.key in facts.reached:
@@ -399,19 +444,25 @@ def _is_reached(facts: Facts, record: Record) -> bool:
     is_inside_replayed_call = not facts.replayed.isdisjoint(enclosing_ids(record))
     if is_inside_replayed_call:
         return True
-    has_ended = record.state != RECORD_STATE_IN_PROGRESS
+    has_ended = record.state not in (RECORD_STATE_UNSPECIFIED, RECORD_STATE_IN_PROGRESS)
     return facts.has_loaded_checkpoint and has_ended and record.ended_revision <= facts.run.checkpoint_revision
 
 
 def _is_excused(facts: Facts, record: Record, call: EffectCall) -> bool:
     """Return whether ``call`` may start although ``record`` is not reached (Owed effects, Keys)."""
+    return _is_owed(facts, record, call) or (_trusts_key(facts, record) and _is_known_by_key(facts, record, call))
+
+
+def _is_owed(facts: Facts, record: Record, call: EffectCall) -> bool:
     # No new effect waits for one that followed a retried error (CALL). The retried task also does not wait for the
     # effects that other tasks made in parallel to its error (BESIDE).
     owed_min = Owed.BESIDE if call.is_retry else Owed.CALL
-    is_owed = facts.owes(record) >= owed_min
-    if is_owed and not _follows_loss(facts, record):
-        return True
-    return _is_known_by_key(facts, record, call)
+    return facts.owes(record) >= owed_min and not _follows_loss(facts, record)
+
+
+def _trusts_key(facts: Facts, record: Record) -> bool:
+    """Return whether a key can excuse the record before a new effect at all (Same path, One answer)."""
+    return not facts.is_strict or facts.may_change_order or facts.is_accepted(record.run_token)
 
 
 def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
@@ -455,17 +506,12 @@ def _follows_loss(facts: Facts, record: Record) -> bool:
     return follows_lost_step or facts.follows_unreached_request(record)
 
 
-# ---- holds, and their explanations -----------------------------------------------------------------------------------
+# ---- holds -----------------------------------------------------------------------------------------------------------
 
 
 def _hold_new_effect(facts: Facts, call: EffectCall, unreached: list[Record]) -> Decision:
     closest = max(unreached, key=lambda each: _likeness(call, each))
-    missing = "the earlier effect" if len(unreached) == 1 else f"{len(unreached)} earlier effects, such as"
-    why = (
-        f"this attempt has not reached {missing} {show(closest)}, so {show(call)} did not start. "
-        f"It may be the same work in another form{_explain_replaced_loop(facts, closest)}"
-    )
-    return Decision(Action.HOLD, why, closest)
+    return Decision(Action.HOLD, explanations.explain_new_effect(facts, call, closest, len(unreached)), closest)
 
 
 def _likeness(call: EffectCall, record: Record) -> tuple[bool, int]:
@@ -475,34 +521,5 @@ def _likeness(call: EffectCall, record: Record) -> tuple[bool, int]:
     return call.name == record.name, equal_arguments
 
 
-def _hold_missing(record: Record, cause: str) -> Decision:
-    why = f"{cause}, and the handler has returned without reaching the earlier effect {show(record)}"
+def _hold_path(record: Record, why: str) -> Decision:
     return Decision(Action.HOLD, why, record, holds_path=True)
-
-
-def _hold_half_done(record: Record, hand_over: StoppedCall) -> Decision:
-    why = (
-        f"an earlier attempt was handed over before {hand_over.call}, and the handler has returned without reaching "
-        f"that call or the earlier effect {show(record)}. That item may be half done. Make the work list a step"
-    )
-    return Decision(Action.HOLD, why, record, holds_path=True)
-
-
-def _hold_abandoned(record: Record) -> Decision:
-    problem = f"the last try of {show(record)} is in doubt"
-    return Decision(Action.HOLD, f"{problem}, and the handler has returned without calling it again", record)
-
-
-def _explain_loss(facts: Facts, record: Record) -> str:
-    return AFTER_REQUEST if facts.follows_unreached_request(record) else AFTER_LOSS
-
-
-def _explain_replaced_loop(facts: Facts, record: Record) -> str:
-    """Return advice to append to a hold if an agent loop has started again since ``record``, or else ""."""
-    for token, agent in list(facts.replaced_loops.items()):
-        if record.run_token < token:
-            return (
-                f". The agent {agent!r} has another prompt than was recorded, so its loop has started again. If it is "
-                "the same work, settle this as completed, which continues the recorded loop. Pass key= to its adapter"
-            )
-    return ""

@@ -18,6 +18,7 @@ from tenure._durable.state import RunState
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import job_pb2
+from tenure.v1.dedup_pb2 import RECORD_STATE_RETRYABLE, Placement, Record
 
 __all__ = ["check_success", "close_journal"]
 
@@ -29,13 +30,36 @@ async def check_success(run: RunState) -> BaseException | None:
         return None
     try:
         await run.replay.load(IN_LOOP)
-        if run.replay.is_on:
+        if run.facts.is_strict:
+            await _reach_taken_over(run)
+        if run.replay.is_on or run.facts.is_strict:
             await _hold_unfinished(run)
     except errors.TenureError as error:
         return error
     for record in decisions.list_skipped(run.facts):
         run.calls.notice(job_pb2.CALL_NOTICE_SKIPPED, record.name, record.detail, record.key)
     return None
+
+
+async def _reach_taken_over(run: RunState) -> None:
+    """Count the unfinished effects with job scope as reached if another occurrence has taken them over."""
+    abandoned = [each for each in decisions.list_skipped(run.facts) if each.state == RECORD_STATE_RETRYABLE]
+    for record in abandoned + decisions.list_dropped(run.facts):
+        # One effect that is still this occurrence's own is enough for a hold.
+        if not record.placement.job_scope or not await _is_taken_over(run, record):
+            return
+        run.facts.reached.add(record.key)
+
+
+async def _is_taken_over(run: RunState, record: Record) -> bool:
+    admission = Admission(record.key, Placement(decorated=True, job_scope=True))
+    try:
+        await begin_record(run.connection, record.key, admission=admission, peek=True, session=run.session)
+    except errors.TenureError as error:
+        if error.reason not in ("EFFECT_CLAIMED", "RECORD_NOT_FOUND"):
+            raise
+        return error.reason == "EFFECT_CLAIMED"
+    return True
 
 
 async def _hold_unfinished(run: RunState) -> None:
@@ -59,7 +83,10 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
     if not replay.is_on:
         return False
     with replay.lock:
-        ending = decide_ending(_describe_attempt(run), None if error is None else _describe_failure(run, error))
+        failure = None if error is None else _describe_failure(run, error)
+        ending = decide_ending(_describe_attempt(run), failure)
+        if run.facts.is_strict:
+            _note_unfinished(run, frozenset() if failure is None else failure.ending | failure.uncaught)
         for owed, released in ending.releases.items():
             if released:
                 replay.journal.release(released, owed, run.path.with_other_arguments)
@@ -76,6 +103,17 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         return False  # The saved pages still cover every effect, as they do after a crash.
     # Without the saved journal, the next attempt would do the same again, so this one has to count.
     return is_saved and not ending.counts
+
+
+def _note_unfinished(run: RunState, uncaught: frozenset[Entry]) -> None:
+    """Have the journal keep the failed and the waiting calls, for the rule Dropped effect."""
+    journal = run.replay.journal
+    asked = {call_id(each.effect): each.job_scope for each in list(run.requests.values())}
+    for entry in journal.list_own():
+        if entry.has_failed or entry.call in asked:
+            entry.uncaught = entry in uncaught
+            entry.job_scope = asked.get(entry.call, False)
+            journal.amend(entry)
 
 
 def _describe_attempt(run: RunState) -> AttemptFacts[Entry]:

@@ -11,12 +11,12 @@ from __future__ import annotations
 import math
 import re
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
-from tenure._durable.journal.entries import Owed
+from tenure._durable.journal.entries import Entry, Outcome, Owed
 from tenure._durable.journal.requests import UnreachedRequests
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
@@ -91,8 +91,13 @@ class Facts:
         self.left_out: set[str] = set()  # the ids of owed calls whose enclosing call has since succeeded without them
         self.replaced_loops: dict[int, str] = {}  # the agents whose loops have started again, by that run's token
         self.accepted: set[tuple[Question, str]] = set()  # the holds of single calls, each with that call's key
+        self.keyed_names: list[str] = []  # of the functions that have made an effect with a key
+        self.may_change_order = False  # True if calls have overlapped, or the handler has cancelled one
+        self.caught: set[str] = set()  # the ids of the calls that have ended without ending an attempt
+        self._last_calls: dict[str, tuple[int, bool]] = {}  # by id: the last run's token, and `Entry.job_scope`
         self._keys: dict[str, str] = {}  # by id
         self._cleared_token = 0
+        self._accepted_token = 0
 
         # How far this attempt has followed that record.
         self.reached: set[str] = set()  # keys
@@ -123,6 +128,7 @@ class Facts:
         self._keys = {self.id_of(each.key): each.key for each in records}
         oldest_first = sorted(records, key=lambda each: each.begun_ms)
         self.effects = {each.key: each for each in oldest_first}
+        self.keyed_names = sorted({each.name for each in records if each.placement.key_definition})
         # A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
         if any(map(_is_open_path_hold, records)):
             self.why_no_effects = "an earlier attempt has left its recorded path, and nobody has accepted the new one"
@@ -135,6 +141,20 @@ class Facts:
                 self.accepted.add((question, record.placement.stands_for))
         elif record.cleared:
             self._cleared_token = max(self._cleared_token, record.run_token)
+            # Once a held effect has started, its record has the token of an attempt that nobody has seen.
+            is_of_held_attempt = bool(record.placement.stands_for)
+            self._accepted_token = max(self._accepted_token, record.run_token + is_of_held_attempt)
+
+    def load_calls(self, entries: Collection[Entry], *, is_concurrent: bool) -> None:
+        """Keep what the journal has recorded, because this attempt will overwrite its entries."""
+        for entry in sorted(entries, key=lambda each: each.token):
+            self._last_calls[entry.call] = entry.token, entry.job_scope
+            # Several tries of one call have an entry each, and the strongest level counts.
+            if entry.owed > self.owed.get(entry.call, Owed.NO):
+                self.owed[entry.call] = entry.owed
+        self.may_change_order = is_concurrent or any(each.outcome == Outcome.CANCELLED for each in entries)
+        unfinished = {each.call for each in entries if each.uncaught or each.outcome == Outcome.OPEN}
+        self.caught = self._last_calls.keys() - unfinished
 
     def note_call(self, call: EffectCall) -> None:
         """Record that this attempt has called an effect, and so has reached it."""
@@ -222,6 +242,22 @@ class Facts:
     def is_cleared(self, token: int) -> bool:
         """Return whether an operator has accepted a new path since the run with this token."""
         return token < self._cleared_token
+
+    def is_accepted(self, token: int) -> bool:
+        """Like `is_cleared`, but including the attempt that was held."""
+        return token < self._accepted_token
+
+    def list_approved(self) -> list[Record]:
+        """Return a record without a state for each effect that people have only approved, and that has never begun."""
+        declined = {each.effect for each in self.run.decisions if not each.approved}
+        keys = dict.fromkeys(each.effect for each in self.run.decisions)
+        return [self._describe(key) for key in keys if key and key not in declined and key not in self.effects]
+
+    def _describe(self, key: str) -> Record:
+        token, has_job_scope = self._last_calls.get(self.id_of(key), (0, False))
+        # A verdict names only the key, which has the function's name and the value of ``key=`` before its hashes.
+        name = re.sub(r"^[-/]|(-[0-9a-f]{16,})+$", "", key.removeprefix(self.run.idempotency_key))
+        return Record(key=key, name=name, run_token=token, placement=dedup_pb2.Placement(job_scope=has_job_scope))
 
     def list_possible(self) -> list[Record]:
         """Return the effects that may have happened, and that no operator has cleared."""

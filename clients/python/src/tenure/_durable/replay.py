@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.runtime.loop import IOThread
-from tenure._durable.journal.entries import Entry, Owed
+from tenure._durable.journal.entries import Entry
 from tenure._durable.journal.journal import Journal
 from tenure._durable.journal.journal_pages import JournalPages
 from tenure._durable.order import Order
@@ -100,10 +100,7 @@ class Replay:
         """Keep what the earlier attempts have recorded, because this one will overwrite their entries."""
         journal = self.journal
         facts = self._path.facts
-        for entry in journal.positions:
-            # Several tries of one call have an entry each, and the strongest level counts.
-            if entry.owed > facts.owed.get(entry.call, Owed.NO):
-                facts.owed[entry.call] = entry.owed
+        facts.load_calls(journal.positions, is_concurrent=journal.is_concurrent)
         facts.left_out = {each.call for each in journal.left_out}
         facts.unreached_requests.expect(journal.start_positions, journal.positions, journal.last_page.token)
 

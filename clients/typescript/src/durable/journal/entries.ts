@@ -78,6 +78,10 @@ export function newEntry(label: string, group: string) {
     doubt: false,
     bound: false,
     owed: Owed.NO,
+    /** True if its error has ended an attempt. Only a strict agent records this and the next field. */
+    uncaught: false,
+    /** True if it has asked for the approval of an effect with job scope. */
+    job_scope: false,
   };
 }
 

@@ -73,7 +73,7 @@ export class History {
       attempt: this.run.attempt + 1,
       share: this.cap.startAttempt(),
       hasEffects: this.effects.length > 0,
-      hasPath: this.effects.some((each) => each.placement?.decorated),
+      hasPath: this.run.decisions.length > 0 || this.effects.some((each) => each.placement?.decorated),
     };
     return { ...this.run };
   }

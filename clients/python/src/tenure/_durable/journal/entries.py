@@ -57,6 +57,9 @@ class Entry:
     doubt: bool = False  # True if the failure left the effect in doubt
     bound: bool = False
     owed: Owed = Owed.NO
+    # Only a strict agent records these, at the end of an attempt.
+    uncaught: bool = False  # True if its error has ended that attempt
+    job_scope: bool = False  # True if it has asked for the approval of an effect with job scope
 
     @property
     def has_failed(self) -> bool:

@@ -294,7 +294,7 @@ class Store:
         effects = self.effects(run.idempotency_key)
         run.may_have_steps |= run.idempotency_key in self.steps or run.idempotency_key in self.pages
         run.has_effects |= bool(effects)
-        run.has_path |= any(record.placement.decorated for record in effects)
+        run.has_path |= bool(run.decisions) or any(record.placement.decorated for record in effects)
 
 
 def _answer_with(record: Record) -> dedup_pb2.BeginRecordResponse:

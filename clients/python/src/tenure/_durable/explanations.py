@@ -1,0 +1,76 @@
+"""The explanations that people read for the holds of decisions.py."""
+
+from __future__ import annotations
+
+from tenure._durable.facts import Facts, Named, show
+from tenure._durable.journal.entries import StoppedCall
+from tenure.v1.dedup_pb2 import Record
+
+AFTER_LOSS = "a step has lost its result"
+AFTER_REQUEST = "a recorded model request has changed or was not made"
+AFTER_SWAP = "a step has got the result of another, identical call"
+AFTER_RETRY = "a call whose error the handler had caught was tried again"
+KEEP_PATH = "Make the work list a step, and likewise any condition, race or value that decides which effects are called"
+
+
+def explain_new_effect(facts: Facts, call: Named, closest: Record, unreached: int) -> str:
+    missing = "the earlier effect" if unreached == 1 else f"{unreached} earlier effects, such as"
+    advice = _explain_replaced_loop(facts, closest)
+    if facts.is_strict and not advice:
+        advice = f", or the handler has taken another path. {_advise(closest)}"
+    return (
+        f"this attempt has not reached {missing} {show(closest)}, so {show(call)} did not start. "
+        f"It may be the same work in another form{advice}"
+    )
+
+
+def explain_merge(call: Named) -> str:
+    return (
+        f"the effect {show(call)} was called again with identical arguments, and has happened only once. If once is "
+        "right, give it key=. If each call should happen, pass an argument that tells them apart"
+    )
+
+
+def explain_missing(record: Record, cause: str) -> str:
+    return f"{cause}, and the handler has returned without reaching the earlier effect {show(record)}"
+
+
+def explain_other_path(record: Record) -> str:
+    problem = f"the handler has returned without reaching the earlier effect {show(record)}"
+    return f"{problem}, so that work may be half done, or done in two ways. {KEEP_PATH}"
+
+
+def explain_dropped(record: Record) -> str:
+    history = "an earlier attempt has left undone" if record.attempt else "a person has approved"
+    return f"the handler has returned without calling the effect {show(record)}, which {history}. {_advise(record)}"
+
+
+def explain_half_done(record: Record, hand_over: StoppedCall) -> str:
+    return (
+        f"an earlier attempt was handed over before {hand_over.call}, and the handler has returned without reaching "
+        f"that call or the earlier effect {show(record)}. That item may be half done. Make the work list a step"
+    )
+
+
+def explain_abandoned(record: Record) -> str:
+    return f"the last try of {show(record)} is in doubt, and the handler has returned without calling it again"
+
+
+def explain_loss(facts: Facts, record: Record) -> str:
+    return AFTER_REQUEST if facts.follows_unreached_request(record) else AFTER_LOSS
+
+
+def _advise(record: Record) -> str:
+    is_known_by_arguments = record.placement.arguments and not record.placement.key_definition
+    return f"{KEEP_PATH}. If only its arguments vary, give the effect key=" if is_known_by_arguments else KEEP_PATH
+
+
+def _explain_replaced_loop(facts: Facts, record: Record) -> str:
+    """Return advice to append to a hold if an agent loop has started again since ``record``, or else ""."""
+    for token, agent in list(facts.replaced_loops.items()):
+        if record.run_token < token:
+            return (
+                f". The agent {agent!r} has another prompt than was recorded, so its loop has started again. If it is "
+                "the same work, settle this as completed, which continues the recorded loop. Pass key= to its adapter"
+            )
+    return ""

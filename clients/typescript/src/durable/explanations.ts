@@ -1,0 +1,71 @@
+/** The explanations that people read for the holds of decisions.ts. */
+
+import type { Record } from "../base/generated/tenure/v1/dedup_pb.js";
+import { type Facts, type Named, show } from "./facts.js";
+import type { Stop } from "./journal/entries.js";
+
+const AFTER_LOSS = "a step has lost its result";
+const AFTER_REQUEST = "a recorded model request has changed or was not made";
+export const AFTER_RETRY = "a call whose error the handler had caught was tried again";
+export const AFTER_SWAP = "a task may have the result of another task's identical step";
+const KEEP_PATH =
+  "Make the work list a step, and likewise any condition, race or value that decides which effects are called";
+
+export function explainNewEffect(facts: Facts, call: Named, closest: Record, unreached: number): string {
+  const missing = unreached === 1 ? "the earlier effect" : `${unreached} earlier effects, such as`;
+  const problem = `this attempt has not reached ${missing} ${show(closest)}, so ${show(call)} did not start`;
+  let advice = explainReplacedLoop(facts, closest);
+  if (facts.isStrict) advice ||= `, or the handler has taken another path. ${advise(closest)}`;
+  return `${problem}. It may be the same work in another form${advice}`;
+}
+
+export function explainMerge(call: Named): string {
+  const problem = `the effect ${show(call)} was called again with identical arguments, and has happened only once`;
+  const remedy =
+    "If once is right, give it { key }. If each call should happen, pass an argument that tells them apart";
+  return `${problem}. ${remedy}`;
+}
+
+export function explainMissing(record: Record, cause: string): string {
+  return `${cause}, and the handler has returned without reaching the earlier effect ${show(record)}`;
+}
+
+export function explainOtherPath(record: Record): string {
+  const problem = `the handler has returned without reaching the earlier effect ${show(record)}`;
+  return `${problem}, so that work may be half done, or done in two ways. ${KEEP_PATH}`;
+}
+
+export function explainDropped(record: Record): string {
+  const history = record.attempt ? "an earlier attempt has left undone" : "a person has approved";
+  return `the handler has returned without calling the effect ${show(record)}, which ${history}. ${advise(record)}`;
+}
+
+export function explainHalfDone(record: Record, handOver: Stop): string {
+  const problem = `the handler has returned without reaching that call or the earlier effect ${show(record)}`;
+  const remedy = "That item may be half done. Make the work list a step";
+  return `an earlier attempt was handed over before ${handOver.call}, and ${problem}. ${remedy}`;
+}
+
+export function explainAbandoned(record: Record): string {
+  return `the last try of ${show(record)} is in doubt, and the handler has returned without calling it again`;
+}
+
+function advise({ placement }: Record): string {
+  const isKnownByArguments = placement?.arguments && !placement.keyDefinition;
+  return isKnownByArguments ? `${KEEP_PATH}. If only its arguments vary, give the effect { key }` : KEEP_PATH;
+}
+
+export function explainLoss(facts: Facts, record: Record): string {
+  return facts.followsUnreachedRequest(record) ? AFTER_REQUEST : AFTER_LOSS;
+}
+
+/** Returns further sentences for a hold if an agent's loop has started again since the record, or else "". */
+function explainReplacedLoop(facts: Facts, record: Record): string {
+  for (const [token, agent] of facts.replacedLoops) {
+    if (record.runToken >= token) continue;
+    const cause = `The agent ${JSON.stringify(agent)} has another prompt than was recorded, so its loop has started again`;
+    const remedy = "If it is the same work, settle this as completed, which continues the recorded loop";
+    return `. ${cause}. ${remedy}. Pass { key } to its adapter`;
+  }
+  return "";
+}
