@@ -9,7 +9,7 @@ import OpenAI from "openai";
 import { errors as undici } from "undici";
 import { decodeError, encodeError } from "../src/base/codec/exceptions.js";
 import { NotNow, RecordInProgress } from "../src/index.js";
-import { ResponseError } from "../src/session/records/verdicts.js";
+import { ResponseError } from "../src/session/records/evidence.js";
 
 const decode = (text: string) => decodeError(text, {}, (part) => new Error(`lost ${part}`));
 const rebuild = async <T>(error: T) => decode(await encodeError(error))?.error as T;

@@ -9,7 +9,7 @@ import { AgentClosed, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../base/log.js";
 import type { Connection } from "../session/connection/types.js";
-import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "../session/records/records.js";
+import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "../session/records/records.js";
 import { currentContext } from "./wiring.js";
 
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
@@ -29,8 +29,13 @@ export interface IdempotentOptions<A extends unknown[] = never> extends ErrorRul
   payload?: (...args: A) => unknown;
   /** How long to keep the result, at most 90 days. Defaults to 30 days, or one day if there are very many records. */
   retention?: Duration;
-  /** With "unknown", a crash or a timeout leaves the effect in doubt. The default, "retry", frees the key. */
+  /**
+   * With "unknown", a crash or a timeout leaves the effect in doubt, and "retry" frees the key. The default is "retry".
+   * In a strict agent it is "unknown", and errors are judged like those of an `effect`.
+   */
   onOwnerLoss?: "retry" | "unknown";
+  /** States that the function makes only one write, so that a clear rejection frees the key. See `effect`. */
+  oneWrite?: boolean;
   /** The time to wait for a running call with the same key, before `RecordInProgress` is thrown. Defaults to 0. */
   wait?: Duration;
   /** Returns true for an error that is stored, so that later calls throw `RecordFailed`. */
@@ -49,13 +54,14 @@ export function idempotent<A extends unknown[], T>(
     payload: "function",
     retention: "any",
     onOwnerLoss: "string",
+    oneWrite: "boolean",
     wait: "any",
     isFinal: "function",
     ...ERROR_RULES,
   });
   if (!options?.key) throw invalid("key", `the option key is missing: ${USAGE}`);
   checkChoice(options.onOwnerLoss, "onOwnerLoss", ["retry", "unknown"]);
-  const policy = { ...options, repeat: options.onOwnerLoss !== "unknown" };
+  const policy = choosePolicy(options, connection.isStrict);
   checkPolicy(policy, 'Use them with onOwnerLoss: "unknown"');
   const waitMs = toMs(options.wait ?? 0, "wait");
   const retentionMs = options.retention === undefined ? undefined : BigInt(toMs(options.retention, "retention"));
@@ -92,6 +98,14 @@ export function idempotent<A extends unknown[], T>(
       if (!asksAgain) return replay(key, begun) as T;
     }
   };
+}
+
+/** Fills in the agent's defaults. An option that frees the key without proof keeps its meaning in a strict agent. */
+function choosePolicy<A extends unknown[]>(options: IdempotentOptions<A>, isStrict = false): Policy {
+  const { onOwnerLoss = isStrict ? "unknown" : "retry", otherErrors = isStrict ? "inDoubt" : "notDone" } = options;
+  const repeat = onOwnerLoss === "retry";
+  const needsProof = !repeat && otherErrors === "inDoubt" && (isStrict || options.oneWrite === true);
+  return { ...options, repeat, needsProof, isStrict: isStrict && needsProof };
 }
 
 /** Keeps a hand-over, a run's report and `close` from cutting off a call whose function has started. */

@@ -102,7 +102,7 @@ export class Run<Payload = unknown> {
    * Calls `fn(input)` once across all attempts at this occurrence. Later calls get its result.
    *
    * After a timeout, a broken connection or a crash, the effect is in doubt, and by default it is not repeated.
-   * Prefer `effect`, which is also safe after an unknown error and a change of the code.
+   * Prefer `effect`, which is also safe after an unknown error and a change of the code. A strict agent requires it.
    */
   once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
     const { attach, runOnce } = this.#loadDurable();

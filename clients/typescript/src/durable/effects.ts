@@ -136,6 +136,7 @@ class Effect<T> {
   async #replayOrPerform(): Promise<T> {
     const { key, rules } = this;
     const { context, facts, path, approvals, handOver } = this.state;
+    if (facts.isStrict && !this.call.decorated) await this.#rejectNewOlderForm();
     handOver.isExpected ||= this.call.decorated;
     if (rules.approval) approvals.throwIfRejected(this.#effect, rules.approval);
     await this.#compareArguments();
@@ -165,6 +166,18 @@ class Effect<T> {
       { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
       begin,
     );
+  }
+
+  /** Rejects `run.once`, unless an earlier attempt has recorded this call. That lets a started occurrence replay. */
+  async #rejectNewOlderForm(): Promise<void> {
+    const { state, call, key } = this;
+    await state.path.isNotDone(key); // This loads the records.
+    if (state.facts.effects.has(key)) return;
+    const name = quoted(call.name);
+    const problem = `run.once(${name}) has not started, because it can repeat an effect, which a strict agent forbids`;
+    const error = invalid("fn", `${problem}. Wrap the function in effect(${name}, fn), and call that instead`);
+    state.reject(Symbol(), error); // The attempt fails even if the handler catches this.
+    throw error;
   }
 
   get #isNewWork(): boolean {

@@ -55,6 +55,11 @@ export interface EffectOptions<A extends unknown[] = never, T = unknown, This = 
    * it in doubt or waits for its approval, the call throws `RecordInProgress`. Catch that to skip the item.
    */
   scope?: "occurrence" | "job";
+  /**
+   * States that the function makes only one write, counting SQL, files and commands. A clear rejection such as a 429
+   * then proves that nothing has happened. Without this option, a strict agent leaves a rejected effect in doubt.
+   */
+  oneWrite?: boolean;
 }
 
 export function step<A extends unknown[], T, This = unknown>(
@@ -76,7 +81,13 @@ export function effect<A extends unknown[], T, This = unknown>(
   fn: (this: This, ...args: A) => T,
   options: EffectOptions<A, Awaited<T>, This>,
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
-  checkOptions(options, "effect", { key: "any", inDoubt: "any", approval: "any", scope: "string" });
+  checkOptions(options, "effect", {
+    key: "any",
+    inDoubt: "any",
+    approval: "any",
+    scope: "string",
+    oneWrite: "boolean",
+  });
   checkChoice(options.scope, "scope", ["occurrence", "job"]);
   if (options.scope === "job" && options.key === undefined) {
     throw invalid("key", 'scope: "job" needs a key, which names the work across occurrences, such as key: "invoice"');
@@ -86,6 +97,7 @@ export function effect<A extends unknown[], T, This = unknown>(
     throw wrongValue("approval", "true, false or a function of the effect's arguments", approval);
   }
   const inDoubt = checkInDoubt(options.inDoubt);
+  const policy = { decorated: true, needsProof: true, oneWrite: options.oneWrite, repeat: inDoubt !== "throw" };
 
   // Each record stores how its key was derived, so a later attempt notices if a deploy has changed that.
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
@@ -96,7 +108,7 @@ export function effect<A extends unknown[], T, This = unknown>(
     const checksApproval = approval !== false || state.context.message.decisions.length > 0;
     const keyFor = (other: string) => runKey(state.context.message, decoratedEffectSuffix(other, values, key));
     return performEffect(state, call, decoratedEffectSuffix(name, values, key), {
-      policy: { decorated: true, repeat: inDoubt !== "throw" },
+      policy: { ...policy, isStrict: state.facts.isStrict },
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
       approval: checksApproval ? { isNeeded, values, shown, self } : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),

@@ -30,6 +30,11 @@ export interface DurableOptions {
    */
   // biome-ignore lint/suspicious/noExplicitAny: their type differs between versions of the SDK
   key?: string | number | bigint | readonly unknown[] | Record<string, unknown> | ((settings: any) => unknown);
+  /**
+   * The names of the tools that make only one write, such as those of an MCP server. It means the same as an effect's
+   * `oneWrite`. A tool that is wrapped in `effect` takes the option there.
+   */
+  oneWrite?: readonly string[];
 }
 
 type StopCondition = (progress: unknown) => boolean | PromiseLike<boolean>;
@@ -69,7 +74,11 @@ export function durable<T extends ((settings: never) => unknown) | (new (setting
   target: T,
   options: DurableOptions = {},
 ): T {
-  checkOptions(options, "durable", { name: "string", key: "any" });
+  checkOptions(options, "durable", { name: "string", key: "any", oneWrite: "any" });
+  const { oneWrite = [] } = options;
+  if (!Array.isArray(oneWrite) || oneWrite.some((each) => typeof each !== "string")) {
+    throw wrongValue("oneWrite", 'an array of the names of tools, such as ["refund"]', oneWrite);
+  }
   if (typeof target !== "function" || adapted.has(target)) {
     throw wrongValue("the argument of durable", "the SDK's own generateText, streamText or ToolLoopAgent", target);
   }
@@ -131,7 +140,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
       );
     }
     loop = startLoop(run, options, settings, call);
-    return recordCalls(loop, settings, constant);
+    return recordCalls(loop, settings, constant, options.oneWrite);
   });
 
   // A stream is returned before it ends. Its last turn or its stop condition finishes the loop.
@@ -204,7 +213,7 @@ function recordStop(loop: Loop, isMet: StopCondition): StopCondition {
 }
 
 /** Returns settings whose model, tools and stop conditions go through the loop. */
-function recordCalls(loop: Loop, settings: Settings, constant: unknown): Settings {
+function recordCalls(loop: Loop, settings: Settings, constant: unknown, oneWrite: readonly string[] = []): Settings {
   const { tools, stopWhen, prepareStep: prepare = settings.experimental_prepareStep } = settings;
   const calls: OpenCalls = new Map();
   const toPrompt = (text: string) => ({ text, built: withoutConstant(text, constant) });
@@ -212,7 +221,7 @@ function recordCalls(loop: Loop, settings: Settings, constant: unknown): Setting
   const prompt = toPrompt(JSON.stringify(get(settings, "instructions") ?? get(settings, "system") ?? ""));
   const recorded = Object.entries(tools ?? {}).map(([name, tool]) => [
     name,
-    recordTool(name, tool, loop, calls, prompt),
+    recordTool(name, tool, loop, calls, prompt, oneWrite.includes(name)),
   ]);
   const recording: Settings = {
     ...settings,

@@ -20,7 +20,14 @@ type Emit = (value: unknown) => void;
 const MCP_REJECTIONS: unknown[] = [-32601, -32602];
 
 /** Returns a tool whose calls go through the loop. One without `execute` stays as it is. */
-export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCalls, prompt: Prompt): Tool {
+export function recordTool(
+  name: string,
+  tool: Tool,
+  loop: Loop,
+  calls: OpenCalls,
+  prompt: Prompt,
+  oneWrite: boolean,
+): Tool {
   const { execute: own } = tool;
   if (!own) return tool;
   const isReadOnly = get(tool, "metadata", "annotations", "readOnlyHint") === true;
@@ -35,6 +42,7 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
       ...takeOpenCall(calls, name, context.toolCallId, input),
       name,
       kind,
+      oneWrite,
       invoke,
       context,
       state: get(context, "context") ?? get(context, "experimental_context"),

@@ -27,6 +27,8 @@ export interface ToolCall {
   input: unknown;
   /** A "wrapped" tool stores its own result. */
   kind: "effect" | "step" | "wrapped";
+  /** True if the adapter's `oneWrite` names this tool. */
+  oneWrite?: boolean;
   invoke: () => Promise<unknown>;
   /** The second argument that the framework passes to the tool. */
   context: object;
@@ -41,8 +43,6 @@ export interface Told {
 
 /** The result of a tool that was settled as done without one. A model would take an empty result for a failure. */
 export const SETTLED = "This call succeeded, but its result is not available. Do not repeat it.";
-
-const RULES = { policy: { decorated: true, isTool: true, repeat: false }, arguments: "", keyDefinition: "" };
 
 export function isTold(value: unknown): value is Told {
   return isPlainObject(value) && isPlainObject(value.$told);
@@ -64,7 +64,7 @@ export const keepsError = (error: unknown): boolean => !findStop(error);
 export function performTool(
   state: RunState,
   callDigest: string,
-  { name, input, kind, invoke }: ToolCall,
+  { name, input, kind, oneWrite, invoke }: ToolCall,
 ): Promise<unknown> {
   const { callLog } = state.context;
   const key = runKey(state.context.message, `tool-${callDigest}`);
@@ -75,6 +75,9 @@ export function performTool(
     decorated: true,
     callee: { fn: performTool },
   } as const;
+  const { isStrict } = state.facts;
+  const policy = { decorated: true, needsProof: true, tool: name, isStrict, oneWrite, repeat: false };
+  const rules = { policy, arguments: "", keyDefinition: "" };
 
   const tell = (error: unknown): Told => tellOrStop(state, key, name, error);
 
@@ -95,7 +98,7 @@ export function performTool(
     callLog.current.isWrapper = kind !== "step";
     const done =
       kind === "effect"
-        ? performEffect(state, { ...call, work: callTool, keepsError }, `${name}/${callDigest}`, RULES)
+        ? performEffect(state, { ...call, work: callTool, keepsError }, `${name}/${callDigest}`, rules)
         : callTool();
     return done.then(fillIfSettled, tell);
   }

@@ -4,6 +4,7 @@ import { checkChoice, invalid } from "../../base/arguments.js";
 import { isResponse, readResult, storeResult } from "../../base/codec/results.js";
 import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "../../base/descriptions.js";
 import {
+  Indefinite,
   InvalidArgument,
   LimitReached,
   NotDone,
@@ -20,8 +21,9 @@ import { persist } from "../connection/resending.js";
 import type { Session } from "../connection/types.js";
 import { sendWithFallback } from "../older-sidecars.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
+import { failureIn, findEvidence, lenientOutcome, ResponseError } from "./evidence.js";
 import { RequestLog } from "./observed-requests.js";
-import { failureIn, isTurnedBack, lenientOutcome, provesNotDone, ResponseError } from "./verdicts.js";
+import { decideVerdict, type VerdictOptions } from "./verdicts.js";
 
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
 export const ANSWER_MS = 10_000;
@@ -30,26 +32,28 @@ export type Begun = Pick<BeginRecordResponse, "outcome" | "record">;
 
 type Send = (name: "completeRecord" | "failRecord", fields: object) => Promise<unknown>;
 
-interface Verdict {
+interface Ending {
   outcome: ErrorOutcome | "final";
   /** False if "notDone" is only the policy, and not a finding about this try. */
   certain?: boolean;
+  /** True if only the lack of `oneWrite` has left the work in doubt. */
+  lacksWord?: boolean;
 }
 
 export interface ErrorRules {
   /** Overrides the built-in rules for an error of the function, or returns undefined to apply them. */
   classify?: (error: unknown) => ErrorOutcome | undefined;
-  /** The outcome of an error that no rule covers. Defaults to "notDone". */
+  /** The outcome of an error that no rule covers. Defaults to "notDone", or in a strict agent to "inDoubt". */
   otherErrors?: ErrorOutcome;
 }
 
-export interface Policy extends ErrorRules {
-  /** True for `effect()`: an error without proof leaves the effect in doubt, and an error response is thrown. */
+export interface Policy extends ErrorRules, VerdictOptions {
+  /** True for `effect()` and tools, whose results are stored in another format. */
   decorated?: boolean;
-  /** True for a tool of an agent loop that is not wrapped in `effect()`. */
-  isTool?: boolean;
-  /** Frees the key after every error, so that nothing is ever in doubt. */
-  repeat: boolean;
+  /** If true, an error without proof leaves the work in doubt, and an error response is thrown. */
+  needsProof?: boolean;
+  /** The name of a tool of an agent loop that is not wrapped in `effect()`. */
+  tool?: string;
   isFinal?: (error: unknown) => boolean;
 }
 
@@ -131,18 +135,14 @@ export class Attempt {
     let failure: ResponseError | undefined;
     try {
       value = await requests.observe(work);
-      failure = failureIn(value, requests, policy.isTool);
-      if (failure && policy.decorated) throw failure;
+      failure = failureIn(value, requests, policy.tool !== undefined);
+      if (failure && policy.needsProof) throw failure;
     } catch (error) {
       await this.recordError(error, policy);
       requests.disown(error);
       throw error;
     }
-    if (requests.mayHaveRepeated) {
-      this.log.warn(
-        `${this} repeated a request whose outcome is unknown, so it may have happened twice. Turn off retries`,
-      );
-    }
+    if (requests.mayHaveRepeated) await this.reportRetry(policy);
     if (!failure) return this.keep(value, policy);
 
     // `run.once` and `idempotent` return a failed response as a value. They store a rejection such as a 404 as the
@@ -154,11 +154,36 @@ export class Attempt {
     return value;
   }
 
+  /** Warns of a write that the function or its library has repeated. In a strict agent, throws and leaves a doubt. */
+  private async reportRetry(policy: Policy): Promise<void> {
+    const problem = "repeated a request whose outcome is unknown, so it may have happened twice";
+    const text = `${problem}. Turn off retries inside it, or send an Idempotency-Key header`;
+    if (decideVerdict("retried", policy) === "done") return this.log.warn(`${this} ${text}`);
+    const error = new Indefinite(`the effect ${text}`);
+    await this.fail(error.message, "inDoubt");
+    throw error;
+  }
+
   private recordError(error: unknown, policy: Policy): Promise<void> {
-    const { outcome, certain } = this.classify(error, policy, this.requests);
-    const mayOnlyRead = outcome === "inDoubt" && policy.isTool && !this.requests.hasWritten;
-    const advice = mayOnlyRead ? ". If this tool only reads, wrap it in step()" : "";
-    return this.fail(errorText(error) + advice, outcome, certain);
+    const ending = this.classify(error, policy);
+    const advice = this.advise(ending, policy);
+    // A long error must not push the advice out of the record.
+    const text = advice.length ? shorten(errorText(error), ERROR_BYTES_MAX / 2) : errorText(error);
+    return this.fail([text, ...advice].join(". "), ending.outcome, ending.certain);
+  }
+
+  /** Returns sentences that name the changes of code which avoid a doubt. */
+  private advise({ outcome, lacksWord }: Ending, { tool, decorated }: Policy): string[] {
+    if (outcome !== "inDoubt") return [];
+    const advice: string[] = [];
+    if (lacksWord) {
+      const option = tool === undefined ? "{ oneWrite: true }" : `{ oneWrite: [${quoted(tool)}] } to durable()`;
+      const split = decorated ? "an effect, and this function a step" : "an idempotent function";
+      advice.push("It may have written before that", `If it makes only one write, pass ${option}`);
+      advice.push(`Otherwise make each write ${split}`);
+    }
+    if (tool !== undefined && !this.requests.hasWritten) advice.push("If this tool only reads, wrap it in step()");
+    return advice;
   }
 
   /** Records that the work is done, with its result if that can be stored. */
@@ -225,18 +250,19 @@ export class Attempt {
   }
 
   /** Decides whether an error frees the key, leaves it in doubt or is final. The first rule that applies wins. */
-  private classify(error: unknown, policy: Policy, requests: RequestLog): Verdict {
+  private classify(error: unknown, policy: Policy): Ending {
     try {
-      if (isTurnedBack(error, requests, policy.isTool)) return { outcome: "notDone" };
+      const evidence = findEvidence(error, this.requests, policy.tool !== undefined);
+      const proven = decideVerdict(evidence, policy) === "notDone";
+      if (evidence === "stopped" && proven) return { outcome: "notDone" };
       // A `ResponseError` stands for a returned value. The user's `isFinal` and `classify` get only thrown errors.
       const thrown = !(error instanceof ResponseError);
       if (thrown && policy.isFinal?.(error) === true) return { outcome: "final" };
-      const proven = provesNotDone(error, requests, policy.isTool);
       if (policy.repeat) return { outcome: "notDone", certain: proven };
       const chosen = thrown ? applyOwnRule(policy, error) : undefined;
       if (chosen) return { outcome: chosen };
-      if (policy.decorated) return { outcome: proven ? "notDone" : "inDoubt" };
-      return { outcome: this.classifyLeniently(error, policy, proven) };
+      if (!policy.needsProof) return { outcome: this.classifyLeniently(error, policy, proven) };
+      return proven ? { outcome: "notDone" } : { outcome: "inDoubt", lacksWord: evidence !== "none" };
     } catch (failure) {
       this.log.error(`the error of ${this} could not be classified: ${quoted(errorText(failure))}`);
       return { outcome: policy.repeat ? "notDone" : "inDoubt", certain: false };

@@ -1,102 +1,32 @@
-/** Decides what the error or the result of an effect's function means for its record. */
-
-import { errorText } from "../../base/descriptions.js";
-import { ApprovalRejected, NotDone } from "../../base/errors.js";
-import { NotNow } from "../../base/outcomes.js";
-import { get } from "../../base/properties.js";
-import { isWaiting } from "../../base/suspensions.js";
-import { classifyError, type ErrorOutcome, errorResponse, mayHideRetries } from "./error-outcomes.js";
-import type { RequestLog } from "./observed-requests.js";
-
-const BUGS: unknown[] = ["TypeError", "ReferenceError", "RangeError", "SyntaxError"];
-
-/** Stands for a result that shows a failure, or that was returned although a write had failed. */
-export class ResponseError extends Error {
-  /** `classifyError` knows this name, and classifies the error by its status. */
-  override name = "ResponseError";
-  readonly status: number | undefined;
-  readonly headers: unknown;
-  /** False if the function may have dealt with the failure, for example by sending the email in another way. */
-  readonly reported: boolean;
-
-  constructor(
-    readonly response: unknown,
-    status: number,
-  ) {
-    const error = get(response, "error");
-    const detail = error ? `: ${errorText(get(error, "message") ?? error)}` : "";
-    super(`the effect returned, but its request ${status ? `got status ${status}` : "has failed"}${detail}`);
-    this.status = status || undefined;
-    this.headers = get(response, "headers");
-    this.reported = Boolean(error || errorResponse(response));
-  }
-}
-
 /**
- * Returns an error if a function has returned an error response, or has returned although a write failed. A tool of an
- * agent loop may report a clear rejection to the model as its result.
+ * Decides from the evidence about one try of an effect whether it may be tried again. It has no I/O.
+ * Python's verdicts.py states the rules, and clients/conformance/errors.json has cases of each.
  */
-export function failureIn(result: unknown, requests: RequestLog, isTool = false): ResponseError | undefined {
-  const mayReportRejection = isTool && !requests.hasWritten;
-  let failed = requests.unconfirmedWrite;
-  if (!mayReportRejection) failed ??= requests.failedWrite;
-  const status = errorResponse(result) ?? failed?.status;
-  return status === undefined ? undefined : new ResponseError(result, status);
+
+export type Evidence =
+  | "stated" // The function itself has thrown `NotDone`.
+  | "stopped" // A nested call's approval, or a tool's `NotNow`, has ended it, and no write was seen.
+  | "rejected" // The error is a clear rejection, and nothing that was seen may have acted.
+  | "writesRejected" // Whatever the error is, all the deciding requests were clearly rejected.
+  | "none" // Any other error.
+  | "retried"; // It has a result, but has repeated a write that is not idempotent after an unknown outcome.
+
+/** "repeatable" means that it may have happened, and may still be tried again. */
+export type Verdict = "done" | "notDone" | "repeatable" | "inDoubt";
+
+export interface VerdictOptions {
+  isStrict?: boolean | undefined;
+  /** The author's word that the function makes only one write. */
+  oneWrite?: boolean | undefined;
+  /** Frees the key after every error, so that nothing is ever in doubt. */
+  repeat: boolean;
 }
 
-/**
- * Returns whether the function was stopped before any write: by a nested call whose approval is pending or rejected,
- * or, in a tool, by `NotNow`.
- */
-export function isTurnedBack(error: unknown, requests: RequestLog, isTool = false): boolean {
-  if (requests.hasWritten) return false;
-  if (isWaiting(error) || error instanceof ApprovalRejected) return true;
-  return isTool && error instanceof NotNow;
-}
-
-/** Returns whether the call that threw `error` is certain to have had no effect. */
-export function provesNotDone(error: unknown, requests: RequestLog, isTool = false): boolean {
-  // `NotDone` is the user's own statement. If a nested effect has thrown it, it says nothing about this effect.
-  if (error instanceof NotDone) return !requests.nestedErrors.has(error);
-  const cause = get(error, "cause");
-  // A request that was not clearly rejected, or a command, may have had an effect.
-  if (!requests.allRejected) return false;
-  const wrapsOwnNotDone = cause instanceof NotDone && !requests.nestedErrors.has(cause);
-  if (wrapsOwnNotDone) return true;
-  if (isUnreportedFailure(error)) return false;
-
-  // The rejected requests are the proof, unless the error itself raises a doubt, as a timeout does.
-  if (requests.hasTriedToAct) return error instanceof ResponseError || classifyError(error) !== "inDoubt";
-  // The same holds for a tool whose read was rejected. An `effect()` may have acted after its read, such as by SQL.
-  if (isTool && isFailedRead(error, requests)) return classifyError(error) !== "inDoubt";
-
-  // The requests prove nothing, so the error alone must be the proof.
-  const isStrict = true;
-  return classifyError(error, isStrict) === "notDone" && !mayHaveUnseenTries(error, requests);
-}
-
-/** Returns whether the function has sent a read, and its error is not a bug such as a `TypeError`. */
-function isFailedRead(error: unknown, requests: RequestLog): boolean {
-  return requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
-}
-
-/** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */
-export function lenientOutcome(error: unknown, requests: RequestLog): ErrorOutcome | undefined {
-  const outcome = classifyError(error);
-  if (outcome === "notDone" && mayHaveUnseenTries(error, requests)) return "inDoubt";
-  if (requests.hasDoubt || isUnreportedFailure(error)) return "inDoubt";
-  return outcome;
-}
-
-/**
- * Returns whether the function has returned normally after a failed write.
- * It may have done the work in another way.
- */
-function isUnreportedFailure(error: unknown): boolean {
-  return error instanceof ResponseError && !error.reported;
-}
-
-/** Returns whether an SDK may have retried unobserved, so that its error speaks only for the last try. */
-function mayHaveUnseenTries(error: unknown, requests: RequestLog): boolean {
-  return requests.all.length === 0 && mayHideRetries(error);
+export function decideVerdict(evidence: Evidence, { isStrict, oneWrite, repeat }: VerdictOptions): Verdict {
+  const needsWord = isStrict && !repeat;
+  if (evidence === "retried") return needsWord ? "inDoubt" : "done";
+  if (evidence === "stated") return "notDone";
+  if (evidence === "none") return repeat ? "repeatable" : "inDoubt";
+  // A rejection or a stop says nothing about a write that cannot be observed, such as an INSERT before the request.
+  return needsWord && !oneWrite ? "inDoubt" : "notDone";
 }

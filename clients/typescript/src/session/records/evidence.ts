@@ -1,0 +1,107 @@
+/** Finds what the error, the result and the requests of an effect's function prove. verdicts.ts decides on that. */
+
+import { errorText } from "../../base/descriptions.js";
+import { ApprovalRejected, NotDone } from "../../base/errors.js";
+import { NotNow } from "../../base/outcomes.js";
+import { get } from "../../base/properties.js";
+import { isWaiting } from "../../base/suspensions.js";
+import { classifyError, type ErrorOutcome, errorResponse, mayHideRetries } from "./error-outcomes.js";
+import type { RequestLog } from "./observed-requests.js";
+import type { Evidence } from "./verdicts.js";
+
+const BUGS: unknown[] = ["TypeError", "ReferenceError", "RangeError", "SyntaxError"];
+
+/** Stands for a result that shows a failure, or that was returned although a write had failed. */
+export class ResponseError extends Error {
+  /** `classifyError` knows this name, and classifies the error by its status. */
+  override name = "ResponseError";
+  readonly status: number | undefined;
+  readonly headers: unknown;
+  /** False if the function may have dealt with the failure, for example by sending the email in another way. */
+  readonly reported: boolean;
+
+  constructor(
+    readonly response: unknown,
+    status: number,
+  ) {
+    const error = get(response, "error");
+    const detail = error ? `: ${errorText(get(error, "message") ?? error)}` : "";
+    super(`the effect returned, but its request ${status ? `got status ${status}` : "has failed"}${detail}`);
+    this.status = status || undefined;
+    this.headers = get(response, "headers");
+    this.reported = Boolean(error || errorResponse(response));
+  }
+}
+
+/**
+ * Returns an error if a function has returned an error response, or has returned although a write failed. A tool of an
+ * agent loop may report a clear rejection to the model as its result.
+ */
+export function failureIn(result: unknown, requests: RequestLog, isTool = false): ResponseError | undefined {
+  const mayReportRejection = isTool && !requests.hasWritten;
+  let failed = requests.unconfirmedWrite;
+  if (!mayReportRejection) failed ??= requests.failedWrite;
+  const status = errorResponse(result) ?? failed?.status;
+  return status === undefined ? undefined : new ResponseError(result, status);
+}
+
+/**
+ * Returns whether the function was stopped before any write: by a nested call whose approval is pending or rejected,
+ * or, in a tool, by `NotNow`.
+ */
+function isTurnedBack(error: unknown, requests: RequestLog, isTool: boolean): boolean {
+  if (requests.hasWritten) return false;
+  if (isWaiting(error) || error instanceof ApprovalRejected) return true;
+  return isTool && error instanceof NotNow;
+}
+
+/** Returns the evidence that the call which threw `error` has had no effect. */
+export function findEvidence(error: unknown, requests: RequestLog, isTool = false): Evidence {
+  // `NotDone` is the user's own statement. If a nested effect has thrown it, it says nothing about this effect.
+  if (error instanceof NotDone) return requests.nestedErrors.has(error) ? "none" : "stated";
+  const cause = get(error, "cause");
+  const wrapsOwnNotDone = cause instanceof NotDone && !requests.nestedErrors.has(cause);
+  if (isTurnedBack(error, requests, isTool)) return wrapsOwnNotDone ? "stated" : "stopped";
+  // A request that was not clearly rejected, or a command, may have had an effect.
+  if (!requests.allRejected) return "none";
+  if (wrapsOwnNotDone) return "stated";
+  if (isUnreportedFailure(error)) return "none";
+
+  // The rejected requests are the proof, unless the error itself raises a doubt, as a timeout does.
+  // The same holds for a tool whose read was rejected. An `effect()` may have acted after its read, such as by SQL.
+  if (requests.hasTriedToAct || (isTool && isFailedRead(error, requests))) {
+    const isFailedWrite = requests.hasTriedToAct && error instanceof ResponseError;
+    return isFailedWrite || classifyError(error) !== "inDoubt" ? "writesRejected" : "none";
+  }
+
+  // The requests prove nothing, so the error alone must be the proof.
+  const needsRetryAfter = true;
+  const isRejection = classifyError(error, needsRetryAfter) === "notDone";
+  return isRejection && !mayHaveUnseenTries(error, requests) ? "rejected" : "none";
+}
+
+/** Returns whether the function has sent a read, and its error is not a bug such as a `TypeError`. */
+function isFailedRead(error: unknown, requests: RequestLog): boolean {
+  return requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
+}
+
+/** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */
+export function lenientOutcome(error: unknown, requests: RequestLog): ErrorOutcome | undefined {
+  const outcome = classifyError(error);
+  if (outcome === "notDone" && mayHaveUnseenTries(error, requests)) return "inDoubt";
+  if (requests.hasDoubt || isUnreportedFailure(error)) return "inDoubt";
+  return outcome;
+}
+
+/**
+ * Returns whether the function has returned normally after a failed write.
+ * It may have done the work in another way.
+ */
+function isUnreportedFailure(error: unknown): boolean {
+  return error instanceof ResponseError && !error.reported;
+}
+
+/** Returns whether an SDK may have retried unobserved, so that its error speaks only for the last try. */
+function mayHaveUnseenTries(error: unknown, requests: RequestLog): boolean {
+  return requests.all.length === 0 && mayHideRetries(error);
+}
