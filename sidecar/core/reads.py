@@ -43,6 +43,7 @@ from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.call_log import CallLog, LoggedCall
+from sidecar.core.jobs.runs.doubtful_successes import DoubtfulSuccesses
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.groups import demand_of
 from sidecar.core.jobs.runs.rows import Run, Worker
@@ -417,6 +418,10 @@ class Reads:
     def calls_of(self, row: Occurrence) -> list[LoggedCall]:
         """Return the reported calls of all attempts, in order."""
         return self._context.part(CallLog).of(row_key(row))
+
+    @property
+    def doubtful_successes(self) -> DoubtfulSuccesses:
+        return self._context.part(DoubtfulSuccesses)
 
     def has_call_notice(self, row: Occurrence, notice: int) -> bool:
         return self._context.part(CallLog).has_notice(row_key(row), notice)

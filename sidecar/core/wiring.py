@@ -55,6 +55,7 @@ from sidecar.core.jobs.repeats import Repeats
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.call_log import CallLog
+from sidecar.core.jobs.runs.doubtful_successes import DoubtfulSuccesses
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.late_outcomes import LateOutcomes
@@ -92,7 +93,7 @@ PARTS: tuple[PartFactory, ...] = (
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
     with_callbacks(Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Standings, Workers, RunEnds, RunStarts,
-    Progress, LateOutcomes, Tombstones, Definitions, LimitQueues, CallLog,
+    Progress, LateOutcomes, Tombstones, Definitions, LimitQueues, DoubtfulSuccesses, CallLog,
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access

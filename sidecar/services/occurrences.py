@@ -28,6 +28,7 @@ from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
 from sidecar.services.progress import describe_loss, list_progress, preview_drop
 from sidecar.services.translate import traces, webhooks
+from sidecar.services.translate.doubtful_successes import explain_evicted
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.trigger_keys import hash_trigger_key, trigger_record_key, words_to_store
 from sidecar.story import cautions
@@ -262,7 +263,8 @@ class Occurrences(Resource):
             rows = self._machine.occurrences_at(tenant, name, due_ms)
         else:
             rows = self._machine.occurrences(tenant, name, before=None, limit=1)
-        if job is None and not rows:
+        evicted = explain_evicted(self._machine, tenant, name, due_ms, self._views.now_ms())
+        if job is None and not rows and not evicted:
             raise job_gone(tenant, name)
         response = job_pb2.ExplainOccurrenceResponse(
             occurrences=[self._with_progress(row) for row in sorted(rows, key=lambda row: row.sequence)],
@@ -273,6 +275,8 @@ class Occurrences(Resource):
             # Several occurrences can share a due time. Prefer one that is unfinished.
             first = next((row for row in rows if row.state in UNFINISHED), rows[0])
             response.explanation = self._explainer.explain_occurrence(job, first)
+        elif evicted:
+            response.explanation = evicted
         elif job is not None:
             response.explanation = self._explainer.explain_absence(job, due_ms)
         late = "" if job is None else self._explainer.describe_lateness(job)

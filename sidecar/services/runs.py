@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from google.protobuf.message import Message
@@ -39,6 +40,7 @@ from sidecar.services.calls.waiting import Running, WaitingCall, propose_until_d
 from sidecar.services.ended_runs import EndedRuns
 from sidecar.services.translate.budget_specs import causes_of, cost_of, doubt_of
 from sidecar.services.translate.job_views import Views
+from sidecar.services.translate.reported_calls import read_calls
 
 POLL_S = 0.5
 NOT_DELIVERED = "claim was not delivered"
@@ -108,6 +110,7 @@ class Runs(Resource):
             in_doubt=doubt_of(request, self._machine.level),
             causes=causes_of(request, self._machine.level),
             result_type=ResultType(check.number(request.result_type, "result_type", 0, ResultType.BYTES)),
+            calls=_read_final_calls(request, self._machine.level),
         )
         self._end(command, request, caller, answer, revision_response(job_pb2.CompleteRunResponse))
 
@@ -407,3 +410,11 @@ class ClaimCall(WaitingCall[ClaimRun]):
 def fits(name: str, pattern: str) -> bool:
     """Return whether a job name matches a worker's pattern: an exact name, or a prefix ending in ``*``."""
     return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern
+
+
+def _read_final_calls(request: job_pb2.CompleteRunRequest, level: int) -> tuple[commands.Call, ...]:
+    """Return the calls that a success repeats. They are only for display, so an invalid one never rejects it."""
+    if request.calls and level >= Feature.DOUBTFUL_SUCCESSES:
+        with suppress(ApiError):
+            return read_calls(request.calls, field_bounds.FINAL_CALLS_MAX, field_bounds.FINAL_CALLS_BYTES_MAX)
+    return ()

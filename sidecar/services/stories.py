@@ -22,23 +22,16 @@ from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.explain import Explainer
 from sidecar.services.progress import list_progress
-from sidecar.services.translate import unconfirmed_costs
-from sidecar.services.translate.budget_specs import cost_message, cost_of
+from sidecar.services.translate import doubtful_successes, unconfirmed_costs
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.later_effects import find_later_effects
+from sidecar.services.translate.reported_calls import read_calls, write_call
 from sidecar.story import effect_lists, facts
 from sidecar.story.actions import supports_retry
 from sidecar.story.calls import SettledDoubt
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
-
-# The texts of a call, and their limits in bytes.
-TEXTS = (
-    ("key", field_bounds.KEY_BYTES_MAX), ("name", field_bounds.INFO_FIELD_BYTES_MAX),
-    ("detail", field_bounds.NAME_BYTES_MAX), ("error", 1_024), ("arguments", 4_096), ("traceback", 8_192),
-)  # fmt: skip
-NOTICE_MAX = max(job_pb2.CallNotice.values())
 
 
 class Stories(Resource):
@@ -46,9 +39,7 @@ class Stories(Resource):
         self._reader = StoryReader(self._runtime)
 
     def report_calls(self, request: job_pb2.ReportCallsRequest, caller: Caller, answer: Answer) -> None:
-        check.number(len(request.calls), "calls", 0, field_bounds.CALLS_MAX)
-        calls = tuple(_read_call(each, f"calls[{at}]") for at, each in enumerate(request.calls))
-        check.number(sum(each.size for each in calls), "the bytes of calls", 0, field_bounds.CALLS_BYTES_MAX)
+        calls = read_calls(request.calls, field_bounds.CALLS_MAX, field_bounds.CALLS_BYTES_MAX)
         command = commands.ReportCalls(**caller.as_holder(request), calls=calls)
         self._change(command, request, caller, answer, revision_response(job_pb2.ReportCallsResponse))
 
@@ -112,7 +103,7 @@ class StoryReader:
             shown or job_pb2.Job(),
             same_time=[views.occurrence(each, listed=True) for each in machine.sharing_progress(row)],
             now_ms=views.wall_ms(),
-            reported=[(each.attempt, _write_call(each.call)) for each in machine.calls_of(row)],
+            reported=[(each.attempt, write_call(each.call)) for each in machine.calls_of(row)],
             settled={each.key for each in machine.effects_of(row) if each.resolved},
             with_result=self.results(row),
             settle_command="" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
@@ -122,6 +113,9 @@ class StoryReader:
             past_doubts=self._list_past_doubts(row),
         )
 
+        for call in doubtful_successes.list_calls(machine, row, views.now_ms()):
+            if not machine.has_call_notice(row, call.notice):
+                story.notices.append(effect_lists.list_evicted_notice(call))
         if facts.count_not_done(occurrence):
             unused = [each.function for each in machine.unused_approvals(row)]
             story.notices.extend(effect_lists.list_unused_approvals(unused))
@@ -175,31 +169,3 @@ class StoryReader:
             return None  # The trigger may have had its own payload, so the job's could be the wrong one.
         spec = self._views.spec_of(row.tenant, row.job, row.job_revision)
         return None if spec is None else spec.payload
-
-
-def _write_call(call: commands.Call) -> job_pb2.Call:
-    fields: dict[str, Any] = asdict(call) | {"cost": call.cost and cost_message(call.cost)}
-    return job_pb2.Call(**fields)
-
-
-def _read_call(call: job_pb2.Call, at: str) -> commands.Call:
-    return commands.Call(
-        number=check.number(call.number, f"{at}.number", 1, field_bounds.COUNT_MAX),
-        kind=check.number(call.kind, f"{at}.kind", 1, job_pb2.CALL_KIND_HANDLER),
-        state=commands.CallState(check.number(call.state, f"{at}.state", 1, len(commands.CallState))),
-        depth=max(0, call.depth),
-        offset_ms=check.number(call.offset_ms, f"{at}.offset_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
-        duration_ms=check.number(call.duration_ms, f"{at}.duration_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
-        cost=cost_of(call.cost, f"{at}.cost") if call.HasField("cost") else None,
-        fatal=call.fatal,
-        notice=check.number(call.notice, f"{at}.notice", 0, NOTICE_MAX),
-        **_read_texts(call, at),
-    )
-
-
-def _read_texts(call: job_pb2.Call, at: str) -> dict[str, str]:
-    texts = {}
-    for name, most in TEXTS:
-        if text := getattr(call, name):
-            texts[name] = check.text(text, f"{at}.{name}", most)
-    return texts

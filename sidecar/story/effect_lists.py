@@ -10,7 +10,7 @@ from tenure.v1.story_pb2 import EffectList, ListedEffect
 from sidecar.text.display import pluralize
 
 LISTED_MAX = 10
-_NOTICES = {
+_NOTICES: dict[int, tuple[str, str]] = {
     job_pb2.CALL_NOTICE_MERGED: (
         "Identical calls of {} were merged, so only the first was made",
         "If each call should happen, pass an argument that tells them apart.",
@@ -34,9 +34,17 @@ _NOTICES = {
         "Check the result, unless that data is only a cache. Return it from the call, commit it there, or keep it in "
         "a public field of dependencies that the handler creates.",
     ),
+    job_pb2.CALL_NOTICE_IN_TRANSACTION: (
+        "{} ended inside an open database transaction, whose writes a replay does not restore",
+        "If its attempt was interrupted, check the rows of this and the later effects. Begin and commit the "
+        "transaction inside one effect.",
+    ),
 }
 # What a notice is about, if not an effect.
-_NOUNS = {job_pb2.CALL_NOTICE_OTHER_PROMPT: "agent loop", job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "call"}
+_NOUNS: dict[int, str] = {
+    job_pb2.CALL_NOTICE_OTHER_PROMPT: "agent loop",
+    job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "call",
+}
 
 
 def build_list(text: str, effects: Sequence[ListedEffect], advice: str, noun: str = "effect") -> EffectList:
@@ -59,6 +67,18 @@ def list_notices(calls: Iterable[job_pb2.Call]) -> list[EffectList]:
         if effects:
             lists.append(build_list(text, effects, advice, _NOUNS.get(notice, "effect")))
     return lists
+
+
+def list_evicted_notice(call: job_pb2.Call) -> EffectList:
+    """Return the list for a notice of which only the first call is still known."""
+    (found,) = list_notices([call])
+    found.advice += " Any further calls with this notice are no longer kept."
+    return found
+
+
+def advise_on(notice: int) -> str:
+    _, advice = _NOTICES[notice]
+    return advice
 
 
 def list_unused_approvals(functions: Sequence[str]) -> list[EffectList]:

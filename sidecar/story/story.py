@@ -50,6 +50,9 @@ def build_story(
     for attempt, call in reported:
         if attempt in by_number:
             by_number[attempt].calls.append(call)
+            # An older CLI fails on a value that it does not know.
+            if call.notice == job_pb2.CALL_NOTICE_IN_TRANSACTION:
+                by_number[attempt].calls[-1].notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
     attempts = list(by_number.values())
     if attempts and occurrence.error and not attempts[-1].open:
         attempts[-1].detail = sentences.without_command(occurrence.error)

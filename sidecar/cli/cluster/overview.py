@@ -7,7 +7,7 @@ from statistics import median
 
 from sidecar.cli.approvals import print_approvals
 from sidecar.cli.budgets import print_budgets
-from sidecar.cli.cluster import nodes
+from sidecar.cli.cluster import doubtful_successes, nodes
 from sidecar.cli.cluster.attention import print_attention
 from sidecar.cli.cluster.replicas import print_sickness
 from sidecar.cli.cluster.totals import print_leases, print_totals
@@ -60,6 +60,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         _print_rest(now.approvals_total, f": tenure approval ls --all-tenants{flags}", len(now.approvals))
     _print_exhausted_budgets(target, now, flags)
     _print_switches(target, now, flags)
+    doubtful_successes.print_table(target, now)
     if now.changes or now.notes:
         print("\nrecent changes")
         target.print_table(("when (UTC)", "who", "what", "why"), _recent_rows(now), extra=("who",))

@@ -52,7 +52,11 @@ async def status(
         return
     now = await get_status(target)
     if target.json:
-        target.print(calls.as_dict(now))
+        document = calls.as_dict(now)
+        overview = await fetch_overview(target)
+        if overview is not None and overview.HasField("doubtful_successes"):
+            document["doubtful_successes"] = calls.as_dict(overview.doubtful_successes)
+        target.print(document)
         return
     if target.output is not OutputFormat.WIDE:
         from sidecar.cli.cluster.verdict import print_verdict

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from sidecar.cli.cluster import doubtful_successes
 from sidecar.cli.cluster.replicas import print_sickness
 from sidecar.cli.terminal import calls, failures, lease_helpers, output
 from sidecar.cli.terminal.stubs import overview_pb2
@@ -34,6 +35,7 @@ async def show_totals(target: Target) -> None:
         output.line("attention not known; try 'tenure status --all'")
         return
     print_leases(target, now)
+    doubtful_successes.print_line(target, now)
     if now.attention:
         print_totals(now)
     elif now.troubled_total:  # A sidecar before release 0.5.0 counts only jobs.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from sidecar.cli.cluster import doubtful_successes
 from sidecar.cli.cluster.problems import Problems
 from sidecar.cli.cluster.warnings import list_schedule_warnings, list_warnings
 from sidecar.cli.terminal import output
@@ -49,6 +50,9 @@ def print_verdict(
         output.lines(["", f"and {total - len(shown)} more: tenure {rest}{target.connection_flags}"])
     if warnings:
         output.lines(["", *warnings])
+    if known.doubtful_successes.latest and (shown or switches or warnings):
+        print()
+    doubtful_successes.print_line(target, known)
 
 
 def _count(now: overview_pb2.GetOverviewResponse) -> str:

@@ -127,6 +127,7 @@ class Feature(IntEnum):
     ZONE_UPDATES = 6
     STALLS = 6
     # Release 0.7.0
+    DOUBTFUL_SUCCESSES = 7
     VOTER_ALERTS = 7
 
 

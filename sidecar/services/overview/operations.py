@@ -35,7 +35,7 @@ from sidecar.services.overview.health import RECENT_SCAN_MAX, HealthCheck, JobHe
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
 from sidecar.services.overview.holds import JobHolds
 from sidecar.services.overview.nodes import Nodes
-from sidecar.services.translate import approval_views, budget_views, job_specs, replica_views
+from sidecar.services.translate import approval_views, budget_views, doubtful_successes, job_specs, replica_views
 from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS, describe_caveat
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
@@ -254,6 +254,7 @@ class Overviews(Resource):
                 for group in most_important(groups)
             ],
             attention=list_attention(problems, held, nodes, budgets, approvals_total, sick, elections),
+            doubtful_successes=doubtful_successes.summarize(self._machine, tenants, self._views.now_ms()),
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),
         )

@@ -7,7 +7,7 @@ import { attentionList } from './attention.js'
 import { changeList, timelineMarks } from './changes.js'
 import { cluster, countMissingAgents, events, summarizeCluster, teams } from './cluster.js'
 import { button } from './dialog.js'
-import { author, condition, h, jobLink, leaseLink, link, pluralize, recent, section, state, SWITCH_STATES, table } from './dom.js'
+import { author, condition, describe, h, jobLink, leaseLink, link, occurrenceUrl, pluralize, recent, section, state, SWITCH_STATES, table } from './dom.js'
 import { leaseSection } from './lease/list.js'
 import { now as clock, renderTime } from './units.js'
 import { timeline } from './timeline.js'
@@ -52,6 +52,7 @@ export function show(now, reload) {
   return [
     h('h1', { tabindex: -1 }, title),
     summary(now, title),
+    now.doubtfulSuccesses && doubtfulSuccesses(now.doubtfulSuccesses),
     !total && !now.leases && h('p', { class: 'soft' }, 'Define a job in a file and run ', h('code', null, 'tenure job apply -f jobs.yaml'), '.'),
     attentionList(now, showJobs, reload),
     pending > 0 && approvals(now.approvals, pending, reload),
@@ -78,6 +79,14 @@ function summary(now, title) {
       missing > 0 && h('b', null, `${pluralize(missing, 'agent')} recently lost.`)]),
     [...warnings].map(text => h('p', { class: 'warning' }, text)),
   ]
+}
+
+function doubtfulSuccesses({ text, jobsTotal, latest }) {
+  const unlisted = jobsTotal - new Set(latest.map(row => `${row.tenant}/${row.job}`)).size
+  const rows = latest.map(row => h('li', null, jobLink({ tenant: row.tenant, name: row.job }), ' succeeded ', renderTime(row.endedWallMs), ` with ${row.text}: ${describe(row)}. `,
+    row.inHistory ? h('a', { href: occurrenceUrl(row) }, 'Open the occurrence') : 'The occurrence has left the history.'))
+  return h('details', { class: 'doubtful soft', 'data-key': 'doubtful' }, h('summary', null, text),
+    h('ul', null, rows, unlisted > 0 && h('li', null, `${unlisted.toLocaleString('en')} more are not listed here.`)))
 }
 
 // Show the first rows, and fold the rest. `total` also counts those that the API has not listed.

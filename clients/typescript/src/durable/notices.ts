@@ -38,7 +38,7 @@ export class Notices {
   /** Logs and reports a notice, once for each key. */
   add(
     notice: keyof typeof TEXTS,
-    { key, name, detail }: { key: string; name: string; detail: string },
+    { key, name, detail, keyDefinition }: { key: string; name: string; detail: string; keyDefinition?: string },
     call = this.context.callLog.current,
   ): void {
     const { message, log, callLog } = this.context;
@@ -49,14 +49,15 @@ export class Notices {
     if (keys.size <= LOGGED_MAX) log.warn(`run ${message.runId} of ${quoted(message.job)}: ${text}`);
     if (!supports(message, "notices")) return;
     const kind = KINDS[notice];
-    if (!kind) {
-      call.notice = notice;
-      callLog.publish(call);
-      return;
-    }
-    const entry = callLog.start({ kind, key, name, detail });
+    const isSeparate = kind || (call.notice && call.notice !== notice); // An entry has only one notice.
+    const entry = isSeparate ? callLog.start({ kind: kind ?? call.shown.kind, key, name, detail }, call) : call;
     entry.notice = notice;
-    entry.state = CallState.REUSED;
-    entry.end();
+    entry.keyed = notice === CallNotice.MERGED && Boolean(keyDefinition) && supports(message, "doubtfulSuccesses");
+    if (isSeparate) {
+      entry.state = CallState.REUSED;
+      entry.end();
+    } else callLog.publish(entry);
+    // A replay may not give this notice again, so it is sent at once, before the process can die.
+    if (notice === CallNotice.STATE_NOT_RESTORED && keys.size <= LOGGED_MAX) callLog.send();
   }
 }

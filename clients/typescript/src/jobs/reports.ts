@@ -227,6 +227,7 @@ export class Report {
     let request: Fields = {
       ...fields,
       ...this.attempt.costs.finish(name === "completeRun"),
+      ...(name === "completeRun" && { calls: this.attempt.callLog.sampleNotices() }),
       runId: message.runId,
       token: message.token,
     };

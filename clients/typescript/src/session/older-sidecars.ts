@@ -22,6 +22,7 @@ const LEVELS = {
   readAhead: 5,
   elections: 6,
   stalls: 6,
+  doubtfulSuccesses: 7,
 };
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));

@@ -16,6 +16,8 @@ from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.commands import Call, CallState, ReportCalls
+from sidecar.core.jobs.runs.doubtful_successes import DoubtfulSuccesses
+from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
@@ -56,6 +58,7 @@ class CallLog(JobListener):
         super().__init__(context)
         self._runs = context.part(Runs)
         self._occurrences = context.part(Occurrences)
+        self._doubtful = context.part(DoubtfulSuccesses)
         self._table: dict[OccurrenceKey, _Calls] = {}
         self._ranked: dict[str, Sorted[tuple[bool, int, OccurrenceKey]]] = {}
         self._used: dict[str, int] = {}
@@ -77,12 +80,21 @@ class CallLog(JobListener):
         return key in self._table and any(row.call.notice == notice for row in self._table[key].rows.values())
 
     def report(self, command: ReportCalls) -> Done | Rejected:
-        """Store a run's calls, then evict calls until the occurrence and the whole log are within their limits."""
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
+        self._store(run, command.calls)
+        return Done(revision=self._context.revision)
+
+    def on_run_ended(self, run: Run, end: RunEnd) -> None:
+        if end.calls:
+            self._store(run, end.calls)
+
+    def _store(self, run: Run, calls: tuple[Call, ...]) -> None:
+        """Store a run's calls, then evict calls until the occurrence and the whole log are within their limits."""
+        self._doubtful.note(run, calls)
         key = row_key(run)
-        for call in command.calls:
+        for call in calls:
             self._put(key, run.attempt, call)
 
         if key in self._table and self._table[key].size > OCCURRENCE_BYTES_MAX:
@@ -92,7 +104,6 @@ class CallLog(JobListener):
             _, _, evicted = next(iter(self._ranked[largest]))
             # This drops only the calls. The occurrence itself stays.
             self.on_occurrence_removed(evicted)
-        return Done(revision=self._context.revision)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
         """Move the calls of a complete success forward in the order of eviction."""

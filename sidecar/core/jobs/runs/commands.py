@@ -110,6 +110,15 @@ class CallState(IntEnum):
     UNFINISHED = 6
 
 
+class Notice(IntEnum):
+    MERGED = 1
+    OTHER_ARGUMENTS = 2
+    SKIPPED = 3
+    OTHER_PROMPT = 4
+    STATE_NOT_RESTORED = 5
+    IN_TRANSACTION = 6
+
+
 class Call(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """One call of an attempt, as its worker describes it. The API has a message with the same fields."""
 
@@ -128,10 +137,18 @@ class Call(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     traceback: str = ""
     fatal: bool = False
     notice: Annotated[int, Since(Feature.CALL_NOTICES)] = 0
+    keyed: Annotated[bool, Since(Feature.DOUBTFUL_SUCCESSES)] = False
 
     @property
     def size(self) -> int:
         return len(f"{self.key}{self.name}{self.detail}{self.error}{self.arguments}{self.traceback}".encode())
+
+
+def _calls_problem(calls: tuple[Call, ...], count_max: int, bytes_max: int) -> str | None:
+    """Check only the total size. That bounds the state, and nothing that runs depends on a call's fields."""
+    if len(calls) > count_max or sum(each.size for each in calls) > bytes_max:
+        return f"calls must be at most {count_max}, with at most {bytes_max} bytes"
+    return None
 
 
 class ReportCalls(HolderCommand, frozen=True, tag=113):
@@ -140,10 +157,7 @@ class ReportCalls(HolderCommand, frozen=True, tag=113):
     calls: tuple[Call, ...]
 
     def problem(self) -> str | None:
-        """Check only the total size. That bounds the state, and no rule depends on a call's fields."""
-        if len(self.calls) > bounds.CALLS_MAX or sum(each.size for each in self.calls) > bounds.CALLS_BYTES_MAX:
-            return f"calls must be at most {bounds.CALLS_MAX}, with at most {bounds.CALLS_BYTES_MAX} bytes"
-        return None
+        return _calls_problem(self.calls, bounds.CALLS_MAX, bounds.CALLS_BYTES_MAX)
 
 
 class CompleteRun(HolderCommand, frozen=True, tag=53):
@@ -156,8 +170,12 @@ class CompleteRun(HolderCommand, frozen=True, tag=53):
     in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     result_type: Annotated[ResultType, Since(Feature.RESULT_TYPES)] = ResultType.INFERRED
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
+    # Calls with a notice. Their own report may have been lost, and would be rejected after this one.
+    calls: Annotated[tuple[Call, ...], Since(Feature.DOUBTFUL_SUCCESSES)] = ()
 
     def problem(self) -> str | None:
+        if self.calls and (found := _calls_problem(self.calls, bounds.FINAL_CALLS_MAX, bounds.FINAL_CALLS_BYTES_MAX)):
+            return found
         return costs_problem(self.spent, self.in_doubt, causes=self.causes)
 
 

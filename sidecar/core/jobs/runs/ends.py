@@ -146,7 +146,12 @@ class RunEnds(JobListener):
         if isinstance(run, Rejected):
             return run
         end = RunEnd(
-            EndCause.SUCCEEDED, acknowledged=True, spent=command.spent, in_doubt=command.in_doubt, causes=command.causes
+            EndCause.SUCCEEDED,
+            acknowledged=True,
+            spent=command.spent,
+            in_doubt=command.in_doubt,
+            causes=command.causes,
+            calls=command.calls,
         )
         self._runs.end(run, end)
         if self._stop_for_doubts(run):

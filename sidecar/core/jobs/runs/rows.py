@@ -8,6 +8,7 @@ import msgspec
 
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.reasons import EndCause
+from sidecar.core.jobs.runs.commands import Call
 from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, AllowanceChange, Causes, Cost
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -78,3 +79,4 @@ class RunEnd(NamedTuple):
     spent: Cost | None = None
     in_doubt: Cost = NOTHING
     causes: Causes = ()
+    calls: tuple[Call, ...] = ()

@@ -139,7 +139,7 @@ UNRESTRICTED: Mapping[str, str] = {
         ListJobRevisions: name
         PreviewJob: name schedule count from_wall_ms
         ListOccurrences: job state held_only job_prefix ended_since_wall_ms doubt trigger_key newest_first
-        DoubtKind: function cause
+        DoubtKind: function cause call_hold
         ExplainOccurrence: job due_wall_ms
         GetStory: job due_wall_ms sequence
         GetStoredValue: job due_wall_ms sequence key
@@ -189,8 +189,8 @@ UNRESTRICTED: Mapping[str, str] = {
         SaveStep: run_id token key name detail result not_stored duration_ms journal_page
         ReportCalls: run_id token calls
         Call: number kind state key name detail depth offset_ms duration_ms cost error arguments traceback fatal
-            has_result notice
-        CompleteRun: run_id token result result_type not_kept spent in_doubt
+            has_result notice keyed
+        CompleteRun: run_id token result result_type not_kept spent in_doubt calls
         FailRun: run_id token error retryable retry_after_ms worker_stopped not_now spent needed nothing_done in_doubt
             delay_source actions replayed_errors handed_over provider_failed
         Action: key function arguments effect job_scope

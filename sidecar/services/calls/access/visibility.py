@@ -37,6 +37,7 @@ _TABLE: Mapping[Visibility, str] = {
         Approval payload_text arguments
         Call detail error arguments traceback
         Change arguments
+        DoubtfulSuccess detail
         FieldChange before after
         JobGroup example_error
         JobSpec payload
@@ -95,6 +96,8 @@ _TABLE: Mapping[Visibility, str] = {
         ClusterNote text
         CostCause code text
         Dashboard url problem
+        DoubtfulSuccess tenant job text name
+        DoubtfulSuccesses text
         DoubtKind function
         DueTime utc local clock_change
         EffectList text advice

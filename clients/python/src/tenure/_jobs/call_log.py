@@ -7,6 +7,7 @@ it.
 Rules
   * A report never changes a run. Nothing waits for its response, and nothing here raises into a handler.
   * Changes are sent once a second, and ahead of the run's final report. If too many pile up, the oldest are dropped.
+  * The report of a success repeats one notice of each kind, in case theirs is lost.
   * An exception is described at once and not kept, because it would keep the variables of its frames alive.
   * One call is *fatal*: the innermost that was running at an interrupt, or else whose error has ended the handler.
 """
@@ -64,6 +65,8 @@ NOTICE_KINDS = {
     job_pb2.CALL_NOTICE_SKIPPED: job_pb2.CALL_KIND_EFFECT,
     job_pb2.CALL_NOTICE_OTHER_PROMPT: job_pb2.CALL_KIND_STEP,
 }
+# A replay may not give these notices again, so they are sent at once, before the process can die.
+URGENT_NOTICES = (job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, job_pb2.CALL_NOTICE_IN_TRANSACTION)
 NOTICES_LOGGED_MAX = 20  # of each kind, in one attempt
 INTERVAL_S = 1.0
 # Reports are due at multiples of this time, so that those of concurrent runs share a message and a log entry.
@@ -123,6 +126,9 @@ class LogEntry:
     def mark_reused(self) -> None:
         self.message.state = job_pb2.CALL_STATE_REUSED
 
+    def mark_keyed(self, is_keyed: bool) -> None:
+        self.message.keyed = is_keyed and Feature.DOUBTFUL_SUCCESSES.is_in(self.log.run)
+
     def fail(self, error: BaseException | str, state: job_pb2.CallState.ValueType | None = None) -> None:
         """Record why the call did not finish. A call that is already marked as failed keeps its description."""
         message = self.message
@@ -173,6 +179,7 @@ class CallLog:
         self.notices: dict[tuple[int, str], str] = {}  # by their kind and the effect's key
         self._notice_counts: Counter[int] = Counter()
         self._spared: set[LogEntry] = set()  # the calls of the logged notices, which are never dropped
+        self._samples: dict[tuple[int, int, bool], LogEntry] = {}  # by notice, state and whether it has a key
         self.running: dict[LogEntry, None] = {}
         self._unsent: OrderedDict[LogEntry, int] = OrderedDict()  # with their sizes
         self._unsent_bytes = 0
@@ -269,17 +276,36 @@ class CallLog:
     def show_notice(
         self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, *, is_spared: bool
     ) -> None:
-        """Put a notice on the current call, or on a separate entry if the notice has a kind of its own."""
+        """Put a notice on the current call, or on a separate entry if that is another call or has another notice."""
         if not Feature.NOTICES.is_in(self.run):
             return
+        if notice == job_pb2.CALL_NOTICE_IN_TRANSACTION and not Feature.DOUBTFUL_SUCCESSES.is_in(self.run):
+            notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
         own_kind = NOTICE_KINDS.get(notice)
-        entry = self.start(own_kind, name, detail, key) if own_kind else self.current()
+        current = self.current()
+        is_separate = own_kind or current.message.notice not in (0, notice)
+        entry = self.start(own_kind or current.message.kind, name, detail, key) if is_separate else current
         entry.message.notice = notice
         if is_spared:
             self._spared.add(entry)
-        if own_kind:
-            entry.mark_reused()
+        if is_separate:
+            entry.message.keyed = current.message.keyed
+            # Only these notices can be about a call that has run.
+            if notice not in URGENT_NOTICES or current.message.state == job_pb2.CALL_STATE_REUSED:
+                entry.mark_reused()
             entry.end()
+        else:
+            self.publish(entry)
+        if is_spared and notice in URGENT_NOTICES:
+            with suppress(errors.ClientClosed):
+                self._connection.io_thread.post(self.send)
+
+    def sample_notices(self) -> list[job_pb2.Call]:
+        """Return a finished call for each kind of notice. The cluster would reject them after the run's success."""
+        if not Feature.DOUBTFUL_SUCCESSES.is_in(self.run):
+            return []
+        with self.lock:
+            return [each.message for each in self._samples.values() if not each.message.error]
 
     def publish(self, entry: LogEntry) -> None:
         """Queue the present state of a call."""
@@ -308,6 +334,8 @@ class CallLog:
         message = entry.message
         if not message.number:
             message.number = next(self._numbers)
+        if message.notice and message.state in (job_pb2.CALL_STATE_DONE, job_pb2.CALL_STATE_REUSED):
+            self._samples[message.notice, message.state, message.keyed] = entry
         self._unsent_bytes -= self._unsent.pop(entry, 0)
         size = message.ByteSize() + CALL_OVERHEAD_BYTES
         self._unsent[entry] = size
@@ -447,7 +475,7 @@ class CallLog:
             self.is_on = False
             self._handler = None
             self._fatal = None
-            for each in (self.running, self._unsent, self._raised, self._spared):
+            for each in (self.running, self._unsent, self._raised, self._spared, self._samples):
                 each.clear()
 
 

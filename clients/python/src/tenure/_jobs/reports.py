@@ -269,6 +269,7 @@ class Reports:
     async def _report_success(self, run: ActiveRun, value: object) -> None:
         result, problem = _encode_result(value)
         request = job_pb2.CompleteRunRequest(run_id=run.run_id, token=run.token, result=result)
+        request.calls.extend(run.calls.sample_notices())
         if isinstance(value, (str, bytes, bytearray, memoryview)) and Feature.RESULT_TYPES.is_in(run.message):
             request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
 

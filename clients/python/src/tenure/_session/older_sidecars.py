@@ -45,6 +45,7 @@ class Feature(IntEnum):
     READ_AHEAD = 5
     ELECTIONS = 6
     STALLS = 6
+    DOUBTFUL_SUCCESSES = 7
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

@@ -198,6 +198,11 @@ class Placement(_message.Message):
     whole_path: _builtins.bool
     """With `stands_for`: the record is no effect, but asks whether the occurrence may leave its recorded path. Resolving
     it as completed or for a retry accepts the new path. The client chooses a key that no call has.
+
+    If that key ends in "-merge-TOKEN" or "-state-TOKEN", with the run's fencing token, the record is a hold of one
+    call. It asks whether identical calls may merge, or whether the handler may continue without a change that the
+    call's replay lacks. It is accepted in the same way, but excuses only the call that `stands_for` names, and
+    `Record.cleared` stays false. In any hold, `stands_for` may name a step, or an effect that has no record.
     """
     job_scope: _builtins.bool
     """True if the effect happens once across all occurrences of its job. Effects of two occurrences are the same if their

@@ -352,6 +352,10 @@ class _DoubtCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DoubtCause
     """A turn of an agent loop has not started, because its recorded answer is lost."""
     DOUBT_CAUSE_LEFT_PATH: _DoubtCause.ValueType  # 6
     """The attempt has left the recorded path (Placement.whole_path)."""
+    DOUBT_CAUSE_IDENTICAL_CALL: _DoubtCause.ValueType  # 7
+    """The remaining causes are holds of one call (Placement.whole_path). This effect has no key, and was called twice."""
+    DOUBT_CAUSE_UNRESTORED_STATE: _DoubtCause.ValueType  # 8
+    """A replay of the call lacks a change, such as one that it has made to an agent's state."""
 
 class DoubtCause(_DoubtCause, metaclass=_DoubtCauseEnumTypeWrapper):
     """The reason why an effect is in doubt."""
@@ -369,6 +373,10 @@ DOUBT_CAUSE_HELD_TURN: DoubtCause.ValueType  # 5
 """A turn of an agent loop has not started, because its recorded answer is lost."""
 DOUBT_CAUSE_LEFT_PATH: DoubtCause.ValueType  # 6
 """The attempt has left the recorded path (Placement.whole_path)."""
+DOUBT_CAUSE_IDENTICAL_CALL: DoubtCause.ValueType  # 7
+"""The remaining causes are holds of one call (Placement.whole_path). This effect has no key, and was called twice."""
+DOUBT_CAUSE_UNRESTORED_STATE: DoubtCause.ValueType  # 8
+"""A replay of the call lacks a change, such as one that it has made to an agent's state."""
 Global___DoubtCause: _TypeAlias = DoubtCause  # noqa: Y015
 
 class _JobChange:
@@ -502,6 +510,10 @@ class _CallNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallNotice
     """An agent loop has continued its recorded turns, although its prompt has another date or other input."""
     CALL_NOTICE_STATE_NOT_RESTORED: _CallNotice.ValueType  # 5
     """The call has changed data that a replay does not restore."""
+    CALL_NOTICE_IN_TRANSACTION: _CallNotice.ValueType  # 6
+    """The effect has ended inside an open transaction. Below feature level 7, and in the calls of a story, this is
+    STATE_NOT_RESTORED.
+    """
 
 class CallNotice(_CallNotice, metaclass=_CallNoticeEnumTypeWrapper):
     """Something about an effect that is right in some handlers, and a mistake in others."""
@@ -517,6 +529,10 @@ CALL_NOTICE_OTHER_PROMPT: CallNotice.ValueType  # 4
 """An agent loop has continued its recorded turns, although its prompt has another date or other input."""
 CALL_NOTICE_STATE_NOT_RESTORED: CallNotice.ValueType  # 5
 """The call has changed data that a replay does not restore."""
+CALL_NOTICE_IN_TRANSACTION: CallNotice.ValueType  # 6
+"""The effect has ended inside an open transaction. Below feature level 7, and in the calls of a story, this is
+STATE_NOT_RESTORED.
+"""
 Global___CallNotice: _TypeAlias = CallNotice  # noqa: Y015
 
 class _DelaySource:
@@ -1499,13 +1515,13 @@ class ProgressEntry(_message.Message):
     duration_ms: _builtins.int
     """For a running effect, this is the time elapsed so far."""
     error: _builtins.str
-    """Truncated to 200 characters. Hidden from viewers."""
+    """Truncated to 200 characters, except for the first 20 entries in doubt. Hidden from viewers."""
     lacks_result: _builtins.bool
     """True if the effect was settled as completed without a result, or its result could not be stored.
     DedupService.ResolveRecord can still add one, from feature level 4 on.
     """
     whole_path: _builtins.bool
-    """True if the entry is no effect, but a hold of the whole path (Placement.whole_path)."""
+    """True if the entry is no effect, but a hold of the whole path or of one call (Placement.whole_path)."""
     doubt_cause: Global___DoubtCause.ValueType
     """Set if the state is IN_DOUBT."""
     @_builtins.property
@@ -1545,18 +1561,22 @@ class DoubtKind(_message.Message):
 
     FUNCTION_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    CALL_HOLD_FIELD_NUMBER: _builtins.int
     function: _builtins.str
     """Empty for effects without a name."""
     cause: Global___DoubtCause.ValueType
+    call_hold: Global___DoubtCause.ValueType
+    """The cause of a hold of one call. It overrides `cause`, which is then LEFT_PATH, a value that older callers know."""
     def __init__(
         self,
         *,
         function: _builtins.str = ...,
         cause: Global___DoubtCause.ValueType = ...,
+        call_hold: Global___DoubtCause.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "function", b"function"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_hold", b"call_hold", "cause", b"cause", "function", b"function"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1575,11 +1595,14 @@ class Progress(_message.Message):
     EFFECTS_IN_DOUBT_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     PATH_HOLDS_FIELD_NUMBER: _builtins.int
+    HOLD_CAUSE_FIELD_NUMBER: _builtins.int
     steps: _builtins.int
     effects: _builtins.int
     effects_in_doubt: _builtins.int
     path_holds: _builtins.int
-    """How many of `effects_in_doubt` are holds of the whole path. `effects` does not count those."""
+    """How many of `effects_in_doubt` are holds of the whole path or of one call. `effects` does not count those."""
+    hold_cause: Global___DoubtCause.ValueType
+    """The cause of the first of those holds."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProgressEntry]:
         """The entries in the order in which they started. Set only by ExplainOccurrence. If there are more than 1,000, only
@@ -1594,10 +1617,11 @@ class Progress(_message.Message):
         effects_in_doubt: _builtins.int = ...,
         entries: _abc.Iterable[Global___ProgressEntry] | None = ...,
         path_holds: _builtins.int = ...,
+        hold_cause: Global___DoubtCause.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["effects", b"effects", "effects_in_doubt", b"effects_in_doubt", "entries", b"entries", "path_holds", b"path_holds", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effects", b"effects", "effects_in_doubt", b"effects_in_doubt", "entries", b"entries", "hold_cause", b"hold_cause", "path_holds", b"path_holds", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3717,6 +3741,7 @@ class Call(_message.Message):
     FATAL_FIELD_NUMBER: _builtins.int
     HAS_RESULT_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
+    KEYED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The position among the calls of the attempt, from 1. A report replaces an earlier one with the same number."""
     kind: Global___CallKind.ValueType
@@ -3743,6 +3768,8 @@ class Call(_message.Message):
     """Set by the sidecar if StoryService.GetStoredValue has a result under `key`."""
     notice: Global___CallNotice.ValueType
     """Set this field only if `Run.feature_level` is at least 5."""
+    keyed: _builtins.bool
+    """With CALL_NOTICE_MERGED: the effect's author has given it a key. Set this only from feature level 7 on."""
     @_builtins.property
     def cost(self) -> Global___Cost:
         """The cost of the call, without that of the calls inside it."""
@@ -3766,10 +3793,11 @@ class Call(_message.Message):
         fatal: _builtins.bool = ...,
         has_result: _builtins.bool = ...,
         notice: Global___CallNotice.ValueType = ...,
+        keyed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "cost", b"cost", "depth", b"depth", "detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "fatal", b"fatal", "has_result", b"has_result", "key", b"key", "kind", b"kind", "name", b"name", "notice", b"notice", "number", b"number", "offset_ms", b"offset_ms", "state", b"state", "traceback", b"traceback"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "cost", b"cost", "depth", b"depth", "detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "fatal", b"fatal", "has_result", b"has_result", "key", b"key", "keyed", b"keyed", "kind", b"kind", "name", b"name", "notice", b"notice", "number", b"number", "offset_ms", b"offset_ms", "state", b"state", "traceback", b"traceback"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3845,6 +3873,7 @@ class CompleteRunRequest(_message.Message):
     SPENT_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     RESULT_TYPE_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3864,6 +3893,12 @@ class CompleteRunRequest(_message.Message):
     def in_doubt(self) -> Global___Cost:
         """The part of `spent` that may not have been billed. See ExtendShareRequest.in_doubt."""
 
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]:
+        """Repeats up to 30 calls that have a notice, in case their own report is lost or late. Their texts have at most
+        30,000 bytes. Set this only if `Run.feature_level` is at least 7.
+        """
+
     def __init__(
         self,
         *,
@@ -3877,10 +3912,11 @@ class CompleteRunRequest(_message.Message):
         spent: Global___Cost | None = ...,
         in_doubt: Global___Cost | None = ...,
         result_type: Global___ResultType.ValueType = ...,
+        calls: _abc.Iterable[Global___Call] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "not_kept", b"not_kept", "request_id", b"request_id", "result", b"result", "result_type", b"result_type", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "in_doubt", b"in_doubt", "not_kept", b"not_kept", "request_id", b"request_id", "result", b"result", "result_type", b"result_type", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

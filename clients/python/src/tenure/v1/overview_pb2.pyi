@@ -823,6 +823,7 @@ class GetOverviewResponse(_message.Message):
     MORE_LEASES_FIELD_NUMBER: _builtins.int
     TROUBLED_ELECTIONS_FIELD_NUMBER: _builtins.int
     SICK_REPLICAS_FIELD_NUMBER: _builtins.int
+    DOUBTFUL_SUCCESSES_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
     jobs_total: _builtins.int
     next_page_token: _builtins.str
@@ -925,6 +926,10 @@ class GetOverviewResponse(_message.Message):
     def sick_replicas(self) -> _containers.RepeatedCompositeFieldContainer[_election_pb2.SickReplica]:
         """At most 50 replicas, those that have been sick longest first."""
 
+    @_builtins.property
+    def doubtful_successes(self) -> Global___DoubtfulSuccesses:
+        """Unset if there are none. They do not count as needing attention."""
+
     def __init__(
         self,
         *,
@@ -961,11 +966,94 @@ class GetOverviewResponse(_message.Message):
         more_leases: _builtins.bool = ...,
         troubled_elections: _abc.Iterable[_lease_pb2.Lease] | None = ...,
         sick_replicas: _abc.Iterable[_election_pb2.SickReplica] | None = ...,
+        doubtful_successes: Global___DoubtfulSuccesses | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["doubtful_successes", b"doubtful_successes", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "doubtful_successes", b"doubtful_successes", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetOverviewResponse: _TypeAlias = GetOverviewResponse  # noqa: Y015
+
+@_typing.final
+class DoubtfulSuccesses(_message.Message):
+    """The jobs that have succeeded in the last 24 hours with a notice that work may be missing. They are recorded from
+    feature level 7 on.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    JOBS_TOTAL_FIELD_NUMBER: _builtins.int
+    LATEST_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """One line about all of them."""
+    jobs_total: _builtins.int
+    @_builtins.property
+    def latest(self) -> _containers.RepeatedCompositeFieldContainer[Global___DoubtfulSuccess]:
+        """For each of the 100 most recent jobs, its latest success with each kind of notice."""
+
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        jobs_total: _builtins.int = ...,
+        latest: _abc.Iterable[Global___DoubtfulSuccess] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["jobs_total", b"jobs_total", "latest", b"latest", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DoubtfulSuccesses: _TypeAlias = DoubtfulSuccesses  # noqa: Y015
+
+@_typing.final
+class DoubtfulSuccess(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    DUE_WALL_MS_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    ENDED_WALL_MS_FIELD_NUMBER: _builtins.int
+    NOTICE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    IN_HISTORY_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    job: _builtins.str
+    due_wall_ms: _builtins.int
+    sequence: _builtins.int
+    ended_wall_ms: _builtins.int
+    notice: _job_pb2.CallNotice.ValueType
+    text: _builtins.str
+    """The notice in words, such as "a skipped effect"."""
+    name: _builtins.str
+    """The first call with that notice. `detail` is hidden from viewers."""
+    detail: _builtins.str
+    in_history: _builtins.bool
+    """False if the occurrence has left its job's history."""
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        job: _builtins.str = ...,
+        due_wall_ms: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        ended_wall_ms: _builtins.int = ...,
+        notice: _job_pb2.CallNotice.ValueType = ...,
+        text: _builtins.str = ...,
+        name: _builtins.str = ...,
+        detail: _builtins.str = ...,
+        in_history: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "in_history", b"in_history", "job", b"job", "name", b"name", "notice", b"notice", "sequence", b"sequence", "tenant", b"tenant", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DoubtfulSuccess: _TypeAlias = DoubtfulSuccess  # noqa: Y015

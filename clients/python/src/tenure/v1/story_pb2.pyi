@@ -117,6 +117,7 @@ class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType
     """It is held for review."""
     CAUSE_CHANGED_CALL: _Cause.ValueType  # 13
     CAUSE_LEFT_PATH: _Cause.ValueType  # 14
+    """Or a hold of one call. `Progress.hold_cause` tells which."""
     CAUSE_OUTCOME_UNKNOWN: _Cause.ValueType  # 15
     CAUSE_NEVER_STARTED: _Cause.ValueType  # 16
     CAUSE_SETTLED_AT_MOST_ONCE: _Cause.ValueType  # 17
@@ -157,6 +158,7 @@ CAUSE_EFFECT_IN_DOUBT: Cause.ValueType  # 12
 """It is held for review."""
 CAUSE_CHANGED_CALL: Cause.ValueType  # 13
 CAUSE_LEFT_PATH: Cause.ValueType  # 14
+"""Or a hold of one call. `Progress.hold_cause` tells which."""
 CAUSE_OUTCOME_UNKNOWN: Cause.ValueType  # 15
 CAUSE_NEVER_STARTED: Cause.ValueType  # 16
 CAUSE_SETTLED_AT_MOST_ONCE: Cause.ValueType  # 17

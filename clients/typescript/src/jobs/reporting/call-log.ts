@@ -42,6 +42,7 @@ export class Entry {
   number = 0;
   state = CallState.RUNNING;
   notice = CallNotice.UNSPECIFIED;
+  keyed = false;
   endedAt: number | undefined;
   failure = { error: "", arguments: "", traceback: "" };
   readonly cost: Amount = { micros: 0, tokens: 0 };
@@ -114,6 +115,8 @@ export class CallLog {
   readonly #unsent = new Map<Entry, number>();
   /** The innermost call that has thrown each error. Of thrown values that are no objects, only the last is kept. */
   readonly #thrown = new WeakMap<object, Entry>();
+  /** A finished call for each kind of notice. */
+  readonly #samples = new Map<string, Entry>();
   #lastPrimitiveBox: { value?: unknown } = {};
   #unsentBytes = 0;
   #pendingRequests = 0;
@@ -202,6 +205,9 @@ export class CallLog {
   publish(entry: Entry): void {
     // The handler's own entry has no number until `blame` gives it one.
     if (!this.#isOn || !entry.number) return;
+    if (entry.notice && (entry.state === CallState.DONE || entry.state === CallState.REUSED)) {
+      this.#samples.set(`${entry.notice}/${entry.state}/${entry.keyed}`, entry);
+    }
     const { name, detail = "", key = "" } = entry.shown;
     const size = Buffer.byteLength(name + detail + key + Object.values(entry.failure).join("")) + CALL_OVERHEAD_BYTES;
     this.#unsentBytes += size - (this.#unsent.get(entry) ?? 0);
@@ -224,7 +230,7 @@ export class CallLog {
 
   #sendUnlessBusy(): void {
     if (this.#pendingRequests) this.#timer?.refresh();
-    else this.#send();
+    else this.send();
   }
 
   /** Returns the state of a call that has thrown `error`. */
@@ -249,7 +255,7 @@ export class CallLog {
     for (const entry of this.#markUnfinished("it was still running when the run had to stop")) {
       if (!this.#fatal || entry.isInside(this.#fatal)) this.#fatal = entry;
     }
-    this.#send();
+    this.send();
   }
 
   /**
@@ -278,11 +284,18 @@ export class CallLog {
       this.publish(this.#fatal);
       this.#fatal = undefined;
     }
-    this.#send();
+    this.send();
+  }
+
+  /** Returns the calls that a success repeats. If their own report is lost, the cluster would reject a later one. */
+  sampleNotices() {
+    if (!supports(this.context.message, "doubtfulSuccesses")) return [];
+    return [...this.#samples.values()].filter((each) => !each.failure.error).map((each) => this.#toMessage(each));
   }
 
   close(): void {
     this.#isOn = false;
+    this.#unsent.clear();
     clearTimeout(this.#timer);
   }
 
@@ -317,7 +330,7 @@ export class CallLog {
   }
 
   /** Sends the changed calls in batches. A batch that gets no answer is queued again. */
-  #send(): void {
+  send(): void {
     const { session, message } = this.context;
     const entries = [...this.#unsent.keys()];
     clearTimeout(this.#timer);
@@ -356,6 +369,7 @@ export class CallLog {
       durationMs: BigInt(Math.round(endedAt - startedAt)),
       cost: cost.micros || cost.tokens ? { usdMicros: BigInt(cost.micros), tokens: BigInt(cost.tokens) } : undefined,
       notice: entry.notice,
+      keyed: entry.keyed,
       fatal: entry === this.#fatal,
     };
   }

@@ -816,6 +816,8 @@ export enum Cause {
   CHANGED_CALL = 13,
 
   /**
+   * Or a hold of one call. `Progress.hold_cause` tells which.
+   *
    * @generated from enum value: CAUSE_LEFT_PATH = 14;
    */
   LEFT_PATH = 14,
