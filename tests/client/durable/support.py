@@ -112,6 +112,12 @@ class Job:
         request = job_pb2.InterruptRunRequest(tenant="default", run_id=run_id, actor="ann", reason="enough")
         await self.stub.InterruptRun(request, timeout=10)
 
+    async def retry(self, occurrence):
+        request = job_pb2.RetryOccurrenceRequest(tenant="default", job=self.name, actor="ann", reason="fixed")
+        request.due_wall_ms = occurrence.due_wall_ms
+        request.sequence = occurrence.sequence
+        await self.stub.RetryOccurrence(request, timeout=10)
+
     async def doubt(self):
         """Wait until the occurrence is held for one effect, and return that."""
         assert (await self.reaches("UNKNOWN")).held
@@ -133,8 +139,8 @@ class Job:
 
 
 @contextlib.asynccontextmanager
-async def serving(address, name, handler=None, quiet_s=(0.05, 15.0)):
-    async with tenure.connect(address) as client, grpc.aio.insecure_channel(address) as channel:
+async def serving(address, name, handler=None, quiet_s=(0.05, 15.0), strict=False):
+    async with tenure.connect(address, strict=strict) as client, grpc.aio.insecure_channel(address) as channel:
         client._connection.replay_quiet_s = quiet_s
         async with contextlib.AsyncExitStack() as stack:
             if handler is not None:
@@ -144,8 +150,8 @@ async def serving(address, name, handler=None, quiet_s=(0.05, 15.0)):
 
 
 @contextlib.asynccontextmanager
-async def triggered(address, handler, quiet_s=(0.05, 15.0), **options):
-    async with serving(address, f"job-{uuid.uuid4().hex}", handler, quiet_s) as job:
+async def triggered(address, handler, quiet_s=(0.05, 15.0), strict=False, **options):
+    async with serving(address, f"job-{uuid.uuid4().hex}", handler, quiet_s, strict) as job:
         await job.client.apply_job(job.name, **OPTIONS | options)
         await job.client.trigger_job(job.name)
         yield job

@@ -84,7 +84,8 @@ export async function closeJournal(
 function noteUnfinished({ approvals, replay: { journal } }: RunState, uncaught: Set<Entry>): void {
   const asked = new Map([...approvals.requests.values()].map((each) => [callId(each.effect ?? ""), each.jobScope]));
   for (const entry of journal.listOwn()) {
-    if (!hasFailed(entry) && !asked.has(entry.call)) continue;
+    // An inner call whose error has ended its enclosing call is already marked for a retry.
+    if (!hasFailed(entry) && entry.outcome !== "retry" && !asked.has(entry.call)) continue;
     entry.uncaught = uncaught.has(entry);
     entry.job_scope = asked.get(entry.call) ?? false;
     journal.amend(entry);

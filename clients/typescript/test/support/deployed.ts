@@ -4,7 +4,7 @@ import { Agent, effect, type Handler, meteredFetch, type Run, step } from "../..
 import { durable } from "../../src/integrations/ai/index.js";
 
 // A `finishTimeout` of 15 s hands over without a wait. null selects the default.
-const { job, handler, url, shop, ttl = "60s", finishTimeout = "15s" } = JSON.parse(String(process.argv[3]));
+const { job, handler, url, shop, strict, ttl = "60s", finishTimeout = "15s" } = JSON.parse(String(process.argv[3]));
 
 async function post(name: string, run: Run): Promise<string> {
   const response = await fetch(url, { method: "POST", body: name, signal: run.signal });
@@ -64,6 +64,10 @@ const handlers: Record<string, Handler> = {
   async list(run) {
     for (const item of await (await fetch(url)).text()) await sendAll(run, item + item.toUpperCase());
   },
+  async branch(run) {
+    await send(await (await fetch(url)).text(), run);
+    await read("next", run);
+  },
   generated: async (run) => (await durable((await import("ai")).generateText)(await settings(run))).text,
   streamed: async (run) => durable((await import("ai")).streamText)({ ...(await settings(run)), onError() {} }).text,
   async recorded(run) {
@@ -78,6 +82,6 @@ const handlers: Record<string, Handler> = {
 };
 
 const logger = { info: console.log, warn: console.log, error: console.log };
-const agent = new Agent("deployed", { address: process.argv[2], slots: 2, ttl, timeout: "60s", logger });
+const agent = new Agent("deployed", { address: process.argv[2], slots: 2, ttl, timeout: "60s", strict, logger });
 agent.job(job, handlers[handler] as Handler);
 void agent.run({ finishTimeout });

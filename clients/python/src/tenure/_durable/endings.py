@@ -9,7 +9,7 @@ from tenure._base.runtime.drivers import IN_LOOP
 from tenure._base.tracebacks import identify_error
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
-from tenure._durable.journal.entries import Entry
+from tenure._durable.journal.entries import Entry, Outcome
 from tenure._durable.journal.releases import AttemptFacts, FailureFacts, decide_ending
 from tenure._durable.records import hold_path
 from tenure._durable.rehearsals import needs_rehearsal
@@ -110,7 +110,8 @@ def _note_unfinished(run: RunState, uncaught: frozenset[Entry]) -> None:
     journal = run.replay.journal
     asked = {call_id(each.effect): each.job_scope for each in list(run.requests.values())}
     for entry in journal.list_own():
-        if entry.has_failed or entry.call in asked:
+        # An inner call whose error has ended its enclosing call is already marked for a retry.
+        if entry.has_failed or entry.outcome == Outcome.RETRY or entry.call in asked:
             entry.uncaught = entry in uncaught
             entry.job_scope = asked.get(entry.call, False)
             journal.amend(entry)

@@ -17,7 +17,7 @@ def explain_new_effect(facts: Facts, call: Named, closest: Record, unreached: in
     missing = "the earlier effect" if unreached == 1 else f"{unreached} earlier effects, such as"
     advice = _explain_replaced_loop(facts, closest)
     if facts.is_strict and not advice:
-        advice = f", or the handler has taken another path. {_advise(closest)}"
+        advice = f", or the handler has taken another path. {advise(closest)}"
     return (
         f"this attempt has not reached {missing} {show(closest)}, so {show(call)} did not start. "
         f"It may be the same work in another form{advice}"
@@ -42,7 +42,7 @@ def explain_other_path(record: Record) -> str:
 
 def explain_dropped(record: Record) -> str:
     history = "an earlier attempt has left undone" if record.attempt else "a person has approved"
-    return f"the handler has returned without calling the effect {show(record)}, which {history}. {_advise(record)}"
+    return f"the handler has returned without calling the effect {show(record)}, which {history}. {advise(record)}"
 
 
 def explain_half_done(record: Record, hand_over: StoppedCall) -> str:
@@ -60,7 +60,7 @@ def explain_loss(facts: Facts, record: Record) -> str:
     return AFTER_REQUEST if facts.follows_unreached_request(record) else AFTER_LOSS
 
 
-def _advise(record: Record) -> str:
+def advise(record: Record) -> str:
     is_known_by_arguments = record.placement.arguments and not record.placement.key_definition
     return f"{KEEP_PATH}. If only its arguments vary, give the effect key=" if is_known_by_arguments else KEEP_PATH
 

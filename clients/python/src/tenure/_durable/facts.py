@@ -30,6 +30,7 @@ __all__ = [
     "Question",
     "enclosing_ids",
     "may_have_happened",
+    "question_of",
     "show",
 ]
 

@@ -15,6 +15,8 @@ from typing import Any, TypeVar
 from tenure import clock
 from tenure._base.runtime import forks
 from tenure._durable.calls import current_call
+from tenure._durable.explanations import KEEP_PATH, advise
+from tenure._durable.facts import Question, question_of
 from tenure._session.connection.session import Kind
 from tenure.testing._explore.scenario import CallId, Crash, Finding, PathHold, Scenario, shorten
 from tenure.testing._fake.checks import Rejected
@@ -30,6 +32,10 @@ CALL_TIMEOUT_S = 10.0
 THREAD_ALONE_S = 1.0
 RECORD_POLL_S = 0.05
 LET_REJECTIONS_PASS = "Let the rejection leave the effect, or raise your own error `from` it, or raise tenure.NotDone."
+SAY_ONE_WRITE = (
+    "Give each write an effect of its own, with @tenure.effect(one_write=True), or name its tool in the adapter's "
+    "one_write=."
+)
 FALLBACK_LIMIT = (
     "This is the limit of replaying caught errors. A call gets a new outcome if its doubt is settled, or if the "
     "handler keeps failing or deferring by itself, so its fallback can happen as well. Fall back only after a clear "
@@ -280,13 +286,16 @@ class MemoryConnection:
     def _report_path_hold(self, request: dedup_pb2.BeginRecordRequest, label: str) -> None:
         earlier = self._scenario.latest_calls[request.placement.stands_for]
         summary = f"{label} is held, because the attempt has not reached the earlier {earlier.label}."
-        self._scenario.report(Finding("held", request.name, summary, earlier.events))
+        hint = f"{advise(self._store.records[earlier.key])}." if self.options.strict else ""
+        self._scenario.report(Finding("held", request.name, summary, earlier.events, hint))
         self._scenario.path_hold = PathHold(request.name, in_thread=self.io_thread.blocking)
 
     def _report_whole_path_hold(self, hold: dedup_pb2.Record) -> None:
         """Report a hold of the whole occurrence as a problem, with the hint that fits its cause."""
         earlier = self._store.find(hold.placement.stands_for)  # the effect that has caused the hold
-        if earlier is None or earlier.placement.after_loss:  # `after_loss`: a step before it has lost its result
+        if question_of(hold) is not Question.PATH or KEEP_PATH in hold.error:
+            hint = ""  # The hold names its own remedy.
+        elif earlier is None or earlier.placement.after_loss:  # `after_loss`: a step before it has lost its result
             hint = STORE_ANSWERS
         elif earlier.state == dedup_pb2.RECORD_STATE_COMPLETED:
             hint = FALLBACK_LIMIT
@@ -326,7 +335,8 @@ class MemoryConnection:
         is_in_doubt = record.state == dedup_pb2.RECORD_STATE_UNKNOWN
         if was_clearly_rejected and is_in_doubt and record.placement.decorated:
             summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
-            self._scenario.report(Finding("held", effect.name, summary, hint=LET_REJECTIONS_PASS))
+            hint = f"{SAY_ONE_WRITE} {LET_REJECTIONS_PASS}" if self.options.strict else LET_REJECTIONS_PASS
+            self._scenario.report(Finding("held", effect.name, summary, hint=hint))
         # A mock without a return_value returns another mock, which cannot be stored. Ignore that error, so that it does
         # not fail the next attempt.
         if request.took_effect and "unittest.mock." in request.error:

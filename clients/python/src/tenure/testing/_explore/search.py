@@ -314,7 +314,7 @@ class _Search:
         for _ in range(count):
             scenario = self._play(())
             if scenario.ending != "succeeded":
-                story = "\n".join(format_story(scenario))
+                story = "\n".join([*format_story(scenario), *(each.summary for each in scenario.findings.values())])
                 raise AssertionError(f"the handler fails without any interruption:\n{story}") from scenario.error
             is_second_run = len(self.baselines) == 1
             if is_second_run and _has_events(self.baselines[0]):
