@@ -12,6 +12,7 @@ from pathlib import Path
 import tenure
 
 IS_FIRST = sys.argv[-1] == "first"
+OPTIONS = {"strict": True} if "strict" in sys.argv else {}
 
 
 def report(what: str) -> None:
@@ -80,9 +81,17 @@ async def caught(run: tenure.Run) -> None:
     stop_halfway()
 
 
+async def merged(run: tenure.Run) -> None:
+    if IS_FIRST:
+        await post("Twice")
+        await post("Twice")
+    stop_halfway()
+    await post("Reworded")
+
+
 async def main() -> None:
-    async with tenure.connect(sys.argv[1]) as client:
-        for handler in (unchanged, reworded, shrunk, approved, caught):
+    async with tenure.connect(sys.argv[1], **OPTIONS) as client:
+        for handler in (unchanged, reworded, shrunk, approved, caught, merged):
             client.job(handler.__name__)(handler)
         await client.work()
 

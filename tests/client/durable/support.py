@@ -112,12 +112,6 @@ class Job:
         request = job_pb2.InterruptRunRequest(tenant="default", run_id=run_id, actor="ann", reason="enough")
         await self.stub.InterruptRun(request, timeout=10)
 
-    async def retry(self, occurrence):
-        request = job_pb2.RetryOccurrenceRequest(tenant="default", job=self.name, actor="ann", reason="fixed")
-        request.due_wall_ms = occurrence.due_wall_ms
-        request.sequence = occurrence.sequence
-        await self.stub.RetryOccurrence(request, timeout=10)
-
     async def doubt(self):
         """Wait until the occurrence is held for one effect, and return that."""
         assert (await self.reaches("UNKNOWN")).held

@@ -47,7 +47,8 @@ async def accept(job, text):
 @pytest.mark.parametrize("scope", ["occurrence", "job"])
 @pytest.mark.parametrize("how", ["error", "deferral", "hand-over", "approval"])
 async def test_other_branch_is_held_before_it_acts(strict, effect, mail, how, scope):
-    ship, refund = effect("ship", scope=scope), effect("refund", scope=scope)
+    ship = effect("ship", scope=scope)
+    refund = effect("refund", scope=scope)
     close = effect("close", approval=how == "approval")
 
     async def handler(run):
@@ -68,7 +69,8 @@ async def test_other_branch_is_held_before_it_acts(strict, effect, mail, how, sc
 
 @pytest.mark.parametrize("is_same_work", [False, True])
 async def test_answer_about_one_effect_is_not_asked_again(strict, effect, mail, is_same_work):
-    ship, refund = effect("ship"), effect("refund")
+    ship = effect("ship")
+    refund = effect("refund")
 
     async def handler(run):
         await (refund(7) if mail.received else ship(7))
@@ -177,7 +179,8 @@ async def test_accepted_path_excuses_no_later_approval(strict, effect):
 @pytest.mark.parametrize("how", ["raised", "in a step", "deferred", "raised later", "full store"])
 async def test_return_needs_the_effect_that_ended_an_attempt(strict, style, effect, mail, how, monkeypatch):
     mail.faults = {"ship7": [429]}
-    ship, report = effect("ship"), effect("report")
+    ship = effect("ship")
+    report = effect("report")
 
     @style.step
     async def fulfil():
@@ -212,7 +215,8 @@ async def test_return_needs_the_effect_that_ended_an_attempt(strict, style, effe
 @pytest.mark.parametrize("has_fallback", [False, True])
 async def test_caught_rejection_succeeds(strict, effect, mail, has_fallback, is_called_again):
     mail.faults = {"text7": [404] * 5}
-    text, write = effect("text"), effect("write")
+    text = effect("text")
+    write = effect("write")
 
     async def handler(run):
         with contextlib.suppress(tenure.NotDone):
@@ -245,7 +249,8 @@ async def test_another_occurrence_may_take_over(strict, effect, mail, how, is_ca
     async with strict(handler, attempts_max=1) as job:
         if how == "approved":
             await approve(job)
-        first = await job.reaches("FAILED")
+        await job.reaches("FAILED")
+        (first,) = [each async for each in job.client.occurrences(job.name)]
         is_broken = False
         await job.client.trigger_job(job.name)
         if how == "approved":
@@ -253,7 +258,7 @@ async def test_another_occurrence_may_take_over(strict, effect, mail, how, is_ca
         await wait_for_successes(job, 1)
         received = list(mail.received)
         is_listed = is_called_again
-        await job.retry(first)
+        await job.client.retry_job(first)
         await wait_for_successes(job, 2)
     assert mail.received == received
 
@@ -290,7 +295,8 @@ async def test_each_merge_needs_its_own_answer(strict, effect, mail):
 
 
 async def test_accepted_merge_excuses_no_other_path(strict, effect, mail):
-    ship, charge = effect("ship"), effect("charge", None)
+    ship = effect("ship")
+    charge = effect("charge", None)
 
     async def handler(run):
         if run.attempt < 3:
@@ -324,7 +330,8 @@ async def test_merge_with_a_replayed_step_is_held(strict, style, effect, mail):
 
 async def test_keyed_repeat_and_retry_loop_succeed(strict, effect, mail):
     mail.faults = {"charge5": [429, 429]}
-    ship, charge = effect("ship"), effect("charge", None)
+    ship = effect("ship")
+    charge = effect("charge", None)
 
     async def handler(run):
         while True:

@@ -18,10 +18,10 @@ def define(name, **options):
     return tenure.effect(lambda order: sent.append((name, order)), name=name, **{"one_write": True} | options)
 
 
-ship, refund = define("ship", key="order"), define("refund", key="order")
+ship = define("ship", key="order")
+refund = define("refund", key="order")
 charge = define("charge")
 approved = define("approved", key="order", approval=True)
-unmarked = define("unmarked", one_write=False)
 in_stock = tenure.step(lambda: not sent, name="in_stock")
 
 
@@ -60,6 +60,12 @@ def test_strict_must_be_a_bool(value):
 def test_explore_finds_the_hold_and_its_remedy(body, advice):
     with pytest.raises(AssertionError, match=advice):
         explore(body).assert_ok()
+
+
+def test_explore_finds_a_missing_one_write():
+    unmarked = define("unmarked", one_write=False)
+    with pytest.raises(AssertionError, match="one_write=True"):
+        explore(lambda run: unmarked(7)).assert_ok()
 
 
 def test_explore_passes_after_the_advised_change():
