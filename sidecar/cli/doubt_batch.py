@@ -28,7 +28,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.story import cautions, facts
 from sidecar.story.cautions import loss_lines
 from sidecar.text import display, sentences
-from sidecar.text.brief_errors import brief_error
+from sidecar.text.brief_errors import LENGTH_MAX, brief_error, mask_credentials
 
 _WORD = re.compile(r"\w+")
 
@@ -119,6 +119,9 @@ async def settle(
     answers = {review.outcome_of(each.resolve_record): each for each in _list_answers(doubts)}
     if doubts and outcome not in answers:
         raise UsageError(f"--as {outcome} is not one answer to all selected effects", todo=todo)
+
+    if template.result and any(each.entry.whole_path for each in doubts):
+        raise UsageError("a selected hold is no effect, so it cannot take --result", todo=todo)
 
     items = [_build_item(template, each) for each in doubts]
     batch = Batch(target, channel, wanted.jobs, "settle", items, dry_run=False, noun="effect")
@@ -223,16 +226,30 @@ def _print_calls(target: Target, doubts: Sequence[Doubt]) -> None:
 
 
 async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt]) -> None:
+    from sidecar.story.path_holds import OF_ONE_CALL
+
     _print_calls(target, doubts)
     if doubts:
         output.lines(["", f"{display.pluralize(len(doubts), 'effect')} selected."])
     for question in _list_questions(doubts):
         output.lines(f"  {display.one_line(text)}" for text in (question.text, *question.notes))
 
+    # The table has only the start of each error. A hold names what an answer gives up, so none is left out.
+    holds = [entry for _, entry in doubts if entry.whole_path]
+    examples = {
+        facts.function_of(entry): entry for _, entry in doubts if entry.doubt_cause == job_pb2.DOUBT_CAUSE_ERROR
+    }
+    long_errors = [each for each in examples.values() if len(each.error) > LENGTH_MAX]
+    for text in dict.fromkeys(map(review.format_error, (*holds, *long_errors))):
+        output.line(f"  {mask_credentials(text)}")
+
     # Warn once for each occurrence, however many doubts it has.
     occurrences = list({each.idempotency_key: each for each, _ in doubts}.values())
     output.lines(loss_lines(occurrences))
-    has_changed_call_after_restore = any(each.restored and entry.HasField("stands_for") for each, entry in doubts)
+    has_changed_call_after_restore = any(
+        each.restored and entry.HasField("stands_for") and entry.doubt_cause not in OF_ONE_CALL
+        for each, entry in doubts
+    )
     if has_changed_call_after_restore:
         output.line(f"Warning: a new call {cautions.AFTER_BACKUP}")
     output.lines(await later_effects.batch_lines(target, channel, occurrences))

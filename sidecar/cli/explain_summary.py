@@ -15,13 +15,13 @@ from sidecar.core.jobs.reasons import EndCause, without_advice
 from sidecar.story import facts
 from sidecar.text import display, sentences, short_keys
 from sidecar.text.brief_errors import mask_credentials
-from sidecar.text.durations import shorten
+from sidecar.text.durations import shorten_middle
 
-TEXT_LENGTH_MAX = 400
+TEXT_LENGTH_MAX = 600
 TEXT_LINES_MAX = 3
 # The usual answers, by their labels. Any other keeps its whole text.
 ANSWERS = {
-    "It happened": "It happened (the handler gets None, unless you add --result JSON)",
+    "It happened": "It happened (the handler gets None, unless you add --result JSON, and no changes to its state)",
     "It did not happen": "It did not happen, so run it again",
     "Do not try again": "Do not try again (the handler gets an error)",
     "Same work": "Same work, so skip the new call",
@@ -34,7 +34,7 @@ def clip(text: str) -> str:
     lines = text.strip().splitlines()
     if len(lines) > TEXT_LINES_MAX:
         lines = [f"{lines[0]} ...", *lines[1 - TEXT_LINES_MAX :]]
-    return "\n".join(shorten(each, TEXT_LENGTH_MAX) for each in lines)
+    return "\n".join(shorten_middle(each, TEXT_LENGTH_MAX) for each in lines)
 
 
 def evidence_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story) -> list[str]:
@@ -103,10 +103,13 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
 
 
 def _question_lines(question: story_pb2.Question, story: story_pb2.Story) -> list[str]:
+    from sidecar.story.path_holds import OF_ONE_CALL
+
     # The first notes give the cause. The others say how to avoid the hold, which matters once it has come back.
     has_come_back = any(each.text.startswith("Settled") for each in story.periods)
     notes = [each for at, each in enumerate(question.notes) if at < 2 or has_come_back or each.startswith("Warning")]
-    if question.entry.doubt_cause in (job_pb2.DOUBT_CAUSE_ERROR, job_pb2.DOUBT_CAUSE_CHANGED_CALL):
+    repeated = (job_pb2.DOUBT_CAUSE_ERROR, job_pb2.DOUBT_CAUSE_CHANGED_CALL, *OF_ONE_CALL)
+    if question.entry.doubt_cause in repeated:
         del notes[:1]  # The error, or the earlier call, says the same.
     return [*review.subject_lines(question), *(f"  {display.one_line(each)}" for each in notes)]
 

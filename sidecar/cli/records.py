@@ -20,9 +20,9 @@ from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf
 from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
-from sidecar.story import facts
+from sidecar.story import cautions, facts
 from sidecar.text import display, short_keys
-from sidecar.text.reasons import LEFT_PATH, in_words
+from sidecar.text.reasons import in_words
 
 Key = Annotated[str, Argument("KEY", help="The idempotency key.")]
 
@@ -42,6 +42,8 @@ class Cause(StrEnum):
     CHANGED_CALL = "changed-call"
     HELD_TURN = "held-turn"
     LEFT_PATH = "left-path"
+    IDENTICAL_CALL = "identical-call"
+    UNRESTORED_STATE = "unrestored-state"
 
 
 class ResolveAs(StrEnum):
@@ -93,6 +95,8 @@ def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) ->
 
 
 def _format_state(record: dedup_pb2.Record) -> str:
+    if record.state == dedup_pb2.RECORD_STATE_RETRYABLE and _holds_one_call(record):
+        return "accepted"
     if record.state != dedup_pb2.RECORD_STATE_UNKNOWN:
         return display.enum(record, "state")
     return "held for review" if record.placement.whole_path else "in doubt"
@@ -100,7 +104,21 @@ def _format_state(record: dedup_pb2.Record) -> str:
 
 def _describe(record: dedup_pb2.Record) -> str:
     call = describe(record.name, record.detail)
+    if _holds_one_call(record):
+        return f"none; a hold of the call {call}"
     return f"none; a hold of the whole path, at {call}" if record.placement.whole_path else call
+
+
+def _holds_one_call(record: dedup_pb2.Record) -> bool:
+    from sidecar.story import path_holds
+
+    return record.placement.whole_path and path_holds.cause_of(record.key) in path_holds.OF_ONE_CALL
+
+
+def _describe_acceptance(hold: dedup_pb2.Record) -> str:
+    from sidecar.story import doubts, path_holds
+
+    return doubts.ask_group(path_holds.cause_of(hold.key), hold.name).actions[0].text
 
 
 @calling
@@ -185,7 +203,8 @@ async def resolve(
             metavar="OUTCOME",
             parser=OneOf(ResolveAs),
             help="The outcome: completed, failed, retry (it may run again), forget (frees the key), new-path (like "
-            "retry, and a changed handler need no longer reach its earlier effects) or stopped-before (like retry, "
+            "retry, and a changed handler need no longer reach its earlier effects; also accepts a merge or "
+            "unrestored state, for that call only) or stopped-before (like retry, "
             "and after a restore, the remaining effects of its occurrence have not happened either).",
         ),
     ] = None,
@@ -278,6 +297,8 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
         before = (await calls.send(target, dedup_pb2.GetRecordRequest(tenant=target.tenant, key=key), channel)).record
         if result and before.name:  # Only an effect has a name. Other records may have their own serializer.
             _require_json(result)
+        if _holds_one_call(before):
+            _check_answer_to_call_hold(target, before, request, as_)
         await _warn_of_later_effects(target, channel, before, ask=not yes)
         response: dedup_pb2.ResolveRecordResponse = await calls.send(target, request, channel)
         found = await fetch_occurrence(target, channel, before)
@@ -295,8 +316,22 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
     is_still_restored = occurrence is not None and occurrence.restored
     if meaning := _explain_answer(request, as_, before, response.record, is_still_restored=is_still_restored):
         output.line(meaning)
+    if as_ is ResolveAs.COMPLETED and before.placement.decorated and not before.placement.stands_for:
+        output.line(cautions.CHANGES_MISSING)
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
+
+
+def _check_answer_to_call_hold(
+    target: Target, hold: dedup_pb2.Record, request: dedup_pb2.ResolveRecordRequest, as_: ResolveAs
+) -> None:
+    """Reject an answer that seems to run the call or to supply its value. The cluster would only accept the hold."""
+    if request.result or as_ not in (ResolveAs.NEW_PATH, ResolveAs.FAILED, ResolveAs.FORGET):
+        flags = target.tenant_flag(hold.tenant) + target.connection_flags
+        raise UsageError(
+            f"no answer to this hold can run {hold.name} again or give it a result",
+            todo=f"to see the answers:\ntenure dedup get {display.pasteable(hold.key)}{flags}",
+        )
 
 
 def _explain_answer(
@@ -308,6 +343,10 @@ def _explain_answer(
     is_still_restored: bool,
 ) -> str:
     """Return what settling the record means for the agent, or "" if the record's new state says it all."""
+    if _holds_one_call(before):
+        if request.new_path:
+            return f"{display.one_line(before.error)}\nYour answer, for this call only: {_describe_acceptance(before)}"
+        return "The hold is not accepted. If the handler reaches that call again, the occurrence is held again."
     if before.placement.whole_path:  # The record asks whether the handler may leave its recorded path.
         if after.cleared:
             return "The new path is accepted. The effects that have happened stay as they are."
@@ -393,7 +432,10 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
         again = f"{subject} continued and tried the effect again. That attempt is in doubt too:"
         return [again, review.explain_command(occurrence, flags)]
     if facts.is_only_path_held(occurrence.progress):
-        return [f"{subject} is held for review, because {LEFT_PATH}:", review.explain_command(occurrence, flags)]
+        from sidecar.story.path_holds import words_for
+
+        why = words_for(occurrence.progress).why
+        return [f"{subject} is held for review, because {why}:", review.explain_command(occurrence, flags)]
     if left := facts.count_doubts(occurrence.progress):
         held = "stays held for review, and " if occurrence.held else ""
         doubts = f"{subject} {held}still has {display.pluralize(left, 'effect')} in doubt:"

@@ -447,9 +447,9 @@ class Reads:
     def has_records(self, row: Run) -> bool:
         return self._records.has_records(progress_key(row))
 
-    def count_path_holds(self, row: Occurrence) -> int:
-        """Count the open questions to an operator about whether the occurrence may leave its recorded path."""
-        return len(self._records.open_path_holds(progress_key(row)))
+    def path_holds(self, row: Occurrence) -> list[Record]:
+        """Return the open questions to an operator about whether the occurrence may leave its recorded path."""
+        return self._records.open_path_holds(progress_key(row))
 
     def has_path(self, row: Occurrence | Run) -> bool:
         """Return whether the occurrence's attempts must follow a recorded path."""

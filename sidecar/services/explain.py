@@ -26,10 +26,11 @@ from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedu
 from sidecar.services.calls.access.secret_text import mark_stored, secret
 from sidecar.services.progress import count_progress
 from sidecar.services.translate import job_specs, replica_views
+from sidecar.story import path_holds
 from sidecar.story.facts import is_only_path_held
 from sidecar.text.display import author
 from sidecar.text.durations import duration, shorten, utc
-from sidecar.text.reasons import LEFT_PATH, WORDS, describe
+from sidecar.text.reasons import WORDS, describe
 from sidecar.text.redacted import cut_command
 
 WORKERS_SHOWN_MAX = 3
@@ -195,7 +196,8 @@ class Explainer:
         progress = count_progress(self._machine, row) if row.held and row.reason == Why.IN_DOUBT else None
         if progress is not None and is_only_path_held(progress):
             error = _quote_error(row, "; the last attempt ended")
-            return f"{LEFT_PATH}{error}; it is held until an operator accepts the new path or gives it up"
+            words = path_holds.words_for(progress)
+            return f"{words.why}{error}; it is held until an operator {words.until}"
 
         reason = reasons.parse(mark_stored(row.reason))
         text = row.state.name.lower()

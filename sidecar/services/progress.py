@@ -25,6 +25,7 @@ from sidecar.services.translate import doubts
 from sidecar.text.durations import shorten
 
 ENTRIES_MAX = 1_000
+WHOLE_ERRORS_MAX = 20
 
 _EFFECT_STATES = {
     RecordState.IN_PROGRESS: job_pb2.PROGRESS_STATE_RUNNING,
@@ -93,8 +94,13 @@ def count_progress(machine: Machine, row: Occurrence) -> job_pb2.Progress | None
     effects, in_doubt = machine.effect_counts(row)
     if not (steps or effects or in_doubt):
         return None
+    holds = machine.path_holds(row)
     return job_pb2.Progress(
-        steps=steps, effects=effects, effects_in_doubt=in_doubt, path_holds=machine.count_path_holds(row)
+        steps=steps,
+        effects=effects,
+        effects_in_doubt=in_doubt,
+        path_holds=len(holds),
+        hold_cause=doubts.cause_of(holds[0]) if holds else job_pb2.DOUBT_CAUSE_UNSPECIFIED,
     )
 
 
@@ -126,10 +132,16 @@ def list_entries(machine: Machine, items: list[StoredStep | Record], now_ms: int
     if len(items) > ENTRIES_MAX:
         items = heapq.nlargest(ENTRIES_MAX, items, key=lambda item: (_is_in_doubt(item), _start(item)))
     items.sort(key=_start)
-    return [
+    entries = [
         _step_entry(item) if isinstance(item, StoredStep) else _effect_entry(item, now_ms, machine.stood_for(item))
         for item in items
     ]
+    # The error of an open question ends with its remedy. A thousand whole errors would not fit into a response.
+    pairs = zip(entries, items, strict=True)
+    questions = ((entry, item) for entry, item in pairs if isinstance(item, Record) and _is_in_doubt(item))
+    for entry, record in islice(questions, WHOLE_ERRORS_MAX):
+        entry.error = record.error
+    return entries
 
 
 def _is_in_doubt(item: StoredStep | Record) -> bool:

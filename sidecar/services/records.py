@@ -31,6 +31,7 @@ from sidecar.services.calls.waiting import (
 )
 from sidecar.services.translate.claims import explain_claim
 from sidecar.services.translate.excerpts import excerpt_of
+from sidecar.story import path_holds
 
 
 class Records(Resource):
@@ -230,7 +231,9 @@ def _record_message(row: Record, *, with_result: bool = True) -> dedup_pb2.Recor
         record.run_token = int(effect.run.removeprefix("r"))  # A run's id is "r" and its fencing token.
         record.ended_revision = effect.ended_revision
         record.rejected = effect.rejected
-        record.cleared = effect.cleared
+        # An older client would take an accepted hold of one call for an accepted path.
+        is_call_hold = row.holds_whole_path and path_holds.cause_of(row.key) in path_holds.OF_ONE_CALL
+        record.cleared = effect.cleared and not is_call_hold
         if effect.placement != commands.NO_PLACEMENT:
             record.placement.CopyFrom(dedup_pb2.Placement(**asdict(effect.placement)))
     return record

@@ -14,7 +14,7 @@ from tenure.v1.job_pb2 import Job, Occurrence
 from tenure.v1.story_pb2 import Story
 
 from sidecar.core.jobs import reasons
-from sidecar.story import actions, causes, doubts, facts
+from sidecar.story import actions, causes, doubts, facts, path_holds
 from sidecar.text.durations import duration
 
 MISSING_RESULTS_MAX = 5
@@ -39,10 +39,7 @@ _IN_DOUBT = {
         "Ask the receiver whether the effect happened. It is repeated only if you record that it did not."
     ),
     story_pb2.CAUSE_CHANGED_CALL: "Decide whether the new call is the earlier one in another form.",
-    story_pb2.CAUSE_LEFT_PATH: (
-        "If the effects that have happened are still right, accept the new path. Otherwise give the occurrence up, and "
-        "repair its work by hand."
-    ),
+    story_pb2.CAUSE_LEFT_PATH: path_holds.WORDS[job_pb2.DOUBT_CAUSE_LEFT_PATH].advice,
 }
 _HELD = {
     story_pb2.CAUSE_OUTCOME_UNKNOWN: "Find out what it did. Then continue it, or record its outcome.",
@@ -123,6 +120,11 @@ def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
     """Add a question for each effect in doubt. If the occurrence has stopped, say what follows the answers."""
     story.next_action = story_pb2.NEXT_ACTION_SETTLE_EFFECT
     story.questions.extend(doubts.ask(occurrence, entry) for entry in facts.list_doubts(occurrence))
+    answered = "every effect is settled"
+    if story.cause == story_pb2.CAUSE_LEFT_PATH:
+        words = path_holds.words_for(occurrence.progress)
+        story.advice = words.advice
+        answered = words.accepted
     unlisted = occurrence.progress.effects_in_doubt - len(story.questions)
     if unlisted:
         story.advice += f" {unlisted} more are in doubt. They are listed once these are settled."
@@ -130,7 +132,6 @@ def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
     has_stopped = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN
     if not has_stopped:
         return
-    answered = "the new path is accepted" if story.cause == story_pb2.CAUSE_LEFT_PATH else "every effect is settled"
     story.afterwards = f"When {answered}, the occurrence {_predict(occurrence, job)}."
     if reasons.parse(occurrence.reason).why is not reasons.Why.IN_DOUBT:
         # It has stopped for another reason, so the answers alone will not continue it.

@@ -19,6 +19,7 @@ AT_MOST_ONCE = f"This job is at_most_once. {REPEAT}"
 FALLBACK = (
     "A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen."
 )
+CHANGES_MISSING = "Any change that it makes to its arguments or to an agent's state is missing, even with a result."
 AFTER_BACKUP = "may have run after the backup that this cluster was restored from."
 RESTORED = (
     "In a retry, each effect that the backup has no record of is in doubt, until you answer that the old cluster "

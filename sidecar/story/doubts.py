@@ -3,7 +3,7 @@
 Viewers can read these texts, so they never contain an effect's detail or error.
 
 An entry with ``stands_for`` is a call that was held before it ran, because it may repeat an earlier effect. One with
-``whole_path`` asks whether the handler may leave its recorded path.
+``whole_path`` asks whether the handler may leave its recorded path, or continue past one call (path_holds.py).
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from tenure.v1.dedup_pb2 import RESOLUTION_COMPLETED, RESOLUTION_FAILED, RESOLUT
 from tenure.v1.job_pb2 import DoubtCause, Occurrence, ProgressEntry
 from tenure.v1.story_pb2 import Action, Question
 
-from sidecar.story import actions, cautions, facts
+from sidecar.story import actions, cautions, facts, path_holds
 
 _HAPPENED = Action(
     name="happened",
     label="It happened",
     text="Choose this if the call took effect. It is not repeated. Without a result, the handler receives None, and a "
-    "model is told that its tool succeeded.",
+    f"model is told that its tool succeeded. {cautions.CHANGES_MISSING}",
     takes_result=True,
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_COMPLETED, reason="checked: it happened"),
 )
@@ -82,6 +82,21 @@ _ACCEPT_PATH = Action(
     "earlier effect in another form.",
     resolve_record=ResolveRecordRequest(
         resolution=RESOLUTION_RETRY, new_path=True, reason="checked: the earlier effects are still right"
+    ),
+)
+_MERGE = Action(
+    name="merge",
+    label="Merge the calls into one",
+    text="Merge the calls into one. The effect happens only once, and each call returns that result.",
+    resolve_record=ResolveRecordRequest(resolution=RESOLUTION_RETRY, new_path=True, reason="checked: once is right"),
+)
+_WITHOUT_CHANGE = Action(
+    name="without_change",
+    label="Continue without the change",
+    text="Continue WITHOUT the change that the hold names. The call does not run again, so a field that it has set "
+    "keeps its earlier value, which may be None.",
+    resolve_record=ResolveRecordRequest(
+        resolution=RESOLUTION_RETRY, new_path=True, reason="checked: the change is not needed"
     ),
 )
 _ADD_RESULT = Action(
@@ -151,15 +166,29 @@ _DOUBTS = {
         notes=("This hold is not about an effect in doubt.",),
         answers=(_ACCEPT_PATH,),
     ),
+    job_pb2.DOUBT_CAUSE_IDENTICAL_CALL: _Doubt(
+        why="it was called twice with identical arguments",
+        heading="repeated",
+        question="Should {} happen only once?",
+        notes=("No answer makes the second call. If that is needed, give the occurrence up.",),
+        answers=(_MERGE,),
+    ),
+    job_pb2.DOUBT_CAUSE_UNRESTORED_STATE: _Doubt(
+        why="its replay lacks a change",
+        heading="replayed",
+        question="Can the handler continue without the change at {}?",
+        notes=("No answer restores the change. If it is needed, give the occurrence up.",),
+        answers=(_WITHOUT_CHANGE,),
+    ),
 }
 
 
 def cause_of(entry: ProgressEntry) -> DoubtCause.ValueType:
     """Return the cause of a doubt. Infer it if the sidecar reports no cause, or one unknown to this release."""
+    if entry.whole_path:  # An older sidecar reports a hold of one call as a left path.
+        return path_holds.cause_of(entry.key)
     if entry.doubt_cause in _DOUBTS:
         return entry.doubt_cause
-    if entry.whole_path:
-        return job_pb2.DOUBT_CAUSE_LEFT_PATH
     if entry.HasField("stands_for"):
         return job_pb2.DOUBT_CAUSE_HELD_TURN if facts.is_held_turn(entry.key) else job_pb2.DOUBT_CAUSE_CHANGED_CALL
     return job_pb2.DOUBT_CAUSE_ERROR if entry.error else job_pb2.DOUBT_CAUSE_AGENT_LOST
@@ -187,7 +216,7 @@ def ask(occurrence: Occurrence, entry: ProgressEntry) -> Question:
     question = _address(ask_group(cause_of(entry), facts.function_of(entry)), occurrence, entry)
     if entry.whole_path and occurrence.held:
         question.actions.append(actions.give_up(occurrence))
-    if entry.HasField("stands_for") and occurrence.restored:
+    if entry.HasField("stands_for") and occurrence.restored and cause_of(entry) not in path_holds.OF_ONE_CALL:
         question.notes.append(f"Warning: the new call {cautions.AFTER_BACKUP}")
     return question
 

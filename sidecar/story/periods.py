@@ -38,6 +38,8 @@ ANSWERS = {
     "answered_same_work": "{} is the same work as an earlier call",
     "answered_new_work": "{} is new work",
     "answered_new_path": "the new path is accepted",
+    "answered_merge": "the identical calls of {} are merged into one",
+    "answered_state": "the handler continues without the change at {}",
     "answered_stopped_before": "the old cluster stopped before {}",
 }
 ENDS: dict[str, str] = {

@@ -37,7 +37,8 @@ def build_story(
     effects. ``settle_command`` is set if an unconfirmed cost keeps the occurrence from running. ``rejected`` has the
     keys of the effects that a reviewer has rejected. ``can_drop`` tells whether a retry can start from a step.
     """
-    periods = list_periods(occurrence.steps, now_ms, undecided=bool(occurrence.approval_id), held=occurrence.held)
+    steps = path_holds.rename_answers(occurrence)
+    periods = list_periods(steps, now_ms, undecided=bool(occurrence.approval_id), held=occurrence.held)
     story = story_pb2.Story(
         status=_describe_status(occurrence).capitalize(),
         periods=periods,

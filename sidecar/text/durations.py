@@ -55,3 +55,11 @@ def shorten(text: str, length: int = 200) -> str:
         return text
     start = text[: length - 4]
     return f"{start.rpartition(' ')[0] or start} ..."
+
+
+def shorten_middle(text: str, length: int) -> str:
+    """Like ``shorten``, but keep the end too, where an error has its remedy."""
+    if len(text) <= length:
+        return text
+    end = text[-(length * 2 // 3) :]
+    return f"{shorten(text, length // 3 - 1)} {end.partition(' ')[2] or end}"

@@ -6,9 +6,7 @@ from collections.abc import Mapping
 
 from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT, ParsedReason, WaitCause, Why, parse, split_not_done
 
-# Replaces the words for IN_DOUBT if the only open question is a hold of the whole path.
 EFFECTS_MERGED = "identical effects merged"
-LEFT_PATH = "it cannot follow its recorded path"
 WORDS: Mapping[Why | None, str] = {
     Why.OVERLAP: "another occurrence of the job was unfinished",
     Why.OVERLAP_BUFFER_FULL: "another occurrence was unfinished, and the overlap buffer was full",

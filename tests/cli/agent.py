@@ -73,6 +73,16 @@ class Agent:
         await self.dedup.FailRecord(dedup_pb2.FailRecordRequest(**owner, key=new, attempt=1, in_doubt=True), timeout=10)
         return new
 
+    async def hold(self, run: job_pb2.Run, kind: str, name: str, why: str) -> str:
+        """Hold the path or one call, at a call that has no record. Return the hold's key."""
+        key = f"{run.idempotency_key}-{kind}-{run.token}"
+        owner: dict[str, Any] = {"tenant": self.tenant, "session_id": self.session, "key": key}
+        placement = dedup_pb2.Placement(stands_for="a-step", whole_path=True)
+        await self.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**owner, name=name, placement=placement), timeout=10)
+        fail = dedup_pb2.FailRecordRequest(**owner, attempt=1, error=why, in_doubt=True)
+        await self.dedup.FailRecord(fail, timeout=10)
+        return key
+
     async def reject(self, key: str) -> None:
         """Try an effect, and report that the other system rejected it."""
         owner: dict[str, Any] = {"tenant": self.tenant, "session_id": self.session, "key": key}

@@ -91,7 +91,7 @@ def _investigation_command(group: overview_pb2.JobGroup) -> str:
     is_held = job.condition == overview_pb2.JOB_CONDITION_HELD
     lacks_workers = cause in (overview_pb2.JOB_CAUSE_NO_WORKER, overview_pb2.JOB_CAUSE_NO_FREE_SLOT)
     if group.HasField("doubt"):
-        return preview_command(job.tenant, group.doubt.function, group.doubt.cause, "")
+        return preview_command(job.tenant, group.doubt.function, group.doubt.call_hold or group.doubt.cause, "")
     if is_held:
         return f"tenure job held {tenant_flag}"
     if lacks_workers or job.condition == overview_pb2.JOB_CONDITION_UNSERVED:

@@ -144,7 +144,8 @@ class Problems:
         if group.HasField("doubt"):
             if group.occurrences == 1:
                 return explain
-            kind = f"--function {display.pasteable(group.doubt.function)} --cause {format_cause(group.doubt.cause)}"
+            cause = format_cause(group.doubt.call_hold or group.doubt.cause)
+            kind = f"--function {display.pasteable(group.doubt.function)} --cause {cause}"
             return f"tenure dedup resolve {kind}{self._target.tenant_flag(job.tenant)}"
         if job.condition == overview_pb2.JOB_CONDITION_HELD:
             return f"tenure job held {jobs}"

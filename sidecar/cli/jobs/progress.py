@@ -56,7 +56,9 @@ def _format_row(entry: job_pb2.ProgressEntry) -> tuple[str, ...]:
     error = f": {display.one_line(sentences.without_command(entry.error))}" if entry.error else ""
     what = describe(entry.name or entry.key, entry.detail)
     state = _state(entry)
-    if entry.HasField("stands_for"):  # This call never ran. It was held because it may repeat an earlier effect.
+    if entry.whole_path:
+        state = "held" if state == "in doubt" else "answered"
+    elif entry.HasField("stands_for"):  # This call never ran. It was held because it may repeat an earlier effect.
         state = {"done": "skipped", "in doubt": "held"}.get(state, state)
     return display.enum(entry, "kind"), state, rounded_duration(entry.duration_ms), f"{what}{error}"
 

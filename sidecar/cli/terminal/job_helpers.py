@@ -103,9 +103,9 @@ def format_relative(ms: int, now_ms: int) -> str:
 def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     """Format an occurrence's state and reason, such as ``skipped (the job was paused)``."""
     from sidecar.core.jobs.reasons import split_not_done
-    from sidecar.story import facts
+    from sidecar.story import facts, path_holds
     from sidecar.text.money import round_quoted
-    from sidecar.text.reasons import EFFECTS_MERGED, LEFT_PATH, in_words
+    from sidecar.text.reasons import EFFECTS_MERGED, in_words
 
     state = "held for review" if occurrence.held else display.enum(occurrence, "state")
     not_done = facts.count_not_done(occurrence)
@@ -116,7 +116,7 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
         why, _ = split_not_done(occurrence.reason)
         undone = f"{display.pluralize(not_done, 'effect')} not known to be done"
     if occurrence.held and facts.is_only_path_held(occurrence.progress):
-        why = LEFT_PATH
+        why = path_holds.words_for(occurrence.progress).why
     merged = EFFECTS_MERGED if occurrence.effects_merged else ""
     why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone, merged)))
 

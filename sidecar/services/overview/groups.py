@@ -12,6 +12,7 @@ from itertools import chain, islice, takewhile
 from typing import NamedTuple
 
 from tenure.v1 import job_pb2, overview_pb2
+from tenure.v1.job_pb2 import DOUBT_CAUSE_LEFT_PATH
 from tenure.v1.overview_pb2 import JobCause
 
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
@@ -19,6 +20,7 @@ from sidecar.core.jobs.reasons import without_advice
 from sidecar.services.overview.health import JobHealth
 from sidecar.services.overview.sentences import state_problem
 from sidecar.story.doubts import ask_group
+from sidecar.story.path_holds import OF_ONE_CALL
 from sidecar.text.durations import shorten
 from sidecar.text.redacted import cut_command
 
@@ -85,6 +87,9 @@ class Group(NamedTuple):
         if first.doubt is not None:
             message.doubt.function = first.doubt.function
             message.doubt.cause = first.doubt.cause
+            if first.doubt.cause in OF_ONE_CALL:
+                message.doubt.cause = DOUBT_CAUSE_LEFT_PATH
+                message.doubt.call_hold = first.doubt.cause
             message.question.CopyFrom(ask_group(first.doubt.cause, first.doubt.function))
 
         is_hold_without_retry = first.cause == JobCause.JOB_CAUSE_HELD and not example.can_retry

@@ -156,7 +156,8 @@ class _Query:
 
 def _read_doubt(doubt: job_pb2.DoubtKind) -> DoubtKind:
     check.enum(doubt, "cause")
-    return DoubtKind(check.text(doubt.function, "doubt.function", field_bounds.INFO_FIELD_BYTES_MAX), doubt.cause)
+    cause = doubt.call_hold or doubt.cause
+    return DoubtKind(check.text(doubt.function, "doubt.function", field_bounds.INFO_FIELD_BYTES_MAX), cause)
 
 
 def _parse_position(after: str) -> tuple[str, tuple[int, int] | None]:

@@ -39,6 +39,7 @@ from sidecar.services.translate import approval_views, budget_views, doubtful_su
 from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS, describe_caveat
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
+from sidecar.story import path_holds
 from sidecar.text.durations import duration, utc
 
 SCAN_INTERVAL_S = 1.0
@@ -389,8 +390,9 @@ class Overviews(Resource):
         if row is not None:
             _, doubts = self._machine.effect_counts(row)
             # Holds for leaving the recorded path count as doubts. Test whether they are the only ones.
-            if doubts and doubts == self._machine.count_path_holds(row):
-                return "it stays held until an operator accepts the new path or gives it up"
+            holds = self._machine.path_holds(row)
+            if doubts and doubts == len(holds):
+                return f"it stays held until an operator {path_holds.WORDS[path_holds.cause_of(holds[0].key)].until}"
             if doubts:
                 return "it stays held until its effects in doubt are settled; later occurrences still run"
         return "it stays held until an operator retries or resolves it"

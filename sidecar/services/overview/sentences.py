@@ -23,6 +23,8 @@ DOUBTS = {
     job_pb2.DOUBT_CAUSE_CHANGED_CALL: "{} may repeat an earlier call",
     job_pb2.DOUBT_CAUSE_HELD_TURN: "the model's recorded answer for {} is lost",
     job_pb2.DOUBT_CAUSE_LEFT_PATH: "the handler has left its recorded path",
+    job_pb2.DOUBT_CAUSE_IDENTICAL_CALL: "{} was called twice with identical arguments",
+    job_pb2.DOUBT_CAUSE_UNRESTORED_STATE: "the replay of {} lacks a change",
 }
 
 

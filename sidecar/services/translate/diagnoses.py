@@ -6,13 +6,14 @@ import json
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
-from tenure.v1.story_pb2 import GetStoryResponse, Story
+from tenure.v1.story_pb2 import CAUSE_LEFT_PATH, GetStoryResponse
 
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence
 from sidecar.core.machine import Machine
 from sidecar.services.translate.unconfirmed_costs import Settlement, find_blocking
+from sidecar.story.path_holds import OF_ONE_CALL
 from sidecar.text import display
 
 # A story reads all calls of its occurrence, on the leader's thread. A larger message gets no advice.
@@ -29,7 +30,7 @@ def diagnose(
         occurrence = _find_occurrence(machine, row)
         # An approval request needs no advice, because its message already says how to decide.
         if occurrence is not None and not row.approval and len(rows) <= STORIES_MAX:
-            facts["diagnosis"] = _summarize(tell(occurrence).story)
+            facts["diagnosis"] = _summarize(tell(occurrence))
         found = _find_unconfirmed(machine, row, occurrence)
         if found and found.causes:
             facts["unconfirmed"] = {"tenant": found.tenant, "causes": dict(found.causes)}
@@ -37,10 +38,14 @@ def diagnose(
     return diagnosed
 
 
-def _summarize(story: Story) -> dict[str, object]:
+def _summarize(told: GetStoryResponse) -> dict[str, object]:
+    story = told.story
+    progress = told.occurrence.progress
+    is_call_hold = story.cause == CAUSE_LEFT_PATH and progress.hold_cause in OF_ONE_CALL
+    cause = display.enum(progress, "hold_cause") if is_call_hold else display.enum(story, "cause")
     answers = [action for question in story.questions for action in question.actions]
     return {
-        "cause": display.enum(story, "cause").replace(" ", "_"),
+        "cause": cause.replace(" ", "_"),
         "advice": story.advice,
         "actions": list(dict.fromkeys(each.label for each in (*answers, *story.actions) if not each.blocked)),
     }

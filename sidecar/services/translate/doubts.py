@@ -8,6 +8,7 @@ from tenure.v1 import job_pb2
 
 from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.jobs.runs.progress import UNRECORDED
+from sidecar.story import path_holds
 from sidecar.story.facts import is_held_turn
 
 
@@ -24,7 +25,7 @@ def cause_of(record: Record) -> job_pb2.DoubtCause.ValueType:
     if record.state is not RecordState.UNKNOWN:
         return job_pb2.DOUBT_CAUSE_UNSPECIFIED
     if record.holds_whole_path:
-        return job_pb2.DOUBT_CAUSE_LEFT_PATH
+        return path_holds.cause_of(record.key)
     if is_held_turn(record.key):
         return job_pb2.DOUBT_CAUSE_HELD_TURN
     if record.effect is not None and record.effect.placement.stands_for:

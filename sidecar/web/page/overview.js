@@ -9,6 +9,7 @@ import { cluster, countMissingAgents, events, summarizeCluster, teams } from './
 import { button } from './dialog.js'
 import { author, condition, describe, h, jobLink, leaseLink, link, occurrenceUrl, pluralize, recent, section, state, SWITCH_STATES, table } from './dom.js'
 import { leaseSection } from './lease/list.js'
+import { withoutHidden } from './reasons.js'
 import { now as clock, renderTime } from './units.js'
 import { timeline } from './timeline.js'
 
@@ -83,7 +84,7 @@ function summary(now, title) {
 
 function doubtfulSuccesses({ text, jobsTotal, latest }) {
   const unlisted = jobsTotal - new Set(latest.map(row => `${row.tenant}/${row.job}`)).size
-  const rows = latest.map(row => h('li', null, jobLink({ tenant: row.tenant, name: row.job }), ' succeeded ', renderTime(row.endedWallMs), ` with ${row.text}: ${describe(row)}. `,
+  const rows = latest.map(row => h('li', null, jobLink({ tenant: row.tenant, name: row.job }), ' succeeded ', renderTime(row.endedWallMs), ` with ${row.text}: ${describe(withoutHidden(row))}. `,
     row.inHistory ? h('a', { href: occurrenceUrl(row) }, 'Open the occurrence') : 'The occurrence has left the history.'))
   return h('details', { class: 'doubtful soft', 'data-key': 'doubtful' }, h('summary', null, text),
     h('ul', null, rows, unlisted > 0 && h('li', null, `${unlisted.toLocaleString('en')} more are not listed here.`)))

@@ -93,7 +93,7 @@ class DoubtfulSuccesses(JobListener):
             if marks:
                 marks = tuple(each for each in marks if not _is_outdated(each, call, run.attempt))
             if call.notice and self._may_hide_loss(run, call):
-                mark = Mark(call.notice, call.key, call.name, call.detail, run.attempt, _is_certain(call, run.attempt))
+                mark = Mark(call.notice, call.key, call.name, call.detail, run.attempt, self._is_certain(run, call))
                 alike = [each.key for each in marks if (each.notice, each.is_certain) == (mark.notice, mark.is_certain)]
                 if len(alike) < MARKS_MAX and mark.key not in alike:
                     marks += (mark,)
@@ -108,6 +108,15 @@ class DoubtfulSuccesses(JobListener):
             return not call.keyed and effect is not None and not effect.placement.key_definition
         # OTHER_PROMPT is left out: a prompt with today's date changes in every replay after midnight.
         return call.notice in (Notice.SKIPPED, Notice.OTHER_ARGUMENTS, *_NEED_REPLAY)
+
+    def _is_certain(self, run: Run, call: Call) -> bool:
+        if call.notice not in _NEED_REPLAY:
+            return True
+        record = self._records.find(run.tenant, call.key)
+        if record and record.effect and (record.effect.run, record.attempt) == (run.run, 1):
+            return False  # This run has made the effect itself, so a reused call was merged with it.
+        # A replayed error is reported like a new one.
+        return call.state is CallState.REUSED or (call.state is CallState.FAILED and run.attempt > 1)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
         if row.state is not OccurrenceState.SUCCEEDED:
@@ -142,12 +151,6 @@ class DoubtfulSuccesses(JobListener):
         jobs = self._by_tenant.setdefault(tenant, {})
         jobs.pop(job, None)
         jobs[job] = rows
-
-
-def _is_certain(call: Call, attempt: int) -> bool:
-    if call.notice not in _NEED_REPLAY or call.state is CallState.REUSED:
-        return True
-    return call.state is CallState.FAILED and attempt > 1  # A replayed error is reported like a new one.
 
 
 def _is_outdated(mark: Mark, call: Call, attempt: int) -> bool:

@@ -9,6 +9,12 @@ import { warnOfLaterEffects } from './effects.js'
 export const pathHolds = occurrence => Number(occurrence.progress?.pathHolds ?? 0)
 export const doubtCount = occurrence => Number(occurrence.progress?.effectsInDoubt ?? 0) - pathHolds(occurrence)
 
+const CALL_HOLDS = {
+  DOUBT_CAUSE_IDENTICAL_CALL: { heading: 'Called twice', why: 'it called an effect twice with identical arguments' },
+  DOUBT_CAUSE_UNRESTORED_STATE: { heading: 'A change is missing at', why: 'its replay lacks a change' },
+}
+export const describeHold = occurrence => CALL_HOLDS[occurrence.progress.holdCause] ?? { heading: 'Left its recorded path at', why: 'it cannot follow its recorded path' }
+
 export async function explainOccurrence(row) {
   const { occurrences = [], job } = await call('JobService.ExplainOccurrence', { tenant: row.tenant, job: row.job, dueWallMs: row.dueWallMs })
   return { job, occurrence: occurrences.find(each => (each.sequence ?? '0') === (row.sequence ?? '0')) }
@@ -18,7 +24,7 @@ export function renderQuestion(row, question, showsNotes, reload) {
   const { entry, text, notes = [] } = question
   return h('div', { class: 'acts doubt', 'data-key': entry.key },
     h('p', null, h('b', null, text), !entry.wholePath && entry.detail && [' ', h('code', null, entry.detail)]),
-    entry.standsFor && h('p', null, `Earlier call: ${describe(entry.standsFor)}`),
+    !entry.wholePath && entry.standsFor && h('p', null, `Earlier call: ${describe(entry.standsFor)}`),
     showsNotes && h('p', { class: 'soft' }, notes.join(' ')), answers(row, question, reload),
     showsNotes && renderRemark(question))
 }
@@ -52,7 +58,7 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
       } catch (error) {
         throw new Error('The result is not valid JSON. Put a text in double quotes.', { cause: error })
       }
-      return [await laterEffects, ...describeAction(action), resolveRecord && notes.join(' '), 'This cannot be undone.']
+      return [await laterEffects, entry?.wholePath && entry.error, ...describeAction(action), resolveRecord && notes.join(' '), 'This cannot be undone.']
     },
     perform: async (by, { result }) => {
       if (resolveRecord) await call('DedupService.ResolveRecord', { ...resolveRecord, ...by, ...result && { result: base64(result) } })
@@ -66,7 +72,7 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
 function describeContinuation({ occurrence, job }) {
   if (!occurrence) return ''
   if (doubtCount(occurrence)) return `The occurrence still has ${pluralize(doubtCount(occurrence), 'effect')} in doubt.`
-  if (pathHolds(occurrence)) return 'The occurrence is held for review, because it cannot follow its recorded path.'
+  if (pathHolds(occurrence)) return `The occurrence is held for review, because ${describeHold(occurrence).why}.`
   if (occurrence.held) return 'The occurrence stays held. Use its Retry button to continue it.'
   if (Number(occurrence.endedWallMs)) return 'The occurrence has ended.'
   return `The occurrence continues${job?.switchId ? ` once switch ${job.switchId} allows it` : ''}.`

@@ -92,5 +92,5 @@ const callLine = ({ row, entry, box }) => h('div', null,
   h('label', { class: 'check' }, box, entry.detail || entry.key),
   h('span', { class: 'soft' }, h('a', { href: occurrenceUrl(row), target: '_blank', rel: 'opener' }, row.job), ' ', renderTime(entry.startedWallMs, '')),
   row.payloadExcerpt && h('p', { class: 'excerpt' }, row.payloadExcerpt),
-  entry.standsFor && h('p', null, `Earlier call: ${describe(entry.standsFor)}`),
-  entry.error && h('p', { class: 'soft brief', title: entry.error }, entry.error))
+  !entry.wholePath && entry.standsFor && h('p', null, `Earlier call: ${describe(entry.standsFor)}`),
+  entry.error && h('p', { class: entry.wholePath ? 'soft' : 'soft brief', title: entry.error }, entry.error))

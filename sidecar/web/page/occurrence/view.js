@@ -6,7 +6,7 @@ import { decide, renderFacts } from '../approvals.js'
 import { isSpent, raise } from '../budgets.js'
 import { button } from '../dialog.js'
 import { describe, facts, h, jobLink, link, outcome, section } from '../dom.js'
-import { answers, confirmAnswer, pathHolds, renderQuestion } from './doubts.js'
+import { answers, confirmAnswer, describeHold, pathHolds, renderQuestion } from './doubts.js'
 import { effectList } from './effects.js'
 import { callName, periods, shapeOf, stateOf, sumCosts } from './periods.js'
 import { withoutHidden } from '../reasons.js'
@@ -67,7 +67,7 @@ export function show(data, reload, _, redraw) {
     row.inDoubt && h('p', { class: 'note' }, `${unconfirmed(row.inDoubt)}. It counts as spent until it is `, h('a', { href: '#/budgets' }, 'settled'), '.'),
     story.laterEffects && effectList('Warning', story.laterEffects),
     h('div', { class: 'verdict' },
-      pathHold && h('div', { class: 'cause held' }, h('h2', null, 'Left its recorded path at'), h('p', { class: 'callee' }, h('b', null, describe(pathHold))), pathHold.error && h('p', { class: 'error' }, pathHold.error)),
+      pathHold && h('div', { class: 'cause held' }, h('h2', null, describeHold(row).heading), h('p', { class: 'callee' }, h('b', null, describe(pathHold))), pathHold.error && h('p', { class: 'error' }, pathHold.error)),
       failed && h('div', { class: `cause ${shapeOf(failed)}` }, h('h2', null, stateOf(failed) === 'failed' ? 'Failed call' : `Call ${stateOf(failed)}`),
         h('p', { class: 'callee' }, callName(failed)), failed.error && h('p', { class: 'error' }, failed.error)),
       data.approval && h('div', { class: 'cause held' }, h('h2', null, 'Needs approval'), renderFacts(data.approval)),

@@ -1,0 +1,77 @@
+"""An operator reads and answers a hold of one call, and reads the remedy of a doubt."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.cli.agent import agent
+from tests.cli.jobs.conftest import Terminal
+
+pytestmark = pytest.mark.process
+
+TEXT = f"book has changed deps.token. {'This is why it is held. ' * 15}Return that value instead"
+ANSWERS = {"merge": "Merge the calls into one", "state": "Continue WITHOUT the change"}
+
+
+async def hold(terminal: Terminal, job: str, kind: str) -> str:
+    Path("jobs.yaml").write_text(f"jobs: [{{name: {job}, owner: a, runbook_url: 'https://a.test', schedule: manual}}]")
+    await terminal.paste("job apply -f jobs.yaml")
+    await terminal.paste(f"job trigger {job} --reason test")
+    async with agent(terminal.address()) as one:
+        run = await one.claim(job)
+        key = await (one.doubt(run, "book", "7", TEXT) if kind == "doubt" else one.hold(run, kind, "book", TEXT))
+        await one.complete(run)
+    return key
+
+
+async def read(terminal: Terminal, command: str, status: int = 0) -> str:
+    return " ".join((await terminal.paste(command, status)).out.split())
+
+
+def is_about_a_path(text: str) -> bool:
+    return re.search("(new|recorded|whole) path|left-path", text) is not None
+
+
+@pytest.mark.parametrize("kind", ["merge", "state", "path", "doubt"])
+async def test_every_view_has_the_whole_text(terminal: Terminal, kind: str) -> None:
+    job = f"shown-{kind}"
+    key = await hold(terminal, job, kind)
+    for view in (f"explain {job}", f"job held {job}", f"dedup get {key}", f"dedup resolve --job {job}"):
+        for form in ("", " -o wide"):
+            text = await read(terminal, view + form)
+            assert TEXT in text and ANSWERS.get(kind, "") in text
+            assert is_about_a_path(text) == (kind == "path"), text
+            assert kind != "doubt" or re.search("None.*change.*state", text)
+    for view in ("status --all", "status --all -o wide"):
+        assert is_about_a_path(await read(terminal, view, 1)) == (kind == "path")
+    await terminal.paste(f"dedup resolve {key} --attempt 1 --as failed --reason done")
+
+
+@pytest.mark.parametrize("kind", ANSWERS)
+async def test_acceptance_says_what_follows_and_clears_nothing(terminal: Terminal, kind: str) -> None:
+    key = await hold(terminal, kind, kind)
+    for misleading in ("retry", "completed", "new-path --result 7"):
+        ended = await terminal.paste(f"dedup resolve {key} --attempt 1 --as {misleading} --reason r", 2)
+        assert "no answer to this hold can run book again" in ended.err
+    text = await read(terminal, f"dedup resolve {key} --attempt 1 --as new-path --reason r")
+    assert ANSWERS[kind] in text and "deps.token" in text and text.endswith("continues.")
+    record = json.loads(await read(terminal, f"dedup get {key} --json"))["record"]
+    assert record["state_text"] == "retryable" and not record.get("cleared")
+    text = await read(terminal, f"explain {kind} -o wide")
+    assert "Settled: the" in text and not is_about_a_path(text)
+
+
+async def test_one_answer_cannot_settle_two_kinds(terminal: Terminal) -> None:
+    for kind in ANSWERS:
+        await hold(terminal, f"batch-{kind}", kind)
+    assert not json.loads(await read(terminal, "dedup resolve --job batch-* --json"))["commands"]
+    for cause in ("identical-call", "unrestored-state"):
+        assert f"--cause {cause}" in await read(terminal, "status --all -o wide", 1)
+        preview = json.loads(await read(terminal, f"dedup resolve --job batch-* --cause {cause} --json"))
+        (command,) = preview["commands"].values()
+        await terminal.paste(command.removeprefix("tenure "))
+    assert "no occurrences are held" in await read(terminal, "job held batch-*")
