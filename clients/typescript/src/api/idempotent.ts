@@ -81,7 +81,7 @@ export function idempotent<A extends unknown[], T>(
       const timeoutMs = wait ? wait + ANSWER_MS : undefined;
       const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true });
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
-        const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt });
+        const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt }, fn);
         // A handler may still make calls while the agent closes, because the worker waits for it.
         const closed = closing.has(connection) && !currentContext();
         const work = () => fn.apply(this, args);

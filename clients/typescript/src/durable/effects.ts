@@ -199,7 +199,7 @@ class Effect<T> {
     if (isStored) this.passage.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
 
-    const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
+    const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt }, this.call.name);
     if (hold) return this.#hold(attempt, hold);
     attempt.attach = (result) => this.passage.changes?.attachTo(result) ?? result;
     const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));

@@ -6,7 +6,8 @@ import { NotNow } from "../../base/outcomes.js";
 import { get } from "../../base/properties.js";
 import { isWaiting } from "../../base/suspensions.js";
 import { classifyError, type ErrorOutcome, errorResponse, mayHideRetries } from "./error-outcomes.js";
-import type { RequestLog } from "./observed-requests.js";
+import { OPEN_WAIT_MS, type RequestLog } from "./observed-requests.js";
+import { isOpen } from "./request-states.js";
 import type { Evidence } from "./verdicts.js";
 
 const BUGS: unknown[] = ["TypeError", "ReferenceError", "RangeError", "SyntaxError"];
@@ -23,13 +24,16 @@ export class ResponseError extends Error {
   constructor(
     readonly response: unknown,
     status: number,
+    { isStillOpen = false, mayBeAnothers = false } = {},
   ) {
     const error = get(response, "error");
     const detail = error ? `: ${errorText(get(error, "message") ?? error)}` : "";
-    super(`the effect returned, but its request ${status ? `got status ${status}` : "has failed"}${detail}`);
+    const request = mayBeAnothers ? "a request that may be its own" : "its request";
+    const unanswered = isStillOpen ? `was still open ${OPEN_WAIT_MS / 1_000} s later` : "has failed";
+    super(`the effect returned, but ${request} ${status ? `got status ${status}` : unanswered}${detail}`);
     this.status = status || undefined;
     this.headers = get(response, "headers");
-    this.reported = Boolean(error || errorResponse(response));
+    this.reported = !mayBeAnothers && Boolean(error || errorResponse(response));
   }
 }
 
@@ -41,8 +45,11 @@ export function failureIn(result: unknown, requests: RequestLog, isTool = false)
   const mayReportRejection = isTool && !requests.hasWritten;
   let failed = requests.unconfirmedWrite;
   if (!mayReportRejection) failed ??= requests.failedWrite;
-  const status = errorResponse(result) ?? failed?.status;
-  return status === undefined ? undefined : new ResponseError(result, status);
+  const status = errorResponse(result);
+  if (status !== undefined) return new ResponseError(result, status);
+  if (!failed) return undefined;
+  const mayBeAnothers = failed.isStray || requests.mayBeMixedUp;
+  return new ResponseError(result, failed.status, { isStillOpen: isOpen(failed), mayBeAnothers });
 }
 
 /**
@@ -69,7 +76,8 @@ export function findEvidence(error: unknown, requests: RequestLog, isTool = fals
 
   // The rejected requests are the proof, unless the error itself raises a doubt, as a timeout does.
   // The same holds for a tool whose read was rejected. An `effect()` may have acted after its read, such as by SQL.
-  if (requests.hasTriedToAct || (isTool && isFailedRead(error, requests))) {
+  const hasRejections = requests.hasTriedToAct || (isTool && isFailedRead(error, requests));
+  if (hasRejections && !requests.mayBeMixedUp) {
     const isFailedWrite = requests.hasTriedToAct && error instanceof ResponseError;
     return isFailedWrite || classifyError(error) !== "inDoubt" ? "writesRejected" : "none";
   }
@@ -103,5 +111,5 @@ function isUnreportedFailure(error: unknown): boolean {
 
 /** Returns whether an SDK may have retried unobserved, so that its error speaks only for the last try. */
 function mayHaveUnseenTries(error: unknown, requests: RequestLog): boolean {
-  return requests.all.length === 0 && mayHideRetries(error);
+  return (requests.all.length === 0 || requests.mayBeMixedUp) && mayHideRetries(error);
 }

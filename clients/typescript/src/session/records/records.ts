@@ -23,6 +23,7 @@ import { sendWithFallback } from "../older-sidecars.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
 import { failureIn, findEvidence, lenientOutcome, ResponseError } from "./evidence.js";
 import { RequestLog } from "./observed-requests.js";
+import type { Caller } from "./queued-writes.js";
 import { decideVerdict, type VerdictOptions } from "./verdicts.js";
 
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
@@ -119,13 +120,16 @@ export class Attempt {
   whyNotKept = "";
   /** Adds what is stored together with the result. */
   attach = (result: Uint8Array): Uint8Array => result;
-  readonly requests = new RequestLog();
+  readonly requests: RequestLog;
 
   constructor(
     private readonly session: Session,
     private readonly log: Logger,
     readonly id: { key: string; attempt: number },
-  ) {}
+    caller?: Caller,
+  ) {
+    this.requests = new RequestLog(caller);
+  }
 
   /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
   async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
@@ -135,6 +139,7 @@ export class Attempt {
     let failure: ResponseError | undefined;
     try {
       value = await requests.observe(work);
+      if (requests.open.length) await requests.waitForOpen();
       failure = failureIn(value, requests, policy.tool !== undefined);
       if (failure && policy.needsProof) throw failure;
     } catch (error) {
@@ -181,6 +186,10 @@ export class Attempt {
       const split = decorated ? "an effect, and this function a step" : "an idempotent function";
       advice.push("It may have written before that", `If it makes only one write, pass ${option}`);
       advice.push(`Otherwise make each write ${split}`);
+    }
+    if (this.requests.mayBeMixedUp) {
+      advice.push("Tenure cannot tell whose request it is if one is queued or outlives its call");
+      advice.push("Await each request, and limit concurrency outside the effect, so that no queue inside it fills");
     }
     if (tool !== undefined && !this.requests.hasWritten) advice.push("If this tool only reads, wrap it in step()");
     return advice;

@@ -18,9 +18,10 @@ export interface Outgoing {
   getHeader?(name: string): unknown;
 }
 
-export type Kind = "telemetry" | "login" | "read" | "write";
+export type Kind = "telemetry" | "tunnel" | "login" | "read" | "write";
 
 export function kindOf(request: Outgoing): Kind {
+  if (request.method === "CONNECT") return "tunnel"; // The request that goes through the proxy is observed itself.
   const path = String(request.path).replace(/\?.*/s, "");
   if (TELEMETRY.test(path) || header(request, "user-agent").startsWith("OTel-OTLP")) return "telemetry";
   if (isLogin(request, path)) return "login";
@@ -36,9 +37,11 @@ export function isIdempotent(request: Outgoing): boolean {
   return /^(PUT|DELETE)$/.test(request.method) || header(request, "idempotency-key") !== "";
 }
 
+export const originOf = (request: Outgoing): string => String(request.origin ?? header(request, "host"));
+
 /** Returns a digest that a request shares with its repeats, or "" if nothing is known about its body. */
 export function identityOf(request: Outgoing): string {
-  const target = `${request.method} ${request.origin ?? header(request, "host")}${request.path}`;
+  const target = `${request.method} ${originOf(request)}${request.path}`;
   // These replace or remove their target, so the body does not matter.
   if (/^(PUT|DELETE)$/.test(request.method)) return shortHash(target);
   const content = describeContent(request);

@@ -1,0 +1,40 @@
+/** What is known about one observed HTTP request. */
+
+import { isErrorStatus } from "./error-outcomes.js";
+import type { Kind } from "./request-kinds.js";
+
+export const NO_ANSWER = 0;
+
+export interface Request {
+  readonly kind: Kind;
+  readonly method: string;
+  readonly origin: string;
+  readonly identity: string;
+  readonly isIdempotent: boolean;
+  /** Any failure after a followed redirect is in doubt. */
+  readonly followsRedirect: boolean;
+  /** An HTTP status, or `NO_ANSWER`. */
+  status: number;
+  /** True after a clear rejection or a failure to connect. */
+  rejected: boolean;
+  /** Set until the request has ended. `node:http` reports the end of a destroyed request only later. */
+  open: { readonly ended: Promise<void>; isDestroyed(): boolean } | undefined;
+  /** True if it has outlived the call in whose context it started, or has started after it. It may be another's. */
+  isStray: boolean;
+  /** The equal requests that started after this one had failed. */
+  readonly repeats: Request[];
+}
+
+export function isUnclear({ status, rejected, followsRedirect }: Request): boolean {
+  if (followsRedirect) return true;
+  if (rejected || status === 503) return false; // `run.once` takes any 503 for a rejection.
+  return status === NO_ANSWER || status >= 300;
+}
+
+export const isOpen = ({ open }: Request): boolean => open !== undefined && !open.isDestroyed();
+export const isWrite = ({ kind }: Request): boolean => kind === "write";
+export const isClearlyRejected = (each: Request): boolean => each.rejected && !each.followsRedirect && !each.isStray;
+export const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isErrorStatus(status);
+export const isUnknownWrite = (each: Request): boolean => isWrite(each) && !each.rejected && !hasSucceeded(each);
+/** A function that returns after a 404, a 409 or a 410 has usually found that its work was done already. */
+export const allowsReturn = (each: Request): boolean => hasSucceeded(each) || [404, 409, 410].includes(each.status);
