@@ -37,6 +37,7 @@ interface Known {
   journal?: Record<string, Partial<Entry>>;
   concurrent?: boolean;
   strict?: boolean;
+  answers?: Facts["answers"];
 }
 
 interface Case {
@@ -92,6 +93,7 @@ function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
   const facts = new Facts(run, String, (name, definition) => Boolean(definition) && !known.deleted?.includes(name));
   facts.isStrict = known.strict ?? false;
   facts.loadEffects(records);
+  if (facts.isStrict) facts.loadAnswers(known.answers ?? []);
   const entries = Object.entries(known.journal ?? {}).map(([call, own]) => ({ ...newEntry(call, call), call, ...own }));
   facts.loadCalls(entries, { isConcurrent: known.concurrent ?? false });
   for (const [key, name] of Object.entries(known.owed ?? {})) facts.owed.set(key, Owed[name]);

@@ -16,7 +16,7 @@ from tenure._durable.calls import Call
 from tenure._durable.decisions import Action, Decision
 from tenure._durable.facts import Facts, FailedCall, Lookup
 from tenure._durable.journal import releases
-from tenure._durable.journal.entries import Entry, Outcome, Owed, StoppedCall
+from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed, StoppedCall
 from tenure.v1 import dedup_pb2, job_pb2
 
 Fields = dict[str, Any]
@@ -74,6 +74,8 @@ def build_facts(record: Fields, known: Fields) -> Facts:
     facts = Facts(run, str, lambda name, definition: bool(definition) and name not in known.get("deleted", ()))
     facts.is_strict = known.get("strict", False)
     facts.load_effects(records)
+    if facts.is_strict:
+        facts.load_answers(Answer(**each) for each in known.get("answers", ()))
     entries = [Entry(key, key, call=key, **fields) for key, fields in known.get("journal", {}).items()]
     facts.load_calls(entries, is_concurrent=known.get("concurrent", False))
     facts.owed = {key: Owed[name] for key, name in known.get("owed", {}).items()}

@@ -74,9 +74,11 @@ async def test_answer_about_one_effect_is_not_asked_again(strict, effect, mail, 
 
     async def handler(run):
         await (refund(7) if mail.received else ship(7))
-        fail_first(run)
+        if run.attempt < 5:
+            raise ValueError("a later failure")
 
-    async with strict(handler) as job:
+    mail.faults = {"refund7": [429]}
+    async with strict(handler, attempts_max=10) as job:
         await job.settle(happened=is_same_work)
         await job.reaches("SUCCEEDED")
     assert mail.received == (["ship7"] if is_same_work else ["ship7", "refund7"])
@@ -250,7 +252,7 @@ async def test_another_occurrence_may_take_over(strict, effect, mail, how, is_ca
         if how == "approved":
             await approve(job)
         await job.reaches("FAILED")
-        (first,) = [each async for each in job.client.occurrences(job.name)]
+        (first,) = await job.client.occurrences(job.name)
         is_broken = False
         await job.client.trigger_job(job.name)
         if how == "approved":

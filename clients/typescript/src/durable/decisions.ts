@@ -261,13 +261,13 @@ export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: 
   if (!facts.isStrict || call.keyDefinition || !call.isWrapped) return REPLAY;
   const record = facts.effects.get(call.key);
   const isInsideReplayedCall = record && enclosingIds(record).some((id) => facts.replayed.has(id));
-  if (!(given.wasCalled || isInsideReplayedCall) || facts.accepted.merge.has(call.key)) return REPLAY;
+  if (!(given.wasCalled || isInsideReplayedCall) || facts.accepted.has(`merge ${call.key}`)) return REPLAY;
   return { action: "hold", why: explanations.explainMerge(call) };
 }
 
 /** Decides whether a replayed call continues although one of its recorded changes is missing. See Unrestored state. */
 export function decideUnrestored(facts: Facts, key: string): Decision {
-  return !facts.isStrict || facts.accepted.state.has(key) ? REPLAY : { action: "hold", why: "" };
+  return !facts.isStrict || facts.accepted.has(`state ${key}`) ? REPLAY : { action: "hold", why: "" };
 }
 
 // ---- a model turn, and the handler's return
@@ -312,9 +312,8 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
 
 /** Returns a hold for each effect that a strict agent's return lacks. See Same path, Dropped effect and One answer. */
 function listDepartures(facts: Facts, skipped: Record[]): Hold[] {
-  const settled = [...facts.effects.values()].filter((each) => each.resolved && facts.reached.has(each.key));
-  const answered = new Set(settled.map((each) => each.placement?.standsFor));
-  const missing = skipped.filter((each) => !answered.has(each.key) && !facts.isAccepted(each.runToken));
+  const isReplaced = (record: Record) => facts.listAnsweredHolds(record).some((each) => isReached(facts, each));
+  const missing = skipped.filter((each) => !facts.isAccepted(each.runToken) && !isReplaced(each));
   return [
     ...missing.map((each) => holdPath(each, explanations.explainOtherPath(each))),
     ...listDropped(facts).map((each) => holdPath(each, explanations.explainDropped(each))),
@@ -355,6 +354,8 @@ function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
       blockers.delete(record);
       continue;
     }
+    // A person has let this effect start despite the earlier ones. That also covers its next try. See One answer.
+    if (facts.answers.some((each) => each.call === callId && record.runToken <= each.token)) continue;
     if (lastTry && mayComeAfterRetry(facts, record, lastTry)) continue;
     const isInsideCall = enclosingIds(record).includes(callId);
     if (!isInsideCall) yield record;
@@ -370,7 +371,7 @@ function listRivals(facts: Facts, call: EffectCall): Record[] {
   const { keyFor } = call;
   if (!facts.isStrict || !keyFor) return [];
   const sameValue = [...facts.keyedNames].flatMap((name) => facts.effects.get(keyFor(name)) ?? []);
-  const possible = sameValue.filter((each) => mayHaveHappened(each) && !facts.isAccepted(each.runToken));
+  const possible = sameValue.filter((each) => mayHaveHappened(each) && !isAnswered(facts, each));
   return possible.filter((each) => isExcused(facts, each, call) && !isOwed(facts, each, call));
 }
 
@@ -410,7 +411,11 @@ function isOwed(facts: Facts, record: Record, call: EffectCall): boolean {
 
 /** Returns whether a key can excuse the record before a new effect at all. See Same path and One answer. */
 function trustsKey(facts: Facts, record: Record): boolean {
-  return !facts.isStrict || facts.mayChangeOrder || facts.isAccepted(record.runToken);
+  return !facts.isStrict || facts.mayChangeOrder || isAnswered(facts, record);
+}
+
+function isAnswered(facts: Facts, record: Record): boolean {
+  return facts.isAccepted(record.runToken) || facts.listAnsweredHolds(record).length > 0;
 }
 
 /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */

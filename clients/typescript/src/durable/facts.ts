@@ -7,10 +7,11 @@
  * - A *token* is the fencing token of one attempt's run. A later attempt has a higher one.
  */
 
+import { isDeepStrictEqual } from "node:util";
 import { create } from "@bufbuild/protobuf";
 import { OwnerLossPolicy, type Record, RecordSchema, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../base/generated/tenure/v1/job_pb.js";
-import { type Entry, Owed } from "./journal/entries.js";
+import { type Answer, type Entry, Owed } from "./journal/entries.js";
 import { UnreachedRequests } from "./journal/requests.js";
 
 /** A call or a record. */
@@ -69,8 +70,9 @@ export class Facts {
   readonly leftOut = new Set<string>();
   /** The agents whose loops have started again, by that run's token. */
   readonly replacedLoops = new Map<number, string>();
-  /** The keys of the calls whose own holds a person has accepted. */
-  readonly accepted = { merge: new Set<string>(), state: new Set<string>() };
+  /** The holds that a person has accepted, each with the key of its call. */
+  readonly accepted = new Set<`${Question} ${string}`>();
+  readonly answers: Answer[] = [];
   /** The names of the functions that have made an effect with a key. */
   readonly keyedNames = new Set<string>();
   /** True if calls have overlapped, or the handler has cancelled one. */
@@ -128,7 +130,7 @@ export class Facts {
     for (const record of records.toSorted((a, b) => Number(a.begunMs - b.begunMs))) {
       this.effects.set(record.key, record);
       this.#effectsById.set(this.idOf(record.key), record);
-      this.#loadAnswer(record);
+      if (clearsPath(record) && record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
       if (record.placement?.keyDefinition) this.keyedNames.add(record.name);
     }
     // A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
@@ -137,18 +139,34 @@ export class Facts {
     }
   }
 
-  #loadAnswer(record: Record): void {
-    const question = questionOf(record);
-    if (question !== "path") {
-      // An older sidecar reports such a record as cleared, although the answer is about one call.
-      const isAccepted = record.resolved && [RecordState.COMPLETED, RecordState.RETRYABLE].includes(record.state);
-      if (isAccepted) this.accepted[question].add(record.placement?.standsFor ?? "");
-    } else if (record.cleared) {
-      if (record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
-      // Once a held effect has started, its record has the token of an attempt that nobody has seen.
-      const firstUnseen = record.placement?.standsFor ? record.runToken + 1n : record.runToken;
-      if (firstUnseen > this.#acceptedToken) this.#acceptedToken = firstUnseen;
+  /** Gathers the answers for a strict agent. `kept` has those that earlier attempts have put in the journal. */
+  loadAnswers(kept: Answer[]): void {
+    const { answers } = this;
+    answers.push(...kept);
+    for (const record of this.effects.values()) {
+      const { placement, cleared } = record;
+      if (!placement?.standsFor || !record.resolved) continue;
+      const answer = {
+        call: this.idOf(record.key),
+        stands_for: this.idOf(placement.standsFor),
+        token: Number(record.runToken),
+        cleared,
+      };
+      if (!placement.wholePath) {
+        if (!answers.some((each) => isDeepStrictEqual(each, answer))) answers.push(answer);
+      } else if ([RecordState.COMPLETED, RecordState.RETRYABLE].includes(record.state)) {
+        this.accepted.add(`${questionOf(record)} ${placement.standsFor}`);
+      }
     }
+
+    // A cleared record gets the token of each run that tries it, so its answer tells which run the person has seen.
+    const held = new Map(answers.filter((each) => each.cleared).map((each) => [each.call, each.token]));
+    for (const [id, record] of this.#effectsById) {
+      const hasStarted = !record.placement?.standsFor;
+      if (clearsPath(record) && !held.has(id)) held.set(id, Number(record.runToken) - Number(hasStarted));
+    }
+    this.#acceptedToken = BigInt(Math.max(-1, ...held.values()) + 1);
+    if (this.#clearedToken > this.#acceptedToken) this.#clearedToken = this.#acceptedToken;
   }
 
   /** Keeps what the journal has recorded, because this attempt will overwrite its entries. */
@@ -271,6 +289,12 @@ export class Facts {
     return token < this.#acceptedToken;
   }
 
+  /** Returns the effects that were held for this one, and about which a person has decided. */
+  listAnsweredHolds(record: Record): Record[] {
+    const answers = this.answers.filter((each) => each.stands_for === this.idOf(record.key));
+    return answers.flatMap((each) => this.#effectsById.get(each.call) ?? []);
+  }
+
   /** Returns a record without a state for each effect that people have only approved, and that has never begun. */
   listApproved(): Record[] {
     const keys = new Set(this.run.decisions.map((each) => each.effect));
@@ -335,6 +359,11 @@ export function show({ name, detail }: Omit<Named, "key">): string {
 function questionOf(record: Record): Question {
   const found = record.placement?.wholePath && /[-/](merge|state)-\d+$/.exec(record.key);
   return found ? (found[1] as Question) : "path";
+}
+
+function clearsPath(record: Record): boolean {
+  // An older sidecar also reports the hold of one call as cleared.
+  return record.cleared && questionOf(record) === "path";
 }
 
 function isOpenPathHold(record: Record): boolean {

@@ -80,6 +80,11 @@ export class Replay {
     journal.restore(pages, happened);
 
     facts.loadCalls([...journal.recorded.keys()], journal);
+    if (facts.isStrict) {
+      facts.loadAnswers(journal.lastPage?.answers ?? []);
+      journal.answers = facts.answers;
+      journal.needsSaving ||= facts.answers.length > 0;
+    }
     for (const { call } of journal.leftOut) facts.leftOut.add(call);
     facts.unreachedRequests.expect(journal.recorded.values(), journal.lastPage?.token);
     this.expected = journal.listExpected();

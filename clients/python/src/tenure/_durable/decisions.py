@@ -368,12 +368,13 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
 
 def _list_departures(facts: Facts, skipped: list[Record]) -> list[Decision]:
     """Return a hold for each effect that a strict agent's return lacks (Same path, Dropped effect, One answer)."""
-    answered = {
-        each.placement.stands_for for each in facts.effects.values() if each.resolved and each.key in facts.reached
-    }
-    missing = [each for each in skipped if each.key not in answered and not facts.is_accepted(each.run_token)]
+    missing = [each for each in skipped if not facts.is_accepted(each.run_token) and not _is_replaced(facts, each)]
     holds = [_hold_path(each, explanations.explain_other_path(each)) for each in missing]
     return holds + [_hold_path(each, explanations.explain_dropped(each)) for each in list_dropped(facts)]
+
+
+def _is_replaced(facts: Facts, record: Record) -> bool:
+    return any(_is_reached(facts, each) for each in facts.list_answered_holds(record))
 
 
 def list_dropped(facts: Facts) -> list[Record]:
@@ -403,7 +404,11 @@ def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
     blockers = _list_blockers(facts, call)
     call_id = facts.id_of(call.key)
     last_try = facts.effects.get(call.key)
+    answered_token = max((each.token for each in facts.answers if each.call == call_id), default=-1)
     for record in chain(blockers, _list_rivals(facts, call)):
+        # A person has let this effect start despite the earlier ones. That also covers its next try (One answer).
+        if record.run_token <= answered_token:
+            continue
         if last_try is not None and _is_after_try(facts, record, last_try):
             continue
         # An effect inside this call can be reached only after the call has started.
@@ -430,7 +435,7 @@ def _list_rivals(facts: Facts, call: EffectCall) -> list[Record]:
     if not facts.is_strict or call.key_for is None:
         return []
     same_value = filter(None, (facts.effects.get(call.key_for(name)) for name in facts.keyed_names))
-    possible = [each for each in same_value if may_have_happened(each) and not facts.is_accepted(each.run_token)]
+    possible = [each for each in same_value if may_have_happened(each) and not _is_answered(facts, each)]
     return [each for each in possible if _is_excused(facts, each, call) and not _is_owed(facts, each, call)]
 
 
@@ -462,7 +467,11 @@ def _is_owed(facts: Facts, record: Record, call: EffectCall) -> bool:
 
 def _trusts_key(facts: Facts, record: Record) -> bool:
     """Return whether a key can excuse the record before a new effect at all (Same path, One answer)."""
-    return not facts.is_strict or facts.may_change_order or facts.is_accepted(record.run_token)
+    return not facts.is_strict or facts.may_change_order or _is_answered(facts, record)
+
+
+def _is_answered(facts: Facts, record: Record) -> bool:
+    return facts.is_accepted(record.run_token) or bool(facts.list_answered_holds(record))
 
 
 def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
-from tenure._durable.journal.entries import Entry, Outcome, Owed
+from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed
 from tenure._durable.journal.requests import UnreachedRequests
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
@@ -92,6 +92,7 @@ class Facts:
         self.left_out: set[str] = set()  # the ids of owed calls whose enclosing call has since succeeded without them
         self.replaced_loops: dict[int, str] = {}  # the agents whose loops have started again, by that run's token
         self.accepted: set[tuple[Question, str]] = set()  # the holds of single calls, each with that call's key
+        self.answers: list[Answer] = []
         self.keyed_names: list[str] = []  # of the functions that have made an effect with a key
         self.may_change_order = False  # True if calls have overlapped, or the handler has cancelled one
         self.caught: set[str] = set()  # the ids of the calls that have ended without ending an attempt
@@ -124,8 +125,7 @@ class Facts:
     # ---- the driver's notes --------------------------------------------------------------------------------------
 
     def load_effects(self, records: list[Record]) -> None:
-        for record in records:
-            self._load_answer(record)
+        self._cleared_token = max((each.run_token for each in records if _clears_path(each)), default=0)
         self._keys = {self.id_of(each.key): each.key for each in records}
         oldest_first = sorted(records, key=lambda each: each.begun_ms)
         self.effects = {each.key: each for each in oldest_first}
@@ -134,17 +134,26 @@ class Facts:
         if any(map(_is_open_path_hold, records)):
             self.why_no_effects = "an earlier attempt has left its recorded path, and nobody has accepted the new one"
 
-    def _load_answer(self, record: Record) -> None:
-        question = question_of(record)
-        if question is not Question.PATH:
-            # An older sidecar reports such a record as cleared, although the answer is about one call.
-            if record.resolved and record.state in (RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE):
-                self.accepted.add((question, record.placement.stands_for))
-        elif record.cleared:
-            self._cleared_token = max(self._cleared_token, record.run_token)
-            # Once a held effect has started, its record has the token of an attempt that nobody has seen.
-            is_of_held_attempt = bool(record.placement.stands_for)
-            self._accepted_token = max(self._accepted_token, record.run_token + is_of_held_attempt)
+    def load_answers(self, kept: Iterable[Answer]) -> None:
+        """Gather the answers for a strict agent. ``kept`` has those that earlier attempts have put in the journal."""
+        answers = dict.fromkeys(kept)
+        for record in self.effects.values():
+            stands_for = record.placement.stands_for
+            if not (stands_for and record.resolved):
+                continue
+            if not record.placement.whole_path:
+                answers[Answer(self.id_of(record.key), self.id_of(stands_for), record.run_token, record.cleared)] = None
+            elif record.state in (RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE):
+                self.accepted.add((question_of(record), stands_for))
+        self.answers = list(answers)
+
+        # A cleared record gets the token of each run that tries it, so its answer tells which run the person has seen.
+        held = {each.call: each.token for each in answers if each.cleared}
+        for record in filter(_clears_path, self.effects.values()):
+            has_started = not record.placement.stands_for
+            held.setdefault(self.id_of(record.key), record.run_token - has_started)
+        self._accepted_token = max(held.values(), default=-1) + 1
+        self._cleared_token = min(self._cleared_token, self._accepted_token)
 
     def load_calls(self, entries: Collection[Entry], *, is_concurrent: bool) -> None:
         """Keep what the journal has recorded, because this attempt will overwrite its entries."""
@@ -248,6 +257,11 @@ class Facts:
         """Like `is_cleared`, but including the attempt that was held."""
         return token < self._accepted_token
 
+    def list_answered_holds(self, record: Record) -> list[Record]:
+        """Return the effects that were held for this one, and about which a person has decided."""
+        held = (each.call for each in self.answers if each.stands_for == self.id_of(record.key))
+        return [self.effects[self._keys[each]] for each in held if each in self._keys]
+
     def list_approved(self) -> list[Record]:
         """Return a record without a state for each effect that people have only approved, and that has never begun."""
         declined = {each.effect for each in self.run.decisions if not each.approved}
@@ -293,6 +307,11 @@ class Facts:
 def question_of(record: Record) -> Question:
     found = record.placement.whole_path and re.search(r"[-/](merge|state)-\d+$", record.key)
     return Question(found[1]) if found else Question.PATH
+
+
+def _clears_path(record: Record) -> bool:
+    # An older sidecar also reports the hold of one call as cleared.
+    return record.cleared and question_of(record) is Question.PATH
 
 
 def _is_open_path_hold(record: Record) -> bool:

@@ -101,6 +101,10 @@ class Replay:
         journal = self.journal
         facts = self._path.facts
         facts.load_calls(journal.positions, is_concurrent=journal.is_concurrent)
+        if facts.is_strict:
+            facts.load_answers(journal.last_page.answers)
+            journal.answers = facts.answers
+            journal.needs_saving |= bool(facts.answers)
         facts.left_out = {each.call for each in journal.left_out}
         facts.unreached_requests.expect(journal.start_positions, journal.positions, journal.last_page.token)
 

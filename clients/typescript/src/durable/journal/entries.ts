@@ -30,6 +30,19 @@ export interface Page {
   withheld?: string[];
   /** The calls of hand-overs that no attempt has reached since, by their groups. Only the last page counts. */
   stopped_before?: Record<string, Stop>;
+  /** Only a strict agent keeps these, and only the last page counts. */
+  answers?: Answer[];
+}
+
+/** A person's answer about a held effect. The effect's record forgets these facts when it starts. */
+export interface Answer {
+  /** The ids of the held effect and of the earlier one. */
+  call: string;
+  stands_for: string;
+  /** The run that was held. */
+  token: number;
+  /** True if the person has accepted the new path. */
+  cleared: boolean;
 }
 
 /** A call before which the run with `token` was handed over. `call` describes it for people. */

@@ -16,7 +16,17 @@
  * - A *stop* is a call before which an attempt was handed over.
  */
 
-import { type Entry, hasFailed, holdsNumber, isNewWork, newEntry, Owed, type Page, type Stop } from "./entries.js";
+import {
+  type Answer,
+  type Entry,
+  hasFailed,
+  holdsNumber,
+  isNewWork,
+  newEntry,
+  Owed,
+  type Page,
+  type Stop,
+} from "./entries.js";
 import type { Trail } from "./trails.js";
 
 const NO_ENTRIES: ReadonlySet<Entry> = new Set();
@@ -29,6 +39,7 @@ export class Journal {
   readonly recorded = new Map<Entry, Readonly<Entry>>();
   lastPage: Page | undefined;
   isConcurrent = false;
+  answers: Answer[] = [];
   isUncounted = false;
   withheld: string[] = [];
   /** As `Page.stopped_before`. */
@@ -412,6 +423,7 @@ export class Journal {
     const page = {
       token: this.token,
       concurrent: this.isConcurrent,
+      answers: this.answers,
       uncounted: this.isUncounted,
       effects: this.#unsavedEffects,
       entries: [...this.#unsaved],

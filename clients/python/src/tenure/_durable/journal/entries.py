@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
-__all__ = ["Entry", "Outcome", "Owed", "Page", "StoppedCall"]
+__all__ = ["Answer", "Entry", "Outcome", "Owed", "Page", "StoppedCall"]
 
 
 class Outcome(StrEnum):
@@ -89,6 +89,16 @@ class StoppedCall:
     call: str  # as people see it
 
 
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """A person's answer about a held effect. The effect's record forgets these facts when it starts."""
+
+    call: str  # the id of the held effect
+    stands_for: str  # the id of the earlier one
+    token: int  # the run that was held
+    cleared: bool  # True if the person has accepted the new path
+
+
 @dataclass(slots=True)
 class Page:
     """Changes to the journal. An entry replaces an earlier one with its label."""
@@ -103,3 +113,5 @@ class Page:
     withheld: list[str] = field(default_factory=list)
     # By `Entry.group`: all such calls that no later attempt has reached. Only the last page counts.
     stopped_before: dict[str, StoppedCall] = field(default_factory=dict)
+    # Only a strict agent keeps these, and only the last page counts.
+    answers: list[Answer] = field(default_factory=list)

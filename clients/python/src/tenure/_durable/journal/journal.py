@@ -32,7 +32,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 from typing import NamedTuple
 
-from tenure._durable.journal.entries import Entry, Outcome, Owed, Page, StoppedCall
+from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed, Page, StoppedCall
 from tenure._durable.journal.sites import function_of
 from tenure._durable.journal.trails import Trail
 
@@ -61,6 +61,7 @@ class Journal:
         self.is_concurrent = False
         self.is_uncounted = False
         self.withheld: list[str] = []
+        self.answers: list[Answer] = []
         self.stopped_before: dict[str, StoppedCall] = {}
         # True if a replay would need one of the unsaved changes. Most sequential handlers never write a page.
         self.needs_saving = False
@@ -475,6 +476,7 @@ class Journal:
         """Return the unsaved changes. An attempt's first page has the whole journal."""
         page = Page(self.token, self.is_concurrent, self.is_uncounted, self._unsaved_effects, list(self._unsaved))
         page.withheld = self.withheld
+        page.answers = self.answers
         page.stopped_before = dict(self.stopped_before)
         self._unsaved = {}
         self._unsaved_effects = {}

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
-from tenure._durable.journal.entries import Entry, Outcome, Owed, Page, StoppedCall
+from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed, Page, StoppedCall
 from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure.v1 import job_pb2
 
@@ -84,6 +84,7 @@ def _encode(page: Page) -> list[bytes]:
     fields = {each.name: getattr(page, each.name) for each in dataclasses.fields(page)}
     fields["entries"] = [_without_defaults(entry) for entry in page.entries]
     fields["stopped_before"] = {group: dataclasses.asdict(each) for group, each in page.stopped_before.items()}
+    fields["answers"] = [dataclasses.asdict(each) for each in page.answers]
     data = zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
     if len(data) <= PAGE_BYTES_MAX or len(page.entries) <= 1:
         return [data]
@@ -103,6 +104,8 @@ def _decode(data: bytes) -> Page:
     fields = json.loads(zlib.decompress(data))
     page = Page(fields["token"], fields["concurrent"], fields["uncounted"], fields["effects"])
     page.withheld = fields.get("withheld", [])
+    for each in fields.get("answers", []):
+        page.answers.append(Answer(each["call"], each["stands_for"], each["token"], each["cleared"]))
     for group, stopped in fields.get("stopped_before", {}).items():
         page.stopped_before[group] = StoppedCall(stopped["token"], stopped["call"])
     for stored in fields["entries"]:
