@@ -19,9 +19,10 @@ from tenure._durable.calls import Call, call_id, current_call
 from tenure._durable.databases.lazy_values import NotLoadable
 from tenure._durable.definitions import Caller, Definition, Identity, Key
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
+from tenure._durable.error_policy import ProofPolicy
 from tenure._durable.forms.older_forms import once_effect, once_policy
 from tenure._durable.forms.older_messages import choose_effect, choose_step
-from tenure._durable.idempotency import effect_options, owner_loss_of
+from tenure._durable.idempotency import EffectOptions, check_one_write, effect_options, owner_loss_of
 from tenure._durable.identity.arguments import captured_by
 from tenure._durable.identity.message_ids import MessageIds
 from tenure._durable.journal.sites import Site, find_site
@@ -128,6 +129,7 @@ def effect(
     in_doubt: InDoubt = "raise",
     approval: Needed = False,
     scope: Literal["occurrence", "job"] = "occurrence",
+    one_write: bool = False,
 ) -> F: ...
 @overload
 def effect(
@@ -137,6 +139,7 @@ def effect(
     in_doubt: InDoubt = "raise",
     approval: Needed = False,
     scope: Literal["occurrence", "job"] = "occurrence",
+    one_write: bool = False,
 ) -> Callable[[F], F]: ...
 def effect(
     function: Any = None,
@@ -147,6 +150,7 @@ def effect(
     in_doubt: InDoubt = "raise",
     approval: Needed = False,
     scope: Literal["occurrence", "job"] = "occurrence",
+    one_write: bool = False,
 ) -> Any:
     """Decorate a function that must not happen twice, such as a payment. Later calls and attempts get its result.
 
@@ -169,6 +173,11 @@ def effect(
     * A function: it is called with the arguments before each further try. It returns the effect's result, or None if
       the effect has not happened. False or an empty collection is ambiguous, and holds the occurrence.
 
+    ``one_write=True`` states that the function makes only one write, counting those to databases and files, and calls
+    no service after it. A rejection then proves that nothing has happened, whichever exception a library raises for it.
+    A strict agent trusts a rejection only with this option. It also puts an effect in doubt that has itself repeated a
+    write after an unknown outcome, unless that request is idempotent.
+
     With ``approval``, a person must approve each call with its exact arguments. It is True, or a function that takes
     the arguments and returns whether this call needs that. The attempt then ends, and another one follows the decision.
     A rejection or an expiry raises `ApprovalRejected`.
@@ -179,16 +188,21 @@ def effect(
     Calling the decorated function outside a run raises RuntimeError.
     """
     _check_effect_options(key, approval, scope)
+    check_one_write(one_write)
 
     # `function` is None if the decorator is written with options. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
-        return _decorate_indirectly(
-            function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope)
+        decorate = functools.partial(
+            effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope, one_write=one_write
         )
+        return _decorate_indirectly(function, decorate)
     declared = Definition(function, "effect", name, key)
     owner_loss = owner_loss_of(in_doubt)
+
     # Read the function's annotations at its first call, because they may name classes that are defined later.
-    load_options = functools.cache(lambda: effect_options(function, owner_loss))
+    @functools.cache
+    def load_options(is_strict: bool) -> EffectOptions:
+        return effect_options(function, owner_loss, ProofPolicy(is_strict=is_strict, has_one_write=one_write))
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
@@ -225,7 +239,7 @@ def effect(
         request = Approval(run, call, needs_approval, functools.partial(definition.list_arguments, args, kwargs))
         # An approver's rejection still counts after a deploy has removed `approval=` from the decorator.
         may_have_decision = approval or run.decisions
-        options = load_options()
+        options = load_options(run.facts.is_strict)
         bound = bind(ids.marking(function), args, kwargs)
         this_effect = Effect(run, call, identity.caller, options, bound, lookup, request if may_have_decision else None)
         this_effect.arguments = functools.partial(function, *args, **kwargs)
@@ -256,7 +270,7 @@ def once(
 
     Calls with equal arguments are the same effect, whatever their ``self``. To compare calls in another way, pass
     ``key``, a function that takes the arguments and returns a string. `Run.once` describes the other options. Calling
-    the decorated function outside a run raises RuntimeError.
+    the decorated function outside a run raises RuntimeError. A strict agent rejects a call that has no record yet.
     """
     if function is None:
         return functools.partial(once, key=key, in_doubt=in_doubt, classify=classify, other_errors=other_errors)

@@ -50,7 +50,6 @@ from tenure._session.records.dedup import (
     BeginResult,
     Classify,
     ErrorOutcome,
-    JsonSerializer,
     OwnerLoss,
     Serializer,
     SyncBeginResult,
@@ -102,16 +101,21 @@ class IdempotentOptions(TypedDict, total=False):
     retention_ms: int | timedelta | None
     """How long the result is kept, in milliseconds. Defaults to 30 days; at most 90 days."""
     on_owner_loss: OwnerLoss
-    """The outcome of a crash during the call: "retry" (the default) frees the key, "unknown" leaves it in doubt."""
+    """The outcome of a crash during the call: "retry" frees the key, "unknown" leaves it in doubt.
+
+    Defaults to "unknown" in a strict agent, and otherwise to "retry".
+    """
     wait: Seconds | None
     """Seconds to wait for a running call with the same key before raising RecordInProgress. Defaults to 0."""
     serializer: Serializer | None
     final_errors: tuple[type[BaseException], ...]
-    """Exception types that are stored, so that later calls raise RecordFailed. Other exceptions free the key."""
+    """Exception types that are stored, so that later calls raise RecordFailed."""
     classify: Classify | None
     """Takes an exception and returns "in_doubt", "not_done", or None for the default. See `Run.once`."""
     other_errors: ErrorOutcome
-    """The outcome of an exception that Tenure does not recognize: "not_done" (the default) or "in_doubt"."""
+    """The outcome of an unrecognized exception. Defaults to "in_doubt" in a strict agent, otherwise to "not_done"."""
+    one_write: bool
+    """States that the function makes only one write, so that a rejection frees the key. See `tenure.effect`."""
     timeout: Seconds | None
 
 
@@ -602,7 +606,8 @@ class Agent(AgentCalls):
         """
 
         def apply(function: Callable[P, T]) -> Callable[P, T]:
-            idempotency, begin_options = _split_idempotent_options(key, **options)
+            is_strict = self._options.get("strict", False)
+            idempotency, begin_options = _split_idempotent_options(key, is_strict=is_strict, **options)
 
             async def begin(name: str, fingerprint: bytes) -> BeginResult:
                 opened = await self._reach()
@@ -633,20 +638,14 @@ async def borrow_client(agent: Agent, *, blocking: bool, wait: float = 0.0) -> C
 def _split_idempotent_options(
     key: Callable[..., str],
     *,
-    payload: Callable[..., object] | None = None,
-    serializer: Serializer | None = None,
-    on_owner_loss: OwnerLoss = "retry",
-    final_errors: tuple[type[BaseException], ...] = (),
-    classify: Classify | None = None,
-    other_errors: ErrorOutcome = "not_done",
     retention_ms: int | timedelta | None = None,
     wait: Seconds | None = 0.0,
     timeout: Seconds | None = None,
+    **options: Any,
 ) -> tuple[wiring.idempotent.Idempotency, dict[str, Any]]:
     """Split the options of `Agent.idempotent` into those for the decorator and those for `Client.begin`."""
-    idempotency = wiring.idempotent.Idempotency(
-        key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
-    )
+    idempotency = wiring.idempotent.configure(key, **options)
+    on_owner_loss = idempotency.owner_loss
     return idempotency, {"retention_ms": retention_ms, "on_owner_loss": on_owner_loss, "wait": wait, "timeout": timeout}
 
 

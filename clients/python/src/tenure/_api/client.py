@@ -36,7 +36,6 @@ from tenure._session.records.dedup import (
     BeginResult,
     Classify,
     ErrorOutcome,
-    JsonSerializer,
     OwnerLoss,
     Serializer,
 )
@@ -591,12 +590,13 @@ class Client(JobCalls):
         key: Callable[..., str],
         payload: Callable[..., object] | None = None,
         retention_ms: int | timedelta | None = None,
-        on_owner_loss: OwnerLoss = "retry",
+        on_owner_loss: OwnerLoss | None = None,
         wait: Seconds | None = 0.0,
         serializer: Serializer | None = None,
         final_errors: tuple[type[BaseException], ...] = (),
         classify: Classify | None = None,
-        other_errors: ErrorOutcome = "not_done",
+        other_errors: ErrorOutcome | None = None,
+        one_write: bool = False,
         timeout: Seconds | None = None,
     ) -> _Decorator:
         """Decorate a function so that it takes effect once per key. Later calls return the stored result.
@@ -610,20 +610,32 @@ class Client(JobCalls):
           day while the cluster has very many records, so set it explicitly for payments.
         * ``wait``: seconds to wait for a running call with the same key before raising RecordInProgress.
         * ``serializer``: stores the result. The default uses JSON, or pydantic for the function's return annotation.
-        * ``final_errors``: exception types that are stored, so that later calls raise RecordFailed. Any other exception
-          frees the key for another attempt.
+        * ``final_errors``: exception types that are stored, so that later calls raise RecordFailed. Without ``strict``,
+          any other exception frees the key by default.
         * ``on_owner_loss``: with "unknown", a crash, a timeout or a broken connection leaves the effect in doubt
           instead of freeing the key. Later calls then raise RecordUnknown until `settle_effect` records the real
           outcome. `Run.once` describes this, as well as ``classify`` and ``other_errors``.
 
+        ``on_owner_loss`` defaults to "retry", and ``other_errors`` to "not_done". In a strict client they default to
+        "unknown" and "in_doubt". With these two values, ``strict`` or ``one_write`` selects the rules of
+        `tenure.effect` for errors and returned responses. ``final_errors`` and ``classify`` still come first.
+
         If the result cannot be serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls
         raise ResultNotKept.
         """
-        begin = functools.partial(
-            self.begin, retention_ms=retention_ms, on_owner_loss=on_owner_loss, wait=wait, timeout=timeout
+        idempotency = wiring.idempotent.configure(
+            key,
+            is_strict=self._state.connection.options.strict,
+            payload=payload,
+            serializer=serializer,
+            on_owner_loss=on_owner_loss,
+            final_errors=final_errors,
+            classify=classify,
+            other_errors=other_errors,
+            one_write=one_write,
         )
-        idempotency = wiring.idempotent.Idempotency(
-            key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
+        begin = functools.partial(
+            self.begin, retention_ms=retention_ms, on_owner_loss=idempotency.owner_loss, wait=wait, timeout=timeout
         )
         return _Decorator(idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint))
 

@@ -473,6 +473,7 @@ class Run:
         """Call ``function`` with ``arguments`` once across all attempts at this occurrence. Later calls get its result.
 
         Prefer `tenure.effect`, which needs proof before it repeats an effect, and notices a changed handler.
+        In a strict agent, a call that has no record yet raises InvalidArgument.
 
         The name and the arguments identify the effect. Pass ``key`` if the arguments may differ in the next attempt.
 

@@ -38,7 +38,6 @@ from tenure._session.records.dedup import (
     ErrorOutcome,
     Failed,
     InProgress,
-    JsonSerializer,
     OwnerLoss,
     Serializer,
     SyncAttempt,
@@ -442,21 +441,30 @@ class SyncClient:
         key: Callable[..., str],
         payload: Callable[..., object] | None = None,
         retention_ms: int | timedelta | None = None,
-        on_owner_loss: OwnerLoss = "retry",
+        on_owner_loss: OwnerLoss | None = None,
         wait: Seconds | None = 0.0,
         serializer: Serializer | None = None,
         final_errors: tuple[type[BaseException], ...] = (),
         classify: Classify | None = None,
-        other_errors: ErrorOutcome = "not_done",
+        other_errors: ErrorOutcome | None = None,
+        one_write: bool = False,
         timeout: Seconds | None = None,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """Decorate a function so that it takes effect once per key, in the caller's thread. See `Client.idempotent`."""
 
-        idempotency = wiring.idempotent.Idempotency(
-            key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
+        idempotency = wiring.idempotent.configure(
+            key,
+            is_strict=self._state.connection.options.strict,
+            payload=payload,
+            serializer=serializer,
+            on_owner_loss=on_owner_loss,
+            final_errors=final_errors,
+            classify=classify,
+            other_errors=other_errors,
+            one_write=one_write,
         )
         begin = functools.partial(
-            self.begin, retention_ms=retention_ms, on_owner_loss=on_owner_loss, wait=wait, timeout=timeout
+            self.begin, retention_ms=retention_ms, on_owner_loss=idempotency.owner_loss, wait=wait, timeout=timeout
         )
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:

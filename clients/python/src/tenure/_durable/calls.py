@@ -19,7 +19,7 @@ from tenure._base.runtime.spawned import is_tracked
 from tenure._durable.changes.tracker import Change, Root, Watch
 from tenure._durable.observed_requests import ObservedRequests
 
-__all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call"]
+__all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call", "idempotent_call"]
 
 # `Placement.inside` has space for this many ids.
 DEPTH_MAX = 60
@@ -27,6 +27,9 @@ DEPTH_MAX = 60
 # The innermost step or effect that is executing in this context.
 current_call: ContextVar[Call | None] = ContextVar("tenure_call", default=None)
 pass_to_thread_pools(current_call)
+# The innermost idempotent function that is observed. It is never the current call, because it is no part of a path.
+idempotent_call: ContextVar[Call | None] = ContextVar("tenure_idempotent_call", default=None)
+pass_to_thread_pools(idempotent_call)
 _counting = threading.Lock()
 _observing = threading.Lock()
 # The calls whose functions are observed now, each with the threads that it cannot have started.
@@ -110,6 +113,7 @@ class Call:
         self.own_error: BaseException | None = None
         # The errors with which Tenure has rejected calls inside this one, by their keys.
         self.rejections: dict[str, BaseException] = {}
+        self.remedy = ""  # for a tool call: the change of code that avoids the first doubt inside it
         self.is_open = True
         self.blocked = 0  # the number of effects at or below it that wait in path.py
         self.is_observed = False  # True once its HTTP requests are recorded
@@ -168,7 +172,11 @@ def _observe_request(request: SentRequest) -> OnRequestEnd | None:
     call = current_call.get()
     if call is None and isinstance(request, SentEmail) and not is_tracked():
         return _observe_plain_thread(request)
-    return call.requests.add(request) if call is not None and call.is_observed else None
+    observers = [call] if call is not None and call.is_observed else []
+    function = idempotent_call.get()
+    if function is not None and function.parent is call:  # Otherwise an inner step or effect makes the request.
+        observers.append(function)
+    return _join([each.requests.add(request) for each in observers]) if observers else None
 
 
 def _observe_plain_thread(email: SentEmail) -> OnRequestEnd:
@@ -176,7 +184,10 @@ def _observe_plain_thread(email: SentEmail) -> OnRequestEnd:
     thread = threading.current_thread()
     with _observing:
         ends = [call.possible_emails.add(email) for call, older in _older_threads.items() if thread not in older]
+    return _join(ends)
 
+
+def _join(ends: list[OnRequestEnd]) -> OnRequestEnd:
     def finish(result: object) -> None:
         for end in ends:
             end(result)

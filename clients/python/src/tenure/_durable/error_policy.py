@@ -1,7 +1,8 @@
 """Decides what an effect's error means: not done, failed permanently, or in doubt.
 
 An effect can be tried again only with proof that it has not happened. Any other error leaves it in doubt, because a
-timeout or a bug may follow a request that the receiver has already processed.
+timeout or a bug may follow a request that the receiver has already processed. This module gathers the evidence, and
+verdicts.py weighs it.
 
 A `Failure` that is ``retryable`` and ``rejected`` means "not done", and one without flags is permanent. A call *has
 written* if it has made a request or started a command that may have changed something.
@@ -9,21 +10,28 @@ written* if it has made a request or started a command that may have changed som
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Protocol
 
 from tenure._base import errors
 from tenure._base.marks import Mark
+from tenure._base.text import shorten
 from tenure._durable.calls import Call
-from tenure._durable.library_errors.error_outcomes import outcome_of
+from tenure._durable.library_errors.error_outcomes import WRAPPERS_MAX, Outcome, outcome_of
+from tenure._durable.verdicts import Evidence, Verdict, decide_verdict
 from tenure._session.records.attempts import Failure
 from tenure._session.records.older_formats import mark_interrupted
 from tenure._stored_response import error_for, status_of
 
 __all__ = ["ErrorPolicy", "ProofPolicy", "find_unconfirmed_write", "is_proof", "judge_declined", "repeatable_failure"]
 
+# An error's text is cut to this size before a remedy, so that the limit of a record does not cut the remedy off.
+CAUSE_BYTES_MAX = 500
+NO_RETRIES = "Turn off the retries inside it, or send an Idempotency-Key header"
+
 
 class ErrorPolicy(Protocol):
-    """Judges the function of one attempt. ``call`` is None for an idempotent function, which is no call of a run."""
+    """Judges the function of one attempt. ``call`` is None for an idempotent function that is not observed."""
 
     # If true, the caller gets the result of `error_in` as an exception. Otherwise it gets the function's value.
     raises_returned_errors: bool
@@ -31,7 +39,7 @@ class ErrorPolicy(Protocol):
     def prepare(self, call: Call) -> None:
         """Start to collect evidence, just before the function is called."""
 
-    def error_in(self, value: object, call: Call | None) -> BaseException | None:
+    def error_in(self, value: object, call: Call | None, *, may_repeat: bool) -> BaseException | None:
         """Return the error that a function has returned, or has ignored, instead of raising it."""
 
     def failure(
@@ -44,18 +52,20 @@ class ErrorPolicy(Protocol):
         """
 
 
+@dataclass(kw_only=True)
 class ProofPolicy:
     """The policy of `tenure.effect`. With ``is_tool``, a function that has not written may report errors, or defer."""
 
-    raises_returned_errors = True
+    is_tool: bool = False
+    is_strict: bool = False
+    has_one_write: bool = False
 
-    def __init__(self, *, is_tool: bool = False) -> None:
-        self._is_tool = is_tool
+    raises_returned_errors = True
 
     def prepare(self, call: Call) -> None:
         call.observe_requests()
 
-    def error_in(self, value: object, call: Call | None) -> BaseException | None:
+    def error_in(self, value: object, call: Call | None, *, may_repeat: bool) -> BaseException | None:
         """Return the failure behind a normal return: a rejected inner call, an error response or a failed request."""
         status = status_of(value)
         if call is not None and call.rejection is not None:
@@ -66,47 +76,101 @@ class ProofPolicy:
         if call is None:
             return None
         # A tool that has only read may describe the failure to the model, as its ordinary result.
-        may_report_error = self._is_tool and not call.has_written
+        may_report_error = self.is_tool and not call.has_written
         if call.requests.has_only_failures and not may_report_error:
             if why := call.requests.explain_doubt():
                 return errors.Indefinite(f"{call.name} returned, but {why}")
             message = f"{call.name} returned although none of its HTTP requests succeeded, lookups and logins aside"
             remedy = "Return the response, or raise an error for its status"
             return errors.Indefinite(f"{message}, so it is in doubt. {remedy}")
+        if self._doubts_retry(call, may_repeat):
+            message = f"{call.name} has repeated a write whose outcome was unknown, so it may have happened twice"
+            return errors.Indefinite(f"{message}. {NO_RETRIES}")
         return find_unconfirmed_write(call)
 
     def failure(
         self, error: BaseException, handled: BaseException | None, call: Call | None, *, may_repeat: bool
     ) -> Failure:
+        text = errors.format_error(error)
         # This recognizes `NotNow`, which belongs to a higher layer and cannot be imported here.
-        defers = self._is_tool and getattr(error, "not_now", None) is True
+        defers = self.is_tool and getattr(error, "not_now", None) is True
         defers &= call is None or not call.has_pending_work
-        declined = judge_declined(error, call, defers=defers)
-        if declined is not None:
-            return declined
-        is_not_done = is_proof(error, handled, call)
-        if may_repeat:
-            return repeatable_failure(error, is_not_done=is_not_done)
-        if is_not_done:
-            return Failure(errors.format_error(error), retryable=True, rejected=True)
-        return Failure(errors.format_error(error), in_doubt=True)
+        declined = _find_decline(error, call, defers=defers)
+        if declined is None and _is_result(error, call):
+            return _doubt(text, NO_RETRIES) if self._doubts_retry(call, may_repeat) else Failure(text)
+
+        evidence = declined or self._find_evidence(error, handled, call)
+        verdict = self._decide(evidence, may_repeat)
+        if verdict is Verdict.IN_DOUBT:
+            return _doubt(text, "" if call is None else self._find_remedy(evidence, call))
+        if may_repeat and declined is None:
+            return repeatable_failure(error, is_not_done=verdict is Verdict.NOT_DONE)
+        return Failure(text, retryable=True, rejected=True)
+
+    def _decide(self, evidence: Evidence, may_repeat: bool) -> Verdict:
+        return decide_verdict(
+            evidence, is_strict=self.is_strict, has_one_write=self.has_one_write, may_repeat=may_repeat
+        )
+
+    def _doubts_retry(self, call: Call | None, may_repeat: bool) -> bool:
+        has_retried = call is not None and call.requests.may_have_written_twice
+        return has_retried and self._decide(Evidence.RETRIED, may_repeat) is Verdict.IN_DOUBT
+
+    def _find_evidence(self, error: BaseException, handled: BaseException | None, call: Call | None) -> Evidence:
+        if _use_not_done(error):
+            return Evidence.STATED
+        outcome = _find_outcome(error, handled, call)
+        if outcome == "not_done":
+            # Without ``strict``, a wrapped NotDone is a rejection like any other, also for the enclosing effects.
+            is_stated = self.is_strict and any(map(_use_not_done, _list_causes(error, handled)))
+            return Evidence.STATED if is_stated else Evidence.REJECTED
+        has_tried_to_write = call is not None and call.requests.shows_tries and not call.requests.has_only_reads
+        return Evidence.WRITES_REJECTED if outcome is None and has_tried_to_write else Evidence.NONE
+
+    def _find_remedy(self, evidence: Evidence, call: Call) -> str:
+        """Return the change of code that would have avoided a doubt, or "" if the outcome is really unknown."""
+        if evidence is Evidence.NONE:
+            has_succeeded = call.requests.has_written and not call.requests.has_unconfirmed_write
+            if self.has_one_write and has_succeeded:
+                return "A write had succeeded, so one_write does not apply. Move what follows it out of the function"
+            return ""
+        option = f"one_write=[{call.name!r}] to its adapter" if self.is_tool else "one_write=True to its decorator"
+        remedy = f"{call.name} may have written before that. If it makes only one write, pass {option}"
+        if call.decorated:  # An idempotent function may have no run for a step.
+            remedy += ". If it only reads or calls other effects, make it a @tenure.step"
+        return f"{remedy}. Otherwise split it into one function for each write"
 
 
-def judge_declined(error: BaseException, call: Call | None, *, defers: bool = False) -> Failure | None:
+def _doubt(text: str, remedy: str) -> Failure:
+    if remedy:
+        text = f"{shorten(text, CAUSE_BYTES_MAX).removesuffix('.')}. {remedy}"
+    return Failure(text, in_doubt=True, remedy=remedy)
+
+
+def judge_declined(error: BaseException, call: Call | None) -> Failure | None:
     """Return the outcome of a function that was ended by an approval, or has itself declined the call, or else None."""
+    if _find_decline(error, call, defers=False) is not None:
+        return Failure(errors.format_error(error), retryable=True, rejected=True)
+    return Failure(errors.format_error(error)) if _is_result(error, call) else None
+
+
+def _find_decline(error: BaseException, call: Call | None, *, defers: bool) -> Evidence | None:
+    """Return the evidence if the function has answered or was stopped before it has written, or else None."""
+    if call is not None and call.has_written:
+        return None
     # These are the exceptions with which a tool answers its framework, for example to make the model try again.
     answers = () if call is None else call.loop.answers
-    refusals = (errors.AwaitingApproval, errors.ApprovalRejected, *answers)
-    has_declined = all(isinstance(each, refusals) for each in errors.flatten_group(error))
+    others = [each for each in errors.flatten_group(error) if not isinstance(each, answers)]
+    if not others:
+        return Evidence.ANSWERED
+    is_from_approval = all(isinstance(each, errors.AwaitingApproval | errors.ApprovalRejected) for each in others)
     awaits_approval = call is not None and isinstance(call.rejection, errors.AwaitingApproval)
-    has_written = call is not None and call.has_written
-    has_stopped_itself = awaits_approval or defers or has_declined
-    if has_stopped_itself and not has_written:
-        # Nothing has happened, so the effect may be tried again.
-        return Failure(errors.format_error(error), retryable=True, rejected=True)
-    if call is not None and isinstance(error, answers) and not call.requests.has_unconfirmed_write:
-        return Failure(errors.format_error(error))  # The function has acted, and this error is its result.
-    return None
+    return Evidence.STOPPED if is_from_approval or awaits_approval or defers else None
+
+
+def _is_result(error: BaseException, call: Call | None) -> bool:
+    """Return whether the error of a function that has written is its answer, and so its final result."""
+    return call is not None and isinstance(error, call.loop.answers) and not call.requests.has_unconfirmed_write
 
 
 def repeatable_failure(error: BaseException, *, is_not_done: bool) -> Failure:
@@ -129,11 +193,27 @@ def find_unconfirmed_write(call: Call | None) -> errors.Indefinite | None:
 
 def is_proof(error: BaseException, handled: BaseException | None, call: Call | None) -> bool:
     """Return whether ``error`` proves that an effect did not happen. ``call`` has the effect's observed requests."""
+    return _use_not_done(error) or _find_outcome(error, handled, call) == "not_done"
+
+
+def _use_not_done(error: BaseException) -> bool:
     # NotDone is proof only for the innermost effect. An enclosing one may have acted before it.
     if isinstance(error, errors.NotDone) and not Mark.USED.is_on(error):
         Mark.USED.put_on(error)
         return True
+    return False
+
+
+def _find_outcome(error: BaseException, handled: BaseException | None, call: Call | None) -> Outcome | None:
     if call is not None and call.may_have_acted:
-        return False
+        return "in_doubt"
     retries_known = call is not None and call.requests.shows_tries
-    return outcome_of(error, handled=handled, retries_known=retries_known, strict=True) == "not_done"
+    return outcome_of(error, handled=handled, retries_known=retries_known, strict=True)
+
+
+def _list_causes(error: BaseException, handled: BaseException | None) -> list[BaseException]:
+    causes: list[BaseException] = []
+    while error.__cause__ is not None and error.__cause__ is not handled and len(causes) < WRAPPERS_MAX:
+        error = error.__cause__
+        causes.append(error)
+    return causes

@@ -6,6 +6,7 @@ import functools
 import logging
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +18,7 @@ from tenure._base.serialization import Serializer, yields
 from tenure._durable.calls import Call
 from tenure._durable.codec.codec import is_tagged
 from tenure._durable.codec.results import ResultSerializer
-from tenure._durable.error_policy import ErrorPolicy, ProofPolicy
+from tenure._durable.error_policy import ErrorPolicy
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
 from tenure._session.records.dedup import (
@@ -31,7 +32,7 @@ from tenure._session.records.dedup import (
 )
 from tenure._session.records.older_formats import cancelled_error, is_interrupted
 
-__all__ = ["EffectOptions", "effect_options", "keep", "owner_loss_of", "perform", "reject_generator"]
+__all__ = ["EffectOptions", "check_one_write", "effect_options", "keep", "owner_loss_of", "perform", "reject_generator"]
 
 log = logging.getLogger("tenure")
 
@@ -88,6 +89,9 @@ class EffectOptions:
         except Exception as error:  # noqa: BLE001  the effect has happened, so no serializer error may escape
             return value, None, unstorable(error)
 
+    def error_in(self, value: object, call: Call | None) -> BaseException | None:
+        return self.policy.error_in(value, call, may_repeat=self.owner_loss == "retry")
+
     def failure(self, error: BaseException, handled: BaseException | None, call: Call | None) -> Failure:
         return self.policy.failure(error, handled, call, may_repeat=self.owner_loss == "retry")
 
@@ -100,14 +104,20 @@ def owner_loss_of(in_doubt: InDoubt) -> OwnerLoss:
     return "unknown" if in_doubt == "raise" else "retry"
 
 
+def check_one_write(one_write: object) -> None:
+    if not isinstance(one_write, bool):
+        message = f"one_write must be True or False, not {one_write!r}"
+        raise errors.InvalidArgument(message, facts={"field": "one_write"})
+
+
 def reject_generator(function: Callable[..., Any]) -> None:
     if yields(function):
         raise TypeError(f"{function.__qualname__} yields, and a generator cannot be stored: return a list")
 
 
-def effect_options(function: Callable[..., Any], owner_loss: OwnerLoss) -> EffectOptions:
+def effect_options(function: Callable[..., Any], owner_loss: OwnerLoss, policy: ErrorPolicy) -> EffectOptions:
     reject_generator(function)
-    return EffectOptions(ResultSerializer(function, exact=True), owner_loss, ProofPolicy())
+    return EffectOptions(ResultSerializer(function, exact=True), owner_loss, policy)
 
 
 async def perform(
@@ -136,7 +146,7 @@ async def perform(
 
     # A function can also fail without raising, such as by returning an HTTP 500 response. ``judged_error`` covers both
     # cases and decides what is recorded. ``error`` is the exception for the caller.
-    judged_error = options.policy.error_in(value, call) if error is None else error
+    judged_error = options.error_in(value, call) if error is None else error
     if call is not None and call.requests.may_have_written_twice:
         log.warning(
             "%s has repeated a request or email whose outcome was unknown, so it may have happened twice. Turn off the "
@@ -193,12 +203,17 @@ async def _end_failed_attempt(
 
 def _note_failure(call: Call, failure: Failure, error: BaseException) -> None:
     call.is_in_doubt = failure.in_doubt
+    if failure.remedy:
+        with suppress(Exception):  # An exception may be frozen.
+            if failure.remedy not in getattr(error, "__notes__", ()):
+                error.add_note(failure.remedy)
     is_retryable_without_proof = failure.retryable and not failure.rejected
     if failure.in_doubt or is_retryable_without_proof:
         # A model that received this error would try the same work in other words, so the error ends its loop.
         for each in call.with_parents():
             if each.is_tool:
                 each.rejections[call.key] = error
+                each.remedy = each.remedy or failure.remedy
 
 
 async def keep(

@@ -10,7 +10,7 @@ import itertools
 import json
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Annotated, Any
 from uuid import uuid4
 
@@ -21,7 +21,7 @@ from tenure._durable.identity.graph_arguments import list_configured, stabilize
 from tenure._durable.state import RunState
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.shared_data import identify_data
-from tenure._models.loops.tools import Kind, Told
+from tenure._models.loops.tools import Kind, Told, read_tool_names
 
 try:
     from langchain.agents.middleware import AgentMiddleware, AgentState
@@ -62,9 +62,13 @@ class TenureMiddleware(AgentMiddleware):
     ``InMemorySaver``.
 
     A tool with ``metadata={"readOnlyHint": True}`` is a step. Put `tenure.step` on your own handoff tools.
+
+    ``one_write`` names the tools without a decorator, such as those of MCP, that make only one write. Use the names
+    that the model sees. See `tenure.effect`.
     """
 
-    def __init__(self, *, key: object = None) -> None:
+    def __init__(self, *, key: object = None, one_write: Collection[str] = ()) -> None:
+        self._one_write = read_tool_names(one_write)
         self._key = key
         self._is_agent_new = find_run() is not None
 
@@ -97,7 +101,7 @@ class TenureMiddleware(AgentMiddleware):
         try:
             if isinstance(request, ModelRequest):
                 return await _call_model(graph.loop, graph, driver, request, handler, self._is_agent_new)
-            return await _call_tool(graph.loop, graph, driver, request, handler)
+            return await _call_tool(graph.loop, graph, driver, request, handler, self._one_write)
         except Exception as error:
             let_stop_pass(error)
             raise
@@ -215,12 +219,14 @@ def _count_tokens(response: list[Any]) -> int:
     return int(_restore_first_message(response).usage_metadata["total_tokens"])
 
 
-async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCallRequest, handler: Handler) -> Any:
+async def _call_tool(
+    loop: Loop, graph: Chain, driver: Driver, request: ToolCallRequest, handler: Handler, one_write: frozenset[str]
+) -> Any:
     """Run a tool call through the loop, together with its writes to the graph's channels."""
     call = request.tool_call
     messages = request.state["messages"]
-    kind = find_kind(request.tool, call["args"], driver)
-    watch = Watch(loop, call["id"], is_effect=kind is Kind.EFFECT, is_delegation=is_delegation(request.tool))
+    kind = find_kind(request.tool, call["args"], driver, one_write=call["name"] in one_write)
+    watch = Watch(loop, call["id"], kind, is_delegation=is_delegation(request.tool))
     index = _find_index(call, messages)
     channels = Channels(request)
     error_replies = []  # the reply into which an error handler or an inner middleware has turned the tool's error

@@ -13,7 +13,7 @@ import functools
 import inspect
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
@@ -21,7 +21,7 @@ from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
 from tenure._durable.identity.plain_values import plain_values
 from tenure._models.loops.loop import Framework, Loop
-from tenure._models.loops.tools import Kind, Told, kind_of, reraise
+from tenure._models.loops.tools import Kind, Told, kind_of, read_tool_names, reraise
 
 try:
     import agents
@@ -69,11 +69,16 @@ class Runner:
 
     With a ``session``, the functions for ``instructions`` and ``prompt`` are called once more, before any hook. A
     session that spans occurrences needs a database that all replicas share. ``as_tool(run_config=...)`` is one effect.
+
+    ``one_write`` names the tools without a decorator, such as those of MCP, that make only one write. Use the names
+    that the model sees. See `tenure.effect`. They also apply after a handoff, and behind ``as_tool()``.
     """
 
     @classmethod
-    async def run(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:
-        loop, arguments = _start(agents.Runner.run, args, kwargs, key)
+    async def run(
+        cls, *args: Any, key: object = None, one_write: Collection[str] = (), **kwargs: Any
+    ) -> agents.RunResult:
+        loop, arguments = _start(agents.Runner.run, args, kwargs, key, read_tool_names(one_write))
         with _ending(loop):
             result = await agents.Runner.run(**arguments)
         if loop is not None:
@@ -81,8 +86,10 @@ class Runner:
         return result
 
     @classmethod
-    def run_sync(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:
-        loop, arguments = _start(agents.Runner.run_sync, args, kwargs, key)
+    def run_sync(
+        cls, *args: Any, key: object = None, one_write: Collection[str] = (), **kwargs: Any
+    ) -> agents.RunResult:
+        loop, arguments = _start(agents.Runner.run_sync, args, kwargs, key, read_tool_names(one_write))
         with _ending(loop):
             result = agents.Runner.run_sync(**arguments)
         if loop is not None:
@@ -90,7 +97,9 @@ class Runner:
         return result
 
     @classmethod
-    def run_streamed(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResultStreaming:
+    def run_streamed(
+        cls, *args: Any, key: object = None, one_write: Collection[str] = (), **kwargs: Any
+    ) -> agents.RunResultStreaming:
         async def stream_events(loop: Loop, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
             """Wrap the SDK's method of ``result`` (assigned below), to finish the loop at the end of the stream."""
             with _ending(loop):
@@ -99,14 +108,16 @@ class Runner:
                         yield event
             await loop.finish(IN_LOOP)
 
-        loop, arguments = _start(agents.Runner.run_streamed, args, kwargs, key)
+        loop, arguments = _start(agents.Runner.run_streamed, args, kwargs, key, read_tool_names(one_write))
         result = agents.Runner.run_streamed(**arguments)
         if loop is not None:
             result.stream_events = functools.partial(stream_events, loop)
         return result
 
 
-def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | None, dict[str, Any]]:
+def _start(
+    method: Any, args: Any, kwargs: Any, key: object, one_write: frozenset[str]
+) -> tuple[Loop | None, dict[str, Any]]:
     """Return the loop, or None outside a run, and the arguments for the SDK's ``method``."""
     arguments = inspect.signature(method).bind_partial(*args).arguments | kwargs
     agent = arguments["starting_agent"]
@@ -124,7 +135,7 @@ def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | Non
         arguments["session"] = RecordedSession(loop, arguments["session"], preview)
     # Agents behind ``as_tool()`` get this key. It is computed now, because tools may change the context later.
     inner_key = plain_values(context.context) if key is None else key
-    config = _Config(loop, agent, arguments.get("run_config") or {}, inner_key)
+    config = _Config(loop, agent, arguments.get("run_config") or {}, inner_key, one_write)
     hooks = _reject_unrecorded_tools(config, arguments.get("hooks"))
     return loop, arguments | {"context": context, "run_config": config, "hooks": hooks}
 
@@ -193,13 +204,14 @@ def _ending(loop: Loop | None) -> Iterator[None]:
 class _Config(agents.RunConfig):
     """The configuration of one loop: the user's ``given`` one, with recording models. ``agent`` follows handoffs."""
 
-    def __init__(self, loop: Any, agent: Any, given: Any, key: object) -> None:
+    def __init__(self, loop: Any, agent: Any, given: Any, key: object, one_write: frozenset[str]) -> None:
         self.given = agents.RunConfig(**given) if isinstance(given, dict) else given
         # Copy the user's settings, but supply the models from here.
         self.__dict__.update(vars(self.given), model_provider=self)
         self.loop = loop
         self.agent = agent
         self.key = key
+        self.one_write = one_write
         self.owns_provider = isinstance(given, dict) and "model_provider" not in given
         self.positions: dict[str, int] = {}  # of the last turn's calls, by their IDs, which the SDK keeps unique
         self.tools: list[Any] = []  # of the last turn
@@ -387,9 +399,10 @@ def _choose_kind(config: _Config, tool: Any, *, has_inner_agent: bool) -> Kind:
     hints = {} if declared is None else declared.model_dump(by_alias=True)
     # An agent behind a tool records its own effects, so the call around it is only a step.
     read_only = has_inner_agent or hints.get("readOnlyHint") is True
-    kind = kind_of(getattr(tool, "__wrapped__", tool.on_invoke_tool), read_only=read_only)
+    one_write = tool.qualified_name in config.one_write
+    kind = kind_of(getattr(tool, "__wrapped__", tool.on_invoke_tool), read_only=read_only, one_write=one_write)
     servers = internals.list_mcp_servers(tool, config.agent)
-    if kind is Kind.EFFECT and any(getattr(each, "max_retry_attempts", 0) for each in servers):
+    if kind.is_effect and any(getattr(each, "max_retry_attempts", 0) for each in servers):
         raise errors.InvalidArgument(f"the tool {tool.name!r} could act twice. Remove its server's max_retry_attempts")
 
     return kind
@@ -408,7 +421,7 @@ async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: st
     if loop is None:
         context.run_config = config.given
     else:
-        context.run_config = _Config(loop, agent, config.given, config.key)
+        context.run_config = _Config(loop, agent, config.given, config.key, config.one_write)
         context.run_config.input_queue = None  # The SDK would build a new configuration to remove the outer queue.
     raising = _copy_as_raising(tool)
     if not hasattr(tool.on_invoke_tool, BUILT_BY_SDK):  # A subclass's method must see the user's object.

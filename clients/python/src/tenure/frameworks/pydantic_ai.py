@@ -15,7 +15,7 @@ import copy
 import functools
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import ExitStack, asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, fields, replace
@@ -30,7 +30,7 @@ from tenure._durable.identity.plain_values import plain_values
 from tenure._jobs.call_log import current_entry
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.prompts import Prompt
-from tenure._models.loops.tools import Kind, Told, find_stop, kind_of, reraise
+from tenure._models.loops.tools import Kind, Told, find_stop, kind_of, read_tool_names, reraise
 
 try:
     import pydantic_ai as ai
@@ -88,14 +88,18 @@ class TenureDurability(BaseDurabilityCapability):
     Only the texts given to ``Agent(...)`` and its capabilities are a constant prompt; other instructions identify the
     loop. A tool with ``ToolAnnotations(read_only=True)`` is a step. ``ctx.emit`` and ``ctx.enqueue`` are replayed,
     except in decorated tools.
+
+    ``one_write`` names the tools without a decorator, such as those of MCP, that make only one write. Use the names
+    that the model sees. See `tenure.effect`.
     """
 
     engine_spec = DurabilityEngineSpec(
         engine_name="Tenure", durable_unit_noun="step", durable_container_noun="run", codec=JSON_CODEC
     )
 
-    def __init__(self, *, key: object = None) -> None:
+    def __init__(self, *, key: object = None, one_write: Collection[str] = ()) -> None:
         super().__init__()
+        self._one_write = read_tool_names(one_write)
         self._key = key
         self._is_active = False
 
@@ -115,7 +119,7 @@ class TenureDurability(BaseDurabilityCapability):
             # The agent has a workspace. pydantic-ai uses that before it calls `for_run`, so activate the adapter now.
             adapter = bound.capabilities[-1]
             adapter._is_active = True
-        return capabilities.CombinedCapability([_Recorder(agent.name or "agent", self._key), bound])
+        return capabilities.CombinedCapability([_Recorder(agent.name or "agent", self._key, self._one_write), bound])
 
     async def for_run(self, ctx: ai.RunContext) -> TenureDurability:
         mine = copy.copy(self)
@@ -166,8 +170,9 @@ class _Recorder(capabilities.AbstractCapability):
 
     id = RECORDER_ID
 
-    def __init__(self, agent: str, key: object) -> None:
+    def __init__(self, agent: str, key: object, one_write: frozenset[str]) -> None:
         self._agent = agent
+        self._one_write = one_write
         self._key = key
         self._operations = Counter[str]()
         self._loop: Loop | None = None
@@ -187,7 +192,7 @@ class _Recorder(capabilities.AbstractCapability):
         texts.append(getattr(ctx, "user_id", None))
         key = self._key(ctx) if callable(self._key) else self._key
 
-        mine = _Recorder(self._agent, self._key)
+        mine = _Recorder(self._agent, self._key, self._one_write)
         start = functools.partial(Loop.start, framework, state={"deps": ctx.deps}, counters={"usage": ctx.usage})
         mine._loop = start(self._agent, filter(None, texts), ctx.deps, key)
         # A second loop records the operations that come before the first model call. See `operate`.
@@ -225,7 +230,7 @@ class _Recorder(capabilities.AbstractCapability):
         return None if self._loop is None else _Model(model, self._loop, self._read_prompt)
 
     def get_wrapper_toolset(self, toolset: ai.AbstractToolset) -> ai.AbstractToolset | None:
-        return None if self._loop is None else _Tools(toolset, self._loop)
+        return None if self._loop is None else _Tools(toolset, self._loop, self._one_write)
 
     async def operate(self, ctx: ai.RunContext, name: str, arguments: object, body: Callable[[], Any]) -> Any:
         """Record a capability's operation as a step."""
@@ -414,6 +419,7 @@ class _Unanswered(Exception):
 @dataclass
 class _Tools(ai.WrapperToolset):
     loop: Loop
+    one_write: frozenset[str]
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: ai.RunContext, tool: ai.ToolsetTool) -> Any:
         """Run a tool call through the loop. Return its result or raise its answer, the same live and in a replay."""
@@ -451,7 +457,8 @@ class _Tools(ai.WrapperToolset):
 
         index = f"{ctx.run_step} {position} {ctx.tool_call_approved}"
         state = find_capability_state(ctx)
-        result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), _kind(tool), invoke, tell, state=state)
+        kind = _kind(tool, one_write=name in self.one_write)
+        result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), kind, invoke, tell, state=state)
         value = result.value if isinstance(result, Told) else result
         if isinstance(value, dict) and NOTES in value:
             if not noting.notes:  # The result is replayed, so the tool has not emitted or enqueued anything yet.
@@ -503,7 +510,7 @@ def _find_call(ctx: ai.RunContext) -> tuple[int | None, ai.ToolCallPart | None]:
     return found[0] if len(found) == 1 else (None, None)
 
 
-def _kind(tool: ai.ToolsetTool) -> Kind:
+def _kind(tool: ai.ToolsetTool, *, one_write: bool) -> Kind:
     definition = tool.tool_def
     if getattr(definition, "durable", None) is False:
         return Kind.DECORATED  # Like a decorated tool, it runs in every attempt, and its result is not stored.
@@ -511,7 +518,7 @@ def _kind(tool: ai.ToolsetTool) -> Kind:
         tool = tool.source_tool
     # ``call_func`` is a bound method of the tool's schema, which has the user's function.
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    return kind_of(getattr(schema, "function", None), read_only=_is_read_only(definition))
+    return kind_of(getattr(schema, "function", None), read_only=_is_read_only(definition), one_write=one_write)
 
 
 def _manage_connections(tool: Any) -> Any:

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ParamSpec, TypeVar, cast
 
 from tenure._base import errors
-from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, run_blocking
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.serialization import JsonSerializer, Serializer
-from tenure._durable.calls import Call
+from tenure._durable.calls import Call, idempotent_call
 from tenure._durable.codec.results import ResultSerializer
-from tenure._durable.error_policy import ProofPolicy
+from tenure._durable.error_policy import ErrorPolicy, ProofPolicy
 from tenure._durable.forms.older_error_policy import OlderErrorPolicy
-from tenure._durable.idempotency import EffectOptions, perform, reject_generator
-from tenure._session.records.attempts import Failure
+from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
+from tenure._session.records.attempts import AttemptState, Failure
 from tenure._session.records.dedup import (
     Attempt,
     BeginResult,
@@ -31,10 +31,22 @@ from tenure._session.records.dedup import (
 from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.fingerprint import incomparable
 
-__all__ = ["Idempotency", "decorate", "decorate_sync", "run_once"]
+__all__ = ["Idempotency", "configure", "decorate", "decorate_sync", "run_once"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+@dataclass(kw_only=True)
+class _ObservedPolicy(ProofPolicy):
+    """Judges an idempotent function like an effect, wherever the user's own rules do not decide."""
+
+    own_rules: OlderErrorPolicy
+
+    def failure(
+        self, error: BaseException, handled: BaseException | None, call: Call | None, *, may_repeat: bool
+    ) -> Failure:
+        return self.own_rules.apply_own_rules(error) or super().failure(error, handled, call, may_repeat=may_repeat)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +62,13 @@ class Idempotency:
     other_errors: ErrorOutcome = "not_done"
     strict: bool = False  # True for the rules of `tenure.effect`, which needs proof that an effect did not happen
     is_tool: bool = False  # see `ProofPolicy`
+    observed: ErrorPolicy | None = None  # If set, the function's requests are observed, and this policy judges it.
     options: EffectOptions = field(init=False, repr=False, compare=False)  # the same in the engine's terms
 
     def __post_init__(self) -> None:
         older_policy = OlderErrorPolicy(self.owner_loss, self.classify, self.other_errors, self.final_errors)
         policy = ProofPolicy(is_tool=self.is_tool) if self.strict else older_policy
-        object.__setattr__(self, "options", EffectOptions(self.serializer, self.owner_loss, policy))
+        object.__setattr__(self, "options", EffectOptions(self.serializer, self.owner_loss, self.observed or policy))
 
     def of(self, function: Callable[..., Any]) -> Idempotency:
         """Return these options adapted to ``function``, with a serializer for its return type.
@@ -107,7 +120,34 @@ class Idempotency:
 
     def error_in(self, value: object, call: Call | None) -> BaseException | None:
         """Return the error that a function reports through its return value, such as an HTTP 500 response, or None."""
-        return self.options.policy.error_in(value, call)
+        return self.options.error_in(value, call)
+
+
+def configure(
+    key: Callable[..., str],
+    *,
+    is_strict: bool,
+    payload: Callable[..., object] | None = None,
+    serializer: Serializer | None = None,
+    on_owner_loss: OwnerLoss | None = None,
+    final_errors: tuple[type[BaseException], ...] = (),
+    classify: Classify | None = None,
+    other_errors: ErrorOutcome | None = None,
+    one_write: bool = False,
+) -> Idempotency:
+    """Check the decorator's options, and fill in the defaults, which depend on ``is_strict``."""
+    check_one_write(one_write)
+    if on_owner_loss is None:
+        on_owner_loss = "unknown" if is_strict else "retry"
+    if other_errors is None:
+        other_errors = "in_doubt" if is_strict and on_owner_loss == "unknown" else "not_done"
+    observed = None
+    # With "not_done", the author allows another try without proof, so there is none to collect.
+    if other_errors == "in_doubt" and (is_strict or one_write):
+        own_rules = OlderErrorPolicy(on_owner_loss, classify, other_errors, final_errors)
+        observed = _ObservedPolicy(is_strict=is_strict, has_one_write=one_write, own_rules=own_rules)
+    serializer = serializer or JsonSerializer()
+    return Idempotency(key, payload, serializer, on_owner_loss, final_errors, classify, other_errors, observed=observed)
 
 
 def decorate(
@@ -123,9 +163,7 @@ def decorate(
         begun = await begin(*idempotency.identify(function, args, kwargs))
         if not isinstance(begun, Attempt):
             return idempotency.replay(begun)
-        return await perform(
-            IN_LOOP, idempotency.options, state_of(begun), functools.partial(function, *args, **kwargs)
-        )
+        return await _perform(IN_LOOP, idempotency, state_of(begun), functools.partial(function, *args, **kwargs))
 
     return once
 
@@ -148,4 +186,16 @@ def decorate_sync(
 
 def run_once(idempotency: Idempotency, attempt: SyncAttempt, run: Callable[[], T]) -> T:
     """Call ``run`` and record its outcome. It runs in the caller's thread, because it may use thread-local state."""
-    return cast(T, run_blocking(perform(IN_THREAD, idempotency.options, state_of(attempt), run)))
+    return cast(T, run_blocking(_perform(IN_THREAD, idempotency, state_of(attempt), run)))
+
+
+async def _perform(driver: Driver, idempotency: Idempotency, attempt: AttemptState, function: Callable[[], Any]) -> Any:
+    if idempotency.observed is None:
+        return await perform(driver, idempotency.options, attempt, function)
+    call = Call(attempt.key, getattr(getattr(function, "func", function), "__name__", attempt.key))
+    token = idempotent_call.set(call)
+    try:
+        return await perform(driver, idempotency.options, attempt, function, call)
+    finally:
+        call.own_error = None  # An exception would keep the variables of its frames alive.
+        idempotent_call.reset(token)

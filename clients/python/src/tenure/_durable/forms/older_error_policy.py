@@ -60,7 +60,7 @@ class OlderErrorPolicy:
     def prepare(self, call: Call) -> None:
         """This policy collects no evidence."""
 
-    def error_in(self, value: object, call: Call | None) -> BaseException | None:
+    def error_in(self, value: object, call: Call | None, *, may_repeat: bool) -> BaseException | None:
         """Return the error to record although the function has returned ``value``, or None if the effect is done."""
         status = status_of(value)
         unconfirmed = find_unconfirmed_write(call)
@@ -90,6 +90,16 @@ class OlderErrorPolicy:
         if self._choose_outcome(error, handled, has_proof) == "in_doubt":
             return Failure(text, in_doubt=True)
         return Failure(text, retryable=True, rejected=True)
+
+    def apply_own_rules(self, error: BaseException) -> Failure | None:
+        """Return the outcome that the user's ``final_errors`` or ``classify`` chooses, or None."""
+        text = errors.format_error(error)
+        if self._is_final(error):
+            return Failure(text)
+        chosen = self._callers_outcome(error)
+        if chosen is None:
+            return None
+        return Failure(text, in_doubt=True) if chosen == "in_doubt" else Failure(text, retryable=True, rejected=True)
 
     def _is_final(self, error: BaseException) -> bool:
         """Return whether the error, or one in its exception group, is among the user's ``final_errors``."""

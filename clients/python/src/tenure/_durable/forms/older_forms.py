@@ -3,6 +3,7 @@
 * A name and the arguments identify a call. If a ``key`` is given, it is used instead of the arguments.
 * Identical calls of a step are one step.
 * Their errors are judged by older_error_policy.py.
+* A strict agent only continues the effects that are already recorded.
 """
 
 from __future__ import annotations
@@ -128,9 +129,22 @@ def once_effect(
     reject_generator(function)
     options = EffectOptions(ResultSerializer(function, exact=False), owner_loss_of(in_doubt), policy)
     has_lookup = callable(in_doubt)  # ``in_doubt`` is a policy's name, or a function that finds the effect's result
-    effect = Effect(run, call, caller, options, function, look_up if has_lookup else None)
+    effect = _OnceEffect(run, call, caller, options, function, look_up if has_lookup else None)
     effect.arguments = arguments
     return effect
+
+
+class _OnceEffect(Effect):
+    async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
+        run = self._state
+        call = self._call
+        if run.facts.is_strict and await run.path.is_new(driver, call) and call.key not in run.facts.effects:
+            message = (
+                f"effect {call} was not called, because run.once and tenure.once may repeat an effect without proof, "
+                "which a strict agent does not allow. Use @tenure.effect"
+            )
+            raise run.reject(errors.InvalidArgument(message))
+        return await super().run(driver, check)
 
 
 def require_function(function: object, usage: str) -> None:

@@ -13,8 +13,8 @@ is an effect's final outcome: a person has rejected it, or it has failed for goo
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
@@ -22,6 +22,8 @@ from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver, bind_work, call_either
+from tenure._base.text import format_value
+from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, current_call
 from tenure._durable.changes.tracker import Root
 from tenure._durable.codec.results import ResultSerializer
@@ -38,9 +40,9 @@ from tenure._jobs.handler_errors import Permanent, Retry
 from tenure._session.older_sidecars import Feature, effects_not_enabled
 from tenure.v1 import job_pb2
 
-__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "reraise", "tool_key"]
+__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "read_tool_names", "reraise", "tool_key"]
 
-TOOL_OPTIONS = EffectOptions(ResultSerializer(object, exact=True), "unknown", ProofPolicy(is_tool=True))
+RESULTS = ResultSerializer(object, exact=True)
 
 # The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
 TOLD = "$told"
@@ -49,6 +51,7 @@ SETTLED = "This call succeeded, but its result is not available. Do not repeat i
 
 class Kind(Enum):
     EFFECT = auto()
+    ONE_WRITE = auto()  # an effect that the adapter's option ``one_write`` names
     STEP = auto()  # a tool that only reads, a handoff, or an agent
     HOOK = auto()  # a step that is stored only if it has changed the loop's state
     REPEATABLE = auto()  # an effect on the process's own memory, which is tried again if it is in doubt
@@ -56,12 +59,12 @@ class Kind(Enum):
 
     @property
     def is_effect(self) -> bool:
-        return self in (Kind.EFFECT, Kind.REPEATABLE)
+        return self in (Kind.EFFECT, Kind.ONE_WRITE, Kind.REPEATABLE)
 
     @property
     def is_wrapper(self) -> bool:
         """True if an inner effect or decorated function stores the result, and the tool's own step only wraps it."""
-        return self in (Kind.EFFECT, Kind.REPEATABLE, Kind.DECORATED)
+        return self.is_effect or self is Kind.DECORATED
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,13 +74,25 @@ class Told:
     value: Any
 
 
-def kind_of(function: object, *, read_only: bool = False) -> Kind:
+def read_tool_names(one_write: object) -> frozenset[str]:
+    """Return the names in an adapter's option ``one_write``. Raises InvalidArgument."""
+    if isinstance(one_write, Collection) and not isinstance(one_write, str | bytes | Mapping):
+        names = [each for each in one_write if isinstance(each, str) and each]
+        if len(names) == len(one_write):
+            return frozenset(names)
+    message = f"one_write must be a list of tool names, such as ['send_email'], not {format_value(one_write)}"
+    raise errors.InvalidArgument(message, facts={"field": "one_write"})
+
+
+def kind_of(function: object, *, read_only: bool = False, one_write: bool = False) -> Kind:
     """Return how to record the calls of a tool. ``function`` is the user's own function, or None if it is unknown."""
     while isinstance(function, functools.partial):
         function = function.func
     has_tenure_decorator = getattr(function, "__tenure__", None) is True
     if has_tenure_decorator:
         return Kind.DECORATED
+    if one_write:  # The author's word that it writes outweighs a server's hint that it only reads.
+        return Kind.ONE_WRITE
     return Kind.STEP if read_only else Kind.EFFECT
 
 
@@ -93,9 +108,15 @@ def find_stop(error: BaseException) -> BaseException | None:
     return None
 
 
-def may_repeat(error: BaseException) -> bool:
+def may_repeat(error: BaseException, kind: Kind) -> bool:
     """Return whether a framework may run the present effect's tool again, because ``error`` shows it has not acted."""
-    return TOOL_OPTIONS.failure(error, handled=None, call=current_call.get()).retryable
+    return _choose_options(find_run(), kind).failure(error, handled=None, call=current_call.get()).retryable
+
+
+def _choose_options(run: RunState | None, kind: Kind) -> EffectOptions:
+    is_strict = run is not None and run.facts.is_strict
+    policy = ProofPolicy(is_tool=True, is_strict=is_strict, has_one_write=kind is Kind.ONE_WRITE)
+    return EffectOptions(RESULTS, "retry" if kind is Kind.REPEATABLE else "unknown", policy)
 
 
 def reraise(error: Exception) -> None:
@@ -209,7 +230,7 @@ class ToolCall:
                     raise
                 return await self._explain(error)
 
-        options = replace(TOOL_OPTIONS, owner_loss="retry") if kind is Kind.REPEATABLE else TOOL_OPTIONS
+        options = _choose_options(run, kind)
         return await Effect(run, effect, Caller(None), options, bind_work(driver, act), lookup=None).run(driver)
 
     async def _explain(self, error: Exception) -> Any:
@@ -241,7 +262,9 @@ class ToolCall:
 
         # Any other error has left an effect in doubt. Wrap it in one that stops the loop.
         message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
-        if self._has_only_read:
+        if self._call.remedy:
+            message += f". {self._call.remedy}"
+        elif self._has_only_read:
             message += ". If this tool only reads, mark it with @tenure.step"
         stop = errors.RecordUnknown(message, reason="RECORD_UNKNOWN")
         stop.__cause__ = error

@@ -49,6 +49,7 @@ class Failure:
     retryable: bool = False
     in_doubt: bool = False
     rejected: bool = False  # True if there is proof that this try did not happen
+    remedy: str = ""  # the change of code that avoids this doubt. ``text`` ends with it.
 
 
 class AttemptState:

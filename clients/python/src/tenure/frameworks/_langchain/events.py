@@ -29,7 +29,7 @@ from tenure._durable.calls import current_call
 from tenure._durable.library_errors.error_outcomes import IN_DOUBT, outcome_of
 from tenure._jobs.library_errors.rejections import add_base
 from tenure._models.loops.loop import Loop
-from tenure._models.loops.tools import find_stop, may_repeat
+from tenure._models.loops.tools import Kind, find_stop, may_repeat
 
 __all__ = ["Answer", "Chain", "Watch", "find_graph", "is_delegated", "let_stop_pass"]
 
@@ -113,7 +113,7 @@ class Watch:
 
     loop: Loop
     call_id: str | None = None
-    is_effect: bool = False
+    kind: Kind = Kind.STEP
     is_delegation: bool = False
     has_started: bool = False
     node: UUID | None = None  # the parent of the tool's events
@@ -137,11 +137,11 @@ class Watch:
         """Note that the tool starts. Raise if an inner middleware repeats an effect that may already have acted."""
         if self.error is not None and find_stop(self.error) is not None:  # Older versions retry after any error.
             raise self.error
-        if self.is_effect and self.has_started:
+        if self.kind.is_effect and self.has_started:
             if self.error is None:
                 message = "a middleware has called a finished tool again. Put TenureMiddleware last in the list"
                 raise errors.InvalidArgument(message)
-            if not may_repeat(self.error):
+            if not may_repeat(self.error, self.kind):
                 raise self.error
         self.has_started = True
         self.error = None

@@ -18,9 +18,10 @@ FILE_READERS = ("ls", "read_file", "glob", "grep")
 FILE_WRITERS = ("write_file", "edit_file", "delete")
 
 
-def find_kind(tool: Any, arguments: dict[str, Any], driver: Driver) -> Kind:
+def find_kind(tool: Any, arguments: dict[str, Any], driver: Driver, *, one_write: bool) -> Kind:
     function = _find_function(tool, driver)
-    return kind_of(function, read_only=_is_declared_safe(tool) or _is_known_safe(tool, function, arguments))
+    read_only = _is_declared_safe(tool) or _is_known_safe(tool, function, arguments)
+    return kind_of(function, read_only=read_only, one_write=one_write)
 
 
 def _find_function(tool: Any, driver: Driver) -> Any:

@@ -1,0 +1,242 @@
+"""Under ``strict``, an effect is repeated only on its author's word. ``one_write`` is such a word."""
+
+import contextlib
+import dataclasses
+import inspect
+import sys
+
+import pytest
+import requests
+import tenure
+from tenure import testing
+
+from tests.client.failing_servers import PATIENCE, Http, serving
+from tests.client.models.loops.test_loop import Agent, TryAgain, as_tool
+
+REMEDY = "If it makes only one write, pass one_write="
+
+
+class ChatError(Exception):
+    """The error of a library that Tenure does not know."""
+
+
+def request(server, method="POST", headers=None):
+    with requests.Session() as session:
+        session.trust_env = False
+        return session.request(method, server.url, headers=headers, timeout=PATIENCE)
+
+
+def post(server):
+    request(server).raise_for_status()
+
+
+def chat(server, method="POST"):
+    if not request(server, method).ok:
+        raise ChatError("x" * 10_000)
+
+
+def post_with_retry(server, method="POST", headers=None):
+    with contextlib.suppress(requests.RequestException):
+        request(server, method, headers).raise_for_status()
+        return
+    request(server, method, headers).raise_for_status()
+
+
+async def run(style, work, *, strict=True, **given):
+    async def body(run):
+        return await work()
+
+    handler = style.handler(body)
+    tenure.Agent("shop", strict=strict).job("test")(handler)
+    ended = testing.run(handler, **{"attempts": 3} | given)
+    return await ended if inspect.isawaitable(ended) else ended
+
+
+async def run_effect(style, send, script, *, strict=True, **options):
+    """Return how the job ends, and the number of requests."""
+
+    @style.effect(**options)
+    def act():
+        return send(server)
+
+    async def work():
+        await act()
+
+    with serving(Http, *script) as server:
+        return (await run(style, work, strict=strict)).state, server.requests
+
+
+@pytest.mark.parametrize("send", [post, request, chat])
+@pytest.mark.parametrize("strict", [False, True])
+async def test_rejection_of_the_only_write_is_retried(style, send, strict):
+    assert await run_effect(style, send, ["429", "200"], strict=strict, one_write=True) == ("succeeded", 2)
+
+
+@pytest.mark.parametrize(("send", "strict"), [(post, True), (request, True), (chat, True), (chat, False)])
+async def test_rejection_without_one_write_names_the_remedy(style, send, strict, caplog):
+    assert await run_effect(style, send, ["429", "200"], strict=strict) == ("held", 1)
+    assert f"{REMEDY}True" in caplog.text
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    ("send", "script"),
+    [
+        (chat, ["502"]),
+        (chat, ["reset"]),
+        (lambda server: chat(server, "GET"), ["403"]),
+        (lambda server: 1 / 0, []),
+        (lambda server: [chat(server), chat(server)], ["200", "429"]),
+        (lambda server: request(server).status_code, ["429"]),
+        (post_with_retry, ["reset", "429"]),
+    ],
+    ids=["502", "lost reply", "only a read", "no request", "untrue", "ignored", "rejected retry"],
+)
+async def test_one_write_proves_nothing_else(style, send, script, strict):
+    assert await run_effect(style, send, script, strict=strict, one_write=True) == ("held", len(script))
+
+
+async def test_timeout_after_a_rejection_stays_in_doubt(style):
+    def send(server):
+        request(server)
+        raise TimeoutError
+
+    assert await run_effect(style, send, ["429"], one_write=True) == ("held", 1)
+
+
+async def test_frozen_exception_is_still_judged(style):
+    @dataclasses.dataclass(frozen=True)
+    class Frozen(Exception):
+        pass
+
+    def send(server):
+        request(server)
+        raise Frozen
+
+    assert await run_effect(style, send, ["429"]) == ("held", 1)
+
+
+@pytest.mark.parametrize("in_doubt", ["repeat", lambda: None])
+@pytest.mark.parametrize(("send", "fault"), [(post, "429"), (post, "reset"), (post_with_retry, "reset")])
+async def test_repeat_and_lookup_keep_their_meaning(style, in_doubt, send, fault):
+    assert await run_effect(style, send, [fault, "200"], in_doubt=in_doubt) == ("succeeded", 2)
+
+
+@pytest.mark.parametrize(
+    ("fault", "options", "strict", "state"),
+    [
+        ("reset", {}, True, "held"),
+        ("502", {}, True, "held"),
+        ("reset", {}, False, "succeeded"),
+        ("429", {}, True, "succeeded"),
+        ("reset", {"headers": {"Idempotency-Key": "7"}}, True, "succeeded"),
+        ("reset", {"method": "PUT"}, True, "succeeded"),
+    ],
+)
+async def test_retry_that_may_duplicate_is_held(style, fault, options, strict, state):
+    def send(server):
+        post_with_retry(server, **options)
+
+    assert await run_effect(style, send, [fault, "200"], strict=strict, one_write=True) == (state, 2)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("is_enclosed", [False, True])
+async def test_not_done_speaks_only_for_its_own_effect(style, is_wrapped, is_enclosed):
+    @style.effect
+    def inner():
+        if is_wrapped:
+            raise ChatError from tenure.NotDone()
+        raise tenure.NotDone
+
+    @style.effect
+    async def outer():
+        await inner()
+
+    ended = await run(style, outer if is_enclosed else inner)
+    assert (ended.state, ended.in_doubt) == (("held", ("outer",)) if is_enclosed else ("retrying", ()))
+
+
+@pytest.mark.parametrize("approval", [False, True])
+@pytest.mark.parametrize("form", ["effect", "one_write", "step"])
+async def test_enclosing_effect_needs_its_own_word(style, form, approval, caplog):
+    starts = []
+
+    @style.effect(one_write=True, approval=approval)
+    def inner():
+        post(server)
+
+    async def outer():
+        starts.append(1)
+        await inner()
+
+    work = style.step(outer) if form == "step" else style.effect(outer, one_write=form == "one_write")
+    with serving(Http, "200" if approval else "429", "200") as server:
+        ended = await run(style, work)
+    if form == "effect":
+        assert (ended.state, ended.in_doubt, starts) == ("held", ("outer",), [1])
+        assert "make it a @tenure.step" in caplog.text
+    else:
+        assert (ended.state, server.requests) == ("succeeded", 1 if approval else 2)
+
+
+@pytest.mark.parametrize("one_write", [False, True])
+async def test_caught_rejection_succeeds_only_with_one_write(style, one_write):
+    notes = []
+
+    @style.effect(key="user", scope="job", one_write=one_write)
+    def greet(user):
+        chat(server)
+
+    async def work():
+        for user in range(3):
+            try:
+                await greet(user)
+            except ChatError as error:
+                notes.extend(getattr(error, "__notes__", ()))
+
+    with serving(Http, "200", "403", "200") as server:
+        assert (await run(style, work)).state == ("succeeded" if one_write else "held")
+    assert (server.requests, REMEDY in str(notes)) == (3, not one_write)
+
+
+@pytest.mark.parametrize(("one_write", "doubts"), [(False, ("act",)), (True, ())])
+async def test_deferral_after_a_rejection_needs_one_write(style, one_write, doubts):
+    @style.effect(one_write=one_write)
+    def act():
+        raise tenure.NotNow(after=request(server))
+
+    with serving(Http, "429") as server:
+        assert (await run(style, act)).in_doubt == doubts
+
+
+@pytest.mark.parametrize("is_decorated", [False, True])
+@pytest.mark.parametrize(("script", "state"), [(["429"], "succeeded"), (["reset", "200"], "held")])
+async def test_answer_counts_unless_it_hides_a_duplicate(style, is_decorated, script, state):
+    def tool(_, words):
+        with contextlib.suppress(requests.HTTPError):
+            post_with_retry(server)
+        raise TryAgain
+
+    agent = Agent(style, as_tool(style, style.effect(tool)) if is_decorated else tool)
+    with serving(Http, *script) as server:
+        assert ((await run(style, agent.run)).state, server.requests) == (state, 2)
+
+
+@pytest.mark.process
+async def test_commands_work_under_strict(style):
+    async def command():
+        return (await style.done(tenure.current().command([sys.executable, "-c", ""]))).returncode
+
+    async def work():
+        return [await command(), await style.effect(command)()]
+
+    assert (await run(style, work)).json() == [0, 0]
+
+
+@pytest.mark.parametrize("value", ["yes", 1, None, ["send"]])
+def test_one_write_must_be_a_flag(value):
+    with pytest.raises(tenure.InvalidArgument, match="one_write must be True or False"):
+        tenure.effect(one_write=value)
+    with pytest.raises(tenure.InvalidArgument, match="one_write must be True or False"):
+        tenure.Agent("shop").idempotent(key=str, one_write=value)(post)
