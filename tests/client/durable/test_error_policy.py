@@ -9,6 +9,7 @@ import pytest
 import requests
 import tenure
 from tenure import testing
+from tenure.effects import current
 
 from tests.client.failing_servers import PATIENCE, Http, serving
 from tests.client.models.loops.test_loop import Agent, TryAgain, as_tool
@@ -226,7 +227,7 @@ async def test_answer_counts_unless_it_hides_a_duplicate(style, is_decorated, sc
 @pytest.mark.process
 async def test_commands_work_under_strict(style):
     async def command():
-        return (await style.done(tenure.current().command([sys.executable, "-c", ""]))).returncode
+        return (await style.done(current().command([sys.executable, "-c", ""]))).returncode
 
     async def work():
         return [await command(), await style.effect(command)()]

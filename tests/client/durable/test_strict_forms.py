@@ -9,6 +9,7 @@ import uuid
 import pytest
 import requests
 import tenure
+from tenure.effects import current
 
 from tests.client.durable import support
 from tests.client.durable.test_error_policy import REMEDY, ChatError, chat, post, post_with_retry, request, run
@@ -125,7 +126,7 @@ async def test_new_once_call_fails_even_if_caught(style, is_decorator):
             if is_decorator:
                 await style.decorate(tenure.once, send, {})()
             else:
-                await style.done(tenure.current().once("send", (), send, in_doubt="repeat"))
+                await style.done(current().once("send", (), send, in_doubt="repeat"))
 
     ended = await run(style, work)
     assert (ended.state == "succeeded", ended.in_doubt, sent) == (False, (), [])
@@ -150,11 +151,12 @@ async def test_recorded_once_call_replays_after_the_switch(address, style, mail)
 
     async with support.serving(address, uuid.uuid4().hex) as job:
         await job.client.apply_job(job.name, **support.OPTIONS)
-        occurrence = await job.client.trigger_job(job.name)
+        await job.client.trigger_job(job.name)
         async with replica(address, job, style.handler(handler), strict=False):
             await job.reaches("FAILED")
         async with replica(address, job, style.handler(handler), strict=True):
-            await job.client.retry_occurrence(occurrence, reason="deployed")
+            (occurrence,), _ = await job.client.explain(job.name)
+            await job.client.retry_job(occurrence, reason="deployed")
             await job.reaches("SUCCEEDED")
     assert (results, mail.received) == (["to ann"] * 2, ["ann"])
 

@@ -124,8 +124,8 @@ class ProofPolicy:
             # Without ``strict``, a wrapped NotDone is a rejection like any other, also for the enclosing effects.
             is_stated = self.is_strict and any(map(_use_not_done, _list_causes(error, handled)))
             return Evidence.STATED if is_stated else Evidence.REJECTED
-        has_tried_to_write = call is not None and call.requests.shows_tries and not call.requests.has_only_reads
-        return Evidence.WRITES_REJECTED if outcome is None and has_tried_to_write else Evidence.NONE
+        has_only_rejected_writes = call is not None and call.requests.has_only_rejected_writes
+        return Evidence.WRITES_REJECTED if outcome is None and has_only_rejected_writes else Evidence.NONE
 
     def _find_remedy(self, evidence: Evidence, call: Call) -> str:
         """Return the change of code that would have avoided a doubt, or "" if the outcome is really unknown."""
