@@ -227,7 +227,7 @@ async def test_answer_counts_unless_it_hides_a_duplicate(style, is_decorated, sc
 @pytest.mark.process
 async def test_commands_work_under_strict(style):
     async def command():
-        return (await style.done(current().command([sys.executable, "-c", ""]))).returncode
+        return (await style.done(current.get().command([sys.executable, "-c", ""]))).returncode
 
     async def work():
         return [await command(), await style.effect(command)()]

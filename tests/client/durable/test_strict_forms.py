@@ -126,7 +126,7 @@ async def test_new_once_call_fails_even_if_caught(style, is_decorator):
             if is_decorator:
                 await style.decorate(tenure.once, send, {})()
             else:
-                await style.done(current().once("send", (), send, in_doubt="repeat"))
+                await style.done(current.get().once("send", (), send, in_doubt="repeat"))
 
     ended = await run(style, work)
     assert (ended.state == "succeeded", ended.in_doubt, sent) == (False, (), [])
