@@ -7,7 +7,7 @@ import dataclasses
 import functools
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, run_blocking
 from tenure._models.loops.loop import Framework, Loop
@@ -31,6 +31,10 @@ class Calls(Protocol):
     async def call_decorated(self, node: Step | Effect | Agent, site: str, value: str, body: Body) -> object: ...
 
     async def observe(self, function: str, site: str, value: str, call: Body) -> str: ...
+
+    async def note_outcome(
+        self, kind: Literal["computed"], function: str, site: str, value: str, call: Body
+    ) -> str: ...
 
 
 @dataclasses.dataclass
@@ -148,7 +152,8 @@ class AgentRun:
             self._state.write(f"in{site}")
         if isinstance(node, Agent):
             state = self._state if node.shares_state else None
-            result: object = await AgentRun(self._process, self._calls, node, self._items, state).run(value)
+            run = functools.partial(AgentRun(self._process, self._calls, node, self._items, state).run, value)
+            result: object = await self._calls.note_outcome("computed", node.function, site, value, run)
         else:
             result = await self._calls.request(node, site, value)
         if tool.writes_after:

@@ -26,6 +26,7 @@ from chaos.handlers.trees import (
     Each,
     Effect,
     Nested,
+    Race,
     Retry,
     Tool,
     Turn,
@@ -37,12 +38,15 @@ LOSSES = ("evicted", "dropped", "unstorable")
 
 
 class Verdict(NamedTuple):
-    kind: Literal["right", "limit", "needless hold", "no recovery", "violation"]
+    kind: Literal["right", "limit", "precaution", "wrong success", "needless hold", "no recovery", "violation"]
     reason: str
 
     @property
     def is_finding(self) -> bool:
-        return self.kind not in ("right", "limit")
+        return self.kind in ("needless hold", "no recovery", "violation")
+
+
+UNRESTORED = Verdict("limit", "the changes of a settled tool are missing, named")
 
 
 def judge(case: Case, events: list[Event]) -> Verdict:
@@ -52,6 +56,15 @@ def judge(case: Case, events: list[Event]) -> Verdict:
     if verdict.is_finding and stale and not _Checker(case, [*stale, *events]).judge().is_finding:
         return Verdict("limit", "a stored turn has followed a tool that had to run again")
     return verdict
+
+
+def check_invariants(case: Case, events: list[Event]) -> Verdict | None:
+    """Check what must be true on any path."""
+    return _Checker(case, events).check_invariants()
+
+
+def identify(event: Event) -> tuple[str, ...]:
+    return event.call[:2] if "keyed" in event.function else event.call
 
 
 def _waits_after_write(case: Case) -> bool:
@@ -100,26 +113,26 @@ class _Checker:
     def _find_node(self, event: Event) -> Effect:
         return self._effects[event.function, event.site.rstrip(ITEMS)]
 
-    def _identify(self, event: Event) -> tuple[str, ...]:
-        return event.call[:2] if "keyed" in event.function else event.call
-
     def _amount_of(self, event: Event) -> int:
         return self._find_node(event).amount_in(event.attempt)
 
-    def judge(self) -> Verdict:
-        if len(set(map(self._identify, self._received))) < len(self._received):
+    def check_invariants(self) -> Verdict | None:
+        if len(set(map(identify, self._received))) < len(self._received):
             return Verdict("violation", "an effect arrived twice")
         if problem := self._check_approvals():
             return Verdict("violation", problem)
         if self._last.kind == "stuck":
             return Verdict("no recovery", "it keeps failing after the last fault")
-        if verdict := self._check_turns():
+        return None
+
+    def judge(self) -> Verdict:
+        if verdict := self.check_invariants() or self._check_turns():
             return verdict
         has_succeeded = self._last.kind == "succeeded"
         if not self._is_explained(self._received, exactly=has_succeeded):
             return self._judge_difference()
         if self._unrestored and not is_explained(self._case, self._events, self._received, exactly=has_succeeded):
-            return Verdict("limit", "the changes of a settled tool are missing, named")
+            return UNRESTORED
         if not all(map(self._was_unknown, self._select("settled"))):
             return Verdict("needless hold", "an effect with a known outcome was in doubt")
         if self._last.kind == "withheld" and not self._has_unknown_changes():
@@ -162,14 +175,14 @@ class _Checker:
             if event.kind == "approved":
                 approved.add(call)
             elif event.kind == "denied":
-                denied.add(self._identify(event))
+                denied.add(identify(event))
             elif call not in approved and self._amount_of(event) > APPROVAL_ABOVE:
                 return "an effect arrived without its approval"
-            elif call not in approved and self._identify(event) in denied:
+            elif call not in approved and identify(event) in denied:
                 return "a rejected effect arrived with other arguments"
-        decided = {self._identify(each): each.kind for each in self._select("approved", "denied", "received")}
+        decided = {identify(each): each.kind for each in self._select("approved", "denied", "received")}
         is_plain = self._last.kind == "succeeded" and "effects_not_done" not in self._last.answer
-        unsent = {key for key, kind in decided.items() if kind == "approved"} - set(map(self._identify, self._received))
+        unsent = {key for key, kind in decided.items() if kind == "approved"} - set(map(identify, self._received))
         return "a plain success lacks an approved effect" if is_plain and unsent else ""
 
     def _was_unknown(self, settled: Event) -> bool:
@@ -177,6 +190,10 @@ class _Checker:
         unclear = ERRORS if settled.function == "outer_effect" else ("lose", "time_out")
         earlier = self._events[: self._events.index(settled)]
         if any(each.kind == "killed" for each in earlier):
+            return True
+        races = (each for each in walk(self._case.body) if isinstance(each, Race) and each.cancels)
+        cancellable = {str(call.label) for each in races for call in each.calls if isinstance(call, Call)}
+        if settled.site.rstrip(ITEMS) in cancellable and any(each.answer == "no" for each in earlier):
             return True
         return any(each.call[:2] == settled.call[:2] and each.answer.startswith(unclear) for each in earlier)
 

@@ -14,15 +14,19 @@ Kind = Literal[
     "shrunk",
     "killed",
     "stopping",
-    # The handler: the outcome of a call, and its own.
+    # The handler: a call, its outcome, and the handler's own outcome.
+    "called",
     "saw",
     "ended",
+    "computed",  # the function of an outer call has run to this outcome
+    "chose",  # by unrecorded data. Its answer is "yes" or "no", and a race that ends in time has "yes"
     # An agent. It has read its state, whose sorted form is the value, has finished a loop, or runs tools in threads.
     "read",
     "finished",
     "overlapped",
     # The operator.
     "settled",
+    "accepted",  # a hold: its `Subject`, the key that it stands for, its own key, and its explanation
     "approved",
     "denied",
     "evicted",
@@ -36,6 +40,9 @@ Kind = Literal[
     "withheld",  # it has failed, and has asked nobody for the approval that it needs
     "stuck",
 ]
+
+# An accepted hold allows a new path, one new effect, the merge of two identical effects, or unrestored state.
+Subject = Literal["path", "effect", "merge", "state"]
 
 # The errors that every `except` of a generated handler catches, and all errors. Tenure's own are "other".
 EXPECTED_ERRORS = ("reject", "denied", "batch")

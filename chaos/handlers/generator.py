@@ -13,6 +13,7 @@ from chaos.handlers.trees import (
     Block,
     Branch,
     Case,
+    Condition,
     Each,
     Effect,
     Ending,
@@ -22,10 +23,13 @@ from chaos.handlers.trees import (
     Naming,
     Nested,
     Node,
+    Race,
     Retry,
+    Return,
     Step,
     Tool,
     Turn,
+    Unrecorded,
     walk,
 )
 
@@ -36,11 +40,15 @@ SIZES = (2, 3, 3, 4, 4, 6, 10)
 REJECTIONS: tuple[Fault, ...] = ("reject",) * 6
 STEP_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "time_out", "kill_after", "unstorable")
 EFFECT_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "lose", "time_out", "kill_before", "kill_after")
+FLIPS = ((2,), (2,), (2,), (1, 2), (3,), (2, 3), (1, 3), ())
 AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
 
 
-def generate(random: Random, *, with_loops: bool = False, with_hand_overs: bool = False) -> Case:
-    case = follow_rules((_AgentGenerator if with_loops else _Generator)(random).draw_case())
+def generate(
+    random: Random, *, with_loops: bool = False, with_hand_overs: bool = False, with_unrecorded: bool = False
+) -> Case:
+    kinds = (_UnrecordedGenerator, _UnrecordedAgentGenerator) if with_unrecorded else (_Generator, _AgentGenerator)
+    case = follow_rules(kinds[with_loops](random).draw_case())
     # The stops are drawn last, so that a seed has the same tree with and without them.
     gaps = [random.randint(1, 16) for _ in range(random.randint(1, 4))] if with_hand_overs else []
     return replace(case, stops=tuple(itertools.accumulate(gaps)))
@@ -230,6 +238,45 @@ class _AgentGenerator(_Generator):
         return Tool(call, is_decorated=self._chance(55), writes_before=self._chance(30), writes_after=self._chance(65))
 
 
+class _UnrecordedGenerator(_Generator):
+    """Adds conditions, early returns and races that no step records. Only a strict agent promises to catch those."""
+
+    def draw_case(self) -> Case:
+        case = super().draw_case()
+        while not any(isinstance(each, Unrecorded) for each in walk(case.body)):
+            self._calls = 0
+            case = super().draw_case()
+        endings = case.endings or (self._random.choice(get_args(Ending)),)
+        return replace(case, endings=endings, answers_narrowly=self._chance(30))
+
+    def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
+        block = super()._draw_block(at, at_least)
+        if not block or not self._chance(8 if at.depth else 15):
+            return block
+        place = self._random.randrange(len(block))
+        return *block[:place], Return(self._next_label(), self._random.choice(FLIPS)), *block[place:]
+
+    def _draw_compound(self, at: _Position) -> Node:
+        if not self._chance(70 if at.depth > 1 else 35):
+            return super()._draw_compound(at)
+        label = self._next_label()
+        if self._chance(50):
+            return Condition(label, *self._draw_sides(at), self._random.choice(FLIPS), gives_value=self._chance(30))
+        count = self._random.choice((0, 1, 1, 1, 2))
+        calls = tuple(self._draw_effects(at)[0] if self._chance(20) else self._draw_step(at) for _ in range(count))
+        return Race(label, calls, *self._draw_sides(at), pauses=not calls or self._chance(30), cancels=self._chance(50))
+
+    def _draw_sides(self, at: _Position) -> tuple[Block, Block]:
+        if self._chance(60):
+            return self._draw_block(at, 0), (*self._draw_block(at, 0), *self._draw_effects(at))
+        effect = self._draw_effects(at)[0]  # Two functions with one key, as in `ship(7)` or `refund(7)`.
+        return (effect,), (replace(effect, verb="mail", faults=self._draw_faults(at, EFFECT_FAULTS)),)
+
+
+class _UnrecordedAgentGenerator(_UnrecordedGenerator, _AgentGenerator):
+    pass
+
+
 def follow_rules(case: Case) -> Case:
     """Correct the choices that break a documented rule for handlers, so that each finding is Tenure's fault."""
     return replace(case, body=tuple(_correct(node, ()) for node in case.body))
@@ -241,11 +288,13 @@ def _always_calls(block: Block) -> bool:
             return True
         if isinstance(node, Agent):
             return bool(node.turns)
-        if isinstance(node, Branch):
+        if isinstance(node, Return):
+            return False
+        if isinstance(node, Branch | Condition | Race):
             return _always_calls(node.body) and _always_calls(node.other)
         return _always_calls(node.body) and not (isinstance(node, Each) and node.shrinks)
 
-    return any(map(calls, block))
+    return any(map(calls, itertools.takewhile(lambda each: not isinstance(each, Return), block)))
 
 
 def _correct(node: Node, around: tuple[Node, ...]) -> Node:
@@ -263,6 +312,8 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
             return _correct_agent(replace(node, shares_state=False), is_repeated=is_repeated, needs_key=needs_key)
         case Nested():
             node = replace(node, is_effect=node.is_effect and not needs_key)
+        case Race() if is_repeated:  # A second try could take the other side within one attempt.
+            node = Condition(node.label, (*node.calls, *node.body), node.other, flips=(2,))
         case Each():
             is_ranked = node.mode == "as_completed"
             ends_with_effect = bool(node.body) and isinstance(node.body[-1], Effect)
@@ -276,7 +327,7 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
                 shrinks=node.shrinks and may_shrink,
                 raises_early=node.raises_early and not must_wait,
             )
-    blocks = {name: getattr(node, name) for name in ("body", "other") if hasattr(node, name)}
+    blocks = {name: getattr(node, name) for name in ("calls", "body", "other") if hasattr(node, name)}
     inside = (*around, node)
     return replace(node, **{name: tuple(_correct(each, inside) for each in block) for name, block in blocks.items()})
 

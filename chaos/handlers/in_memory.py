@@ -32,7 +32,7 @@ from chaos.handlers.events import Event, Kind
 from chaos.handlers.interpreter import TICK_S, Interpreter
 from chaos.handlers.on_call import Question, Status, attend
 from chaos.handlers.services import Process, Services
-from chaos.handlers.trees import Case, Each, Turn, walk
+from chaos.handlers.trees import Case, Each, Race, Turn, walk
 
 SPEC = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=1))
 # The quiet periods of a replay, which a handler waits out by polling. In a thread, that takes real time.
@@ -53,19 +53,24 @@ def play_sync(case: Case) -> list[Event]:
     return attend(case, _Occurrence(case, None))
 
 
+def has_race(case: Case) -> bool:
+    return any(isinstance(node, Race) for node in walk(case.body))
+
+
 def has_tasks(case: Case) -> bool:
     has_parallel_tools = any(isinstance(node, Turn) and len(node.tools) > 1 for node in walk(case.body))
-    return has_parallel_tools or any(isinstance(node, Each) and node.mode != "loop" for node in walk(case.body))
+    has_parallel_items = any(isinstance(node, Each) and node.mode != "loop" for node in walk(case.body))
+    return has_parallel_tools or has_parallel_items or has_race(case)
 
 
 def describe_doubt(record: dedup_pb2.Record) -> Question:
     hold = (record.error or "the attempt has left its path") if record.placement.stands_for else ""
-    return Question(record.key, record.name, record.detail, hold)
+    return Question(record.key, record.name, record.detail, hold, record.placement.stands_for)
 
 
-def build_resolution(receipt: str | None) -> dedup_pb2.ResolveRecordRequest:
+def build_resolution(receipt: str | None, *, new_path: bool = False) -> dedup_pb2.ResolveRecordRequest:
     if receipt is None:
-        return dedup_pb2.ResolveRecordRequest(resolution=dedup_pb2.RESOLUTION_RETRY)
+        return dedup_pb2.ResolveRecordRequest(resolution=dedup_pb2.RESOLUTION_RETRY, new_path=new_path)
     return dedup_pb2.ResolveRecordRequest(
         resolution=dedup_pb2.RESOLUTION_COMPLETED, result=json.dumps(receipt).encode()
     )
@@ -151,6 +156,10 @@ class _Occurrence:
         self._store.resolve(self._store.records[key], build_resolution(receipt))
         self._history.continue_if_resolved()
 
+    def accept(self, key: str, new_path: bool) -> None:
+        self._store.resolve(self._store.records[key], build_resolution(None, new_path=new_path))
+        self._history.continue_if_resolved()
+
     def decide(self, key: str, approved: bool) -> None:
         # The double has approved the request at once.
         decision = next(each for each in self._history.run.decisions if each.key == key)
@@ -171,6 +180,9 @@ class _Occurrence:
     def _attempt(self) -> Report | None:
         message = self._history.start_attempt(self._services.attempts + 1)
         memory = _Connection(self._store, cast("Any", None), message, self._quiet_s)
+        memory.options.strict = self._services.case.is_strict
+        if self._loop and has_race(self._services.case):
+            memory.session.clock = self._loop.time  # Replay measures the handler's timeouts.
         connection = cast("Connection", memory)
         view = Run(connection, memory.session, copy.deepcopy(message))
         run = state_of(view)

@@ -50,6 +50,9 @@ class _Occurrence:
     def settle(self, key: str, receipt: str | None) -> None:
         self._call("settle", key, receipt)
 
+    def accept(self, key: str, new_path: bool) -> None:
+        self._call("accept", key, new_path)
+
     def decide(self, key: str, approved: bool) -> None:
         self._call("decide", key, approved)
 

@@ -11,6 +11,7 @@ import concurrent.futures
 import functools
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -18,8 +19,8 @@ import tenure
 from tenure._base.runtime.drivers import run_blocking
 
 from chaos.handlers.agents import AgentRun, Body
-from chaos.handlers.events import EXPECTED_ERRORS
-from chaos.handlers.services import BatchFailed, Process, describe_error, read_answer
+from chaos.handlers.events import EXPECTED_ERRORS, Kind
+from chaos.handlers.services import BatchFailed, Process, Rejection, describe_error, read_answer
 from chaos.handlers.trees import (
     APPROVAL_ABOVE,
     ITEMS,
@@ -28,20 +29,29 @@ from chaos.handlers.trees import (
     Agent,
     Block,
     Branch,
+    Condition,
     Each,
     Effect,
     Fallback,
     Nested,
     Node,
+    Race,
     Retry,
+    Return,
     Step,
     Turn,
+    Unrecorded,
     checksum,
+    is_true,
     join,
+    walk,
 )
 
 TICK_S = 0.003
 THREAD_TICK_S = 0.0005
+# A race has longer ticks, because replay takes only a longer silence for a timer.
+RACE_TICK_S = 0.05
+TIMEOUT_S = 1.7 * RACE_TICK_S
 
 # The body and the lookup of the call that is being made. As arguments, they would tell identical steps apart.
 _body: ContextVar[Body] = ContextVar("body")
@@ -80,7 +90,7 @@ def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
 
 
 @functools.cache
-def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
+def _decorate(name: str, is_sync: bool, is_strict: bool) -> Callable[..., Any]:
     bare, plain, method = _define_functions(is_sync)
     if name in ("sample", "ask", "outer_step"):
         return tenure.step(bare if name == "sample" else plain, name=name)
@@ -104,6 +114,7 @@ def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
         key="site" if "keyed" in name else None,
         in_doubt=adapt(look_up) if "lookup" in name else "raise",
         approval=adapt(is_high) if "asks" in name else False,
+        one_write=is_strict and name != "outer_effect",
     )
 
 
@@ -130,6 +141,7 @@ class Interpreter:
         self.is_sync = is_sync
         self.has_threads = False
         self._tasks: list[asyncio.Task[str]] = []
+        self._raced = {call for each in walk(process.case.body) if isinstance(each, Race) for call in each.calls}
 
     async def handle(self) -> None:
         try:
@@ -144,7 +156,10 @@ class Interpreter:
 
     async def _run_block(self, block: Block, items: str, value: str) -> str:
         for node in block:
-            value = await self._run(node, items, value)
+            if not isinstance(node, Return):
+                value = await self._run(node, items, value)
+            elif self._choose(node, items, is_true(node, self._process.attempt)):
+                break
         return value
 
     async def _run(self, node: Node, items: str, value: str) -> str:
@@ -175,6 +190,63 @@ class Interpreter:
                 return await self._run_block(node.body, items, value)
             case Each():
                 return await self._run_each(node, items, value)
+            case Condition():
+                is_taken = self._choose(node, items, is_true(node, self._process.attempt))
+                value = ("yes" if is_taken else "no") if node.gives_value else value
+                return await self._run_block(node.body if is_taken else node.other, items, value)
+            case _:
+                assert isinstance(node, Race)
+                race = self._race_thread if self.is_sync else self._race_timeout if node.cancels else self._race_task
+                return await race(node, items, value)
+
+    # ---- unrecorded choices ----------------------------------------------------------------------------------------
+
+    def _choose(self, node: Unrecorded, items: str, is_taken: bool) -> bool:
+        self._process.note(
+            "chose", type(node).__name__.lower(), f"{node.label}{items}", "", "yes" if is_taken else "no"
+        )
+        return is_taken
+
+    async def _run_raced(self, node: Race, items: str, value: str) -> str:
+        value = await self._run_block(node.calls, items, value)
+        if node.pauses:
+            await self._sleep(self._process.count_ticks(f"{node.label}{items}") * RACE_TICK_S)
+        return value
+
+    async def _race_timeout(self, node: Race, items: str, value: str) -> str:
+        timeout = asyncio.timeout(TIMEOUT_S)
+        try:
+            async with timeout:
+                value = await self._run_raced(node, items, value)
+        except Exception:
+            if not timeout.expired():
+                self._choose(node, items, True)
+                raise
+        is_in_time = self._choose(node, items, not timeout.expired())
+        return await self._run_block(node.body if is_in_time else node.other, items, value)
+
+    async def _race_task(self, node: Race, items: str, value: str) -> str:
+        task = asyncio.create_task(self._run_raced(node, items, value))
+        await asyncio.wait([task], timeout=TIMEOUT_S)
+        if self._choose(node, items, task.done()):
+            return await self._run_block(node.body, items, task.result())
+        try:
+            return await self._run_block(node.other, items, value)
+        finally:
+            with suppress(Exception):
+                await task
+
+    async def _race_thread(self, node: Race, items: str, value: str) -> str:
+        self.has_threads = True
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            future = pool.submit(lambda: run_blocking(self._run_raced(node, items, value)))
+            concurrent.futures.wait([future], TIMEOUT_S)
+            if self._choose(node, items, future.done()):
+                return await self._run_block(node.body, items, future.result())
+            value = await self._run_block(node.other, items, value)
+        with suppress(Exception):
+            future.result()  # A kill or a hand-over passes through.
+        return value
 
     # ---- calls -----------------------------------------------------------------------------------------------------
 
@@ -183,8 +255,15 @@ class Interpreter:
 
         async def body() -> object:
             if isinstance(node, Nested):
-                return await self._run_block(node.body, items, value)
-            return await self.request(node, site, value)
+                block = functools.partial(self._run_block, node.body, items, value)
+                return await self.note_outcome("computed", node.function, site, value, block)
+            try:
+                return await self.request(node, site, value)
+            except Rejection as error:
+                if not (self._process.case.is_strict and node.label % 2):
+                    raise
+                answer = str(error)
+            raise ConnectionRefusedError(answer)  # Unlike NotDone, this is a proof only with `one_write`.
 
         return await self.observe(node.function, site, value, lambda: self.call_decorated(node, site, value, body))
 
@@ -196,28 +275,38 @@ class Interpreter:
             arguments = (Account(amount), site, value, wording) if node.is_method else (site, value, amount, wording)
             _lookup.set(functools.partial(self._process.find_receipt, node, site, value))
         _body.set(body)
-        called = _define_caller(str(node.label))(_decorate(node.function, self.is_sync), *arguments)
+        function = _decorate(node.function, self.is_sync, self._process.case.is_strict)
+        called = _define_caller(str(node.label))(function, *arguments)
         return called if self.is_sync else await called
 
     async def observe(self, function: str, site: str, value: str, call: Body) -> str:
         """Make a call, and note the outcome that the handler sees."""
-        self._process.check_alive()
+        self._process.note("called", function, site, value)
+        return await self.note_outcome("saw", function, site, value, call)
+
+    async def note_outcome(self, kind: Kind, function: str, site: str, value: str, call: Body) -> str:
         try:
             answer = read_answer(await call())
         except Exception as error:
-            self._process.note("saw", function, site, value, describe_error(error))
+            self._process.note(kind, function, site, value, describe_error(error))
             raise
-        self._process.note("saw", function, site, value, answer)
+        self._process.note(kind, function, site, value, answer)
         return answer
 
     async def request(self, node: Step | Effect | Turn, site: str, value: str) -> object:
         ticks = self._process.count_ticks(site)
-        if not self.is_sync:
-            await asyncio.sleep(ticks * TICK_S)
-        elif self.has_threads:
-            time.sleep(ticks * THREAD_TICK_S)  # noqa: ASYNC251  this form has no event loop
+        if node in self._raced:
+            await self._sleep(ticks * RACE_TICK_S)
+        elif self.has_threads or not self.is_sync:
+            await self._sleep(ticks * (THREAD_TICK_S if self.is_sync else TICK_S))
         answer, fault = self._process.request(node, node.function, site, value)
         return (lambda: answer) if fault == "unstorable" else answer
+
+    async def _sleep(self, duration_s: float) -> None:
+        if self.is_sync:
+            time.sleep(duration_s)  # noqa: ASYNC251  this form has no event loop
+        else:
+            await asyncio.sleep(duration_s)
 
     # ---- loops and tasks -------------------------------------------------------------------------------------------
 

@@ -12,12 +12,15 @@ from chaos.handlers.trees import (
     Agent,
     Branch,
     Case,
+    Condition,
     Data,
     Each,
     Effect,
     Fallback,
     Nested,
+    Race,
     Retry,
+    Return,
     Step,
     Tool,
     Turn,
@@ -26,6 +29,7 @@ from chaos.handlers.trees import (
 
 # The other fields are printed in a comment, if they are set.
 IN_CODE = {
+    "calls",
     "body",
     "other",
     "turns",
@@ -63,11 +67,13 @@ def _format_block(block: Sequence[Data]) -> Iterator[str]:
         lines = [_format_head(node) + _comment(node)]
         if isinstance(node, Tool):
             lines += _format_block([node.call])
+        if isinstance(node, Race):
+            lines += [*_format_block(node.calls), "if in time:"]
         for name in ("body", "turns", "tools"):
             if hasattr(node, name):
                 lines += _format_block(getattr(node, name))
-        if isinstance(node, Fallback) or (isinstance(node, Branch | Each) and node.other):
-            lines.append({Fallback: "except as v:", Branch: "else:", Each: "then, with v = rank + result:"}[type(node)])
+        if isinstance(node, Fallback) or (isinstance(node, Branch | Each | Condition | Race) and node.other):
+            lines.append({Fallback: "except as v:", Each: "then, with v = rank + result:"}.get(type(node), "else:"))
             lines += _format_block(node.other)
         yield from (f"    {line}" for line in lines)
 
@@ -84,6 +90,12 @@ def _format_head(node: Data) -> str:
             return f"inside outer_{'effect' if node.is_effect else 'step'}({node.label}, v):"
         case Branch():
             return "if item == a:" if node.on_item else "if is_even(v):"
+        case Condition():
+            return f"if {'v := ' * node.gives_value}unrecorded({node.label}):"
+        case Return():
+            return f"if unrecorded({node.label}): leave this block"
+        case Race():
+            return f"with timeout({node.label}):"
         case Fallback():
             return "try:"
         case Retry():
@@ -104,10 +116,13 @@ def format_history(events: list[Event]) -> str:
     receipts = {each.answer for each in events if each.kind == "received"}
     shown = [each for each in events if each.kind != "saw" or (each.attempt, each.site, each.answer) not in fresh]
     shown = [each for each in shown if each.kind != "answered" or each.answer not in receipts]
+    shown = [each for each in shown if each.kind not in ("called", "computed")]
     attempts = itertools.groupby(shown, lambda each: each.attempt)
     return "\n".join(f"{attempt}: {'; '.join(map(_format_event, group))}" for attempt, group in attempts)
 
 
 def _format_event(event: Event) -> str:
+    if event.kind == "accepted":
+        return f"ACCEPTED {event.function}: {event.answer}"
     call = f"{event.function}({', '.join(filter(None, event.call[1:]))})" if event.function else event.value
     return " ".join(filter(None, ["RECEIVED" if event.kind == "received" else event.kind, call, event.answer]))

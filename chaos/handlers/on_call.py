@@ -1,22 +1,26 @@
-"""A truthful operator, who takes one occurrence to its end. A hold of the path ends it, because no answer is true."""
+"""A truthful operator, who takes one occurrence to its end.
+
+A hold of the path has no true answer, so it ends the case. For a strict agent, the operator accepts it instead, which
+shows whether the hold was needed and whether one answer is enough.
+"""
 
 from __future__ import annotations
 
 import itertools
 import re
 from collections.abc import Iterator
-from typing import Literal, Protocol
+from typing import Literal, Protocol, get_args
 
 import msgspec
 
-from chaos.handlers.events import Event, Kind
+from chaos.handlers.events import Event, Kind, Subject
 from chaos.handlers.services import find_receipt
 from chaos.handlers.trees import ITEMS, Case, Effect, walk
 
 # An occurrence will never recover if this many attempts in a row have asked no service and no approver.
 IDLE_ATTEMPTS_MAX = 10
 ATTEMPTS_MAX = 100
-ACTIVITIES = ("answered", "killed", "stopping", "approved", "denied")
+ACTIVITIES = ("answered", "killed", "stopping", "approved", "denied", "accepted")
 
 
 class Question(msgspec.Struct):
@@ -26,6 +30,7 @@ class Question(msgspec.Struct):
     function: str
     shown: str
     hold: str = ""  # the explanation, if the attempt has left its path
+    stands_for: str = ""
 
 
 class Status(msgspec.Struct):
@@ -49,6 +54,8 @@ class Occurrence(Protocol):
 
     def settle(self, key: str, receipt: str | None) -> None: ...
 
+    def accept(self, key: str, new_path: bool) -> None: ...
+
     def decide(self, key: str, approved: bool) -> None: ...
 
     def retry(self, loss: int | None) -> Kind | None:
@@ -65,6 +72,7 @@ def attend(case: Case, occurrence: Occurrence) -> list[Event]:
 
 class _Operator:
     def __init__(self, case: Case, occurrence: Occurrence) -> None:
+        self._case = case
         self._occurrence = occurrence
         self._events = occurrence.events
         self._effects = {(each.function, str(each.label)): each for each in walk(case.body) if isinstance(each, Effect)}
@@ -75,7 +83,8 @@ class _Operator:
         """Do what the occurrence needs, or return its last event."""
         attempt = status.attempt
         self._events.extend(Event(attempt, "noticed", answer=each) for each in status.loop_notices)
-        if hold := next((each.hold for each in status.doubts if each.hold), ""):
+        hold = next((each.hold for each in status.doubts if each.hold), "")
+        if hold and not self._case.is_strict:
             return Event(attempt, "held", answer=hold)
         if status.state == "succeeded" and not (status.has_effects_not_done and self._retries_success):
             said = {"effects_not_done": status.has_effects_not_done, "notice": status.has_notice}
@@ -88,7 +97,7 @@ class _Operator:
         if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX, ATTEMPTS_MAX):
             return Event(attempt, "stuck")
         for doubt in status.doubts:
-            self._settle(attempt, doubt)
+            (self._accept if doubt.hold else self._settle)(attempt, doubt)
         for request in status.requests:
             self._decide(attempt, request)
         if status.state != "continues":
@@ -104,7 +113,7 @@ class _Operator:
         denials = [each for each in self._events if each.attempt == status.attempt and each.answer == "denied"]
         if status.state == "failed":
             return any(each.kind == "ended" for each in denials)
-        outer_calls = {each.call for each in denials if each.function == "outer_effect"}
+        outer_calls = {each.call for each in denials if each.kind == "saw" and each.function == "outer_effect"}
         return any((each.function, *_read_call(each)) in outer_calls for each in status.doubts)
 
     def _settle(self, attempt: int, doubt: Question) -> None:
@@ -114,6 +123,12 @@ class _Operator:
         receipt = None if node is None else find_receipt(self._events, node, site, value)
         self._events.append(Event(attempt, "settled", doubt.function, site, value, receipt or "not done"))
         self._occurrence.settle(doubt.key, receipt)
+
+    def _accept(self, attempt: int, hold: Question) -> None:
+        subject: Subject = "effect" if self._case.answers_narrowly else "path"
+        subject = next((each for each in get_args(Subject) if re.search(rf"-{each}-\d+$", hold.key)), subject)
+        self._events.append(Event(attempt, "accepted", subject, hold.stands_for, hold.key, hold.hold))
+        self._occurrence.accept(hold.key, subject != "effect")
 
     def _decide(self, attempt: int, request: Question) -> None:
         site, value = _read_call(request)

@@ -57,7 +57,9 @@ def start() -> Iterator[Callable[[Case], list[Event]]]:
 async def _play(case: Case, job: str, address: str, channel: grpc.Channel) -> list[Event]:
     services = Services(case)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # Nobody awaits the tasks of a killed attempt.
-    async with tenure.connect(address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S) as client:
+    async with tenure.connect(
+        address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S, strict=case.is_strict
+    ) as client:
         await client.apply_job(
             job, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=1, retry_initial=0.1
         )
@@ -153,10 +155,16 @@ class _Occurrence:
         return status
 
     def settle(self, key: str, receipt: str | None) -> None:
+        self._resolve(key, build_resolution(receipt))
+
+    def accept(self, key: str, new_path: bool) -> None:
+        self._resolve(key, build_resolution(None, new_path=new_path))
+
+    def _resolve(self, key: str, resolution: dedup_pb2.ResolveRecordRequest) -> None:
         request = dedup_pb2.ResolveRecordRequest(
             tenant="default", key=key, attempt=self._doubts[key].attempt, **_sign()
         )
-        request.MergeFrom(build_resolution(receipt))
+        request.MergeFrom(resolution)
         self._records.ResolveRecord(request, TIMEOUT_S)
 
     def decide(self, key: str, approved: bool) -> None:

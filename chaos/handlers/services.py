@@ -30,7 +30,7 @@ def describe_error(error: Exception) -> str:
     """Return an error's data. A replay must therefore bring back both its type and its data."""
     if isinstance(error, tenure.errors.ApprovalRejected):
         return "denied"
-    return str(error) if type(error) in (BatchFailed, *ERROR_TYPES.values()) else "other"
+    return str(error) if type(error) in (BatchFailed, ConnectionRefusedError, *ERROR_TYPES.values()) else "other"
 
 
 def read_answer(result: object) -> str:

@@ -18,7 +18,7 @@ def shrink(case: Case, still_fails: Callable[[Case], bool]) -> Case:
         candidates = list(enumerate(_simplify(case)))
         # The candidates before the last success have just been tried in a similar form, so they go last.
         for at, candidate in candidates[start:] + candidates[:start]:
-            smaller = follow_rules(candidate)
+            smaller = follow_rules(replace(candidate, is_strict=case.is_strict, has_waits=case.has_waits))
             is_new = smaller not in tried
             tried.add(smaller)
             if is_new and still_fails(smaller):

@@ -111,6 +111,35 @@ class Each(Data, frozen=True):
     shrinks: bool = False  # the list is no step, and lacks the items whose last effect has arrived
 
 
+class Unrecorded(Data, frozen=True):
+    """A choice that no step records, so that a replay may make it differently."""
+
+    label: int
+
+
+class Condition(Unrecorded, frozen=True):
+    body: Block = ()
+    other: Block = ()
+    flips: tuple[int, ...] = ()  # the attempts at which it changes. It starts as false.
+    gives_value: bool = False
+
+
+class Return(Unrecorded, frozen=True):
+    """Skips the rest of its block while its condition is true. In the handler's own block, that is an early return."""
+
+    flips: tuple[int, ...] = ()
+
+
+class Race(Unrecorded, frozen=True):
+    """Makes slow ``calls`` under a timeout. Runs ``body`` if they end in time, and otherwise ``other``."""
+
+    calls: Block = ()
+    body: Block = ()
+    other: Block = ()
+    pauses: bool = False  # the timeout also covers a plain sleep after the calls
+    cancels: bool = False  # the timeout cancels the calls, unless they are in a thread
+
+
 class Tool(Data, frozen=True):
     """A call that a model makes. The model is told its errors, unless they stop the loop."""
 
@@ -142,7 +171,7 @@ class Agent(Data, frozen=True):
     keeps_order: bool = False  # whoever reads its state sees the order of the changes
 
 
-Node = Step | Effect | Nested | Branch | Fallback | Retry | Each | Agent
+Node = Step | Effect | Nested | Branch | Fallback | Retry | Each | Agent | Condition | Return | Race
 Block = tuple[Node, ...]
 
 
@@ -154,6 +183,10 @@ class Case(Data, frozen=True):
     retries_success: bool = False  # the operator retries a success with effects not done, once
     timing: int = 0  # seeds the durations of calls
     stops: tuple[int, ...] = ()  # the moments, counted as for ``kills``, at which the replica gets a stop signal
+    answers_narrowly: bool = False  # the operator settles a held effect as new work, and not as a new path
+    # The campaign chooses these two, and shrinking keeps them.
+    is_strict: bool = False
+    has_waits: bool = True  # see waits.py
 
 
 @functools.cache
@@ -166,8 +199,12 @@ def walk(nodes: Iterable[Data]) -> Iterator[Data]:
         yield node
         if isinstance(node, Tool):
             yield from walk([node.call])
-        for name in ("body", "other", "turns", "tools"):
+        for name in ("calls", "body", "other", "turns", "tools"):
             yield from walk(getattr(node, name, ()))
+
+
+def is_true(node: Condition | Return, attempt: int) -> bool:
+    return sum(each <= attempt for each in node.flips) % 2 == 1
 
 
 def checksum(text: str) -> int:

@@ -2,6 +2,7 @@
 
 An undisturbed run is one pass through the tree, with its tasks in any order. Each call gets one of the answers that
 the services really gave to such a call, and no answer is used twice. Identical calls of an effect are one effect.
+An unrecorded choice may go each way that it has gone in some attempt.
 """
 
 from __future__ import annotations
@@ -21,15 +22,19 @@ from chaos.handlers.trees import (
     Block,
     Branch,
     Case,
+    Condition,
     Each,
     Effect,
     Fallback,
     Nested,
     Node,
+    Race,
     Retry,
+    Return,
     Step,
     Tool,
     Turn,
+    Unrecorded,
     checksum,
     join,
     walk,
@@ -93,6 +98,7 @@ class _Search:
     ) -> None:
         self._unrestored = unrestored
         self._reads = [each for each in events if each.kind == "read"]
+        self._choices = [each for each in events if each.kind == "chose"]
         self._exactly = exactly
         self._has_other_list = any(each.kind == "shrunk" for each in events)
         self._required = [self._identify(*each.call) for each in required]
@@ -114,6 +120,10 @@ class _Search:
         if not block:
             yield state
             return
+        if isinstance(block[0], Return) and not state.error and "yes" in self._list_choices(block[0], items):
+            skipped = (self._find_share(each, items) for each in block)
+            if may_repeat or all(each <= dict(state.done).keys() for each in skipped):
+                yield state
         share = set() if may_repeat else self._find_share(block[0], items)
         seen: set[_State] = set()
         for end in [state] if state.error else self._run(block[0], items, state, may_repeat):
@@ -153,6 +163,26 @@ class _Search:
                 yield from self._run_tries(node, items, state, may_repeat, TRIES)
             case Each():
                 yield from self._run_items(node, items, state, may_repeat, {})
+            case Return():
+                yield from [state] if "no" in self._list_choices(node, items) else []
+            case Condition():
+                for choice in self._list_choices(node, items):
+                    start = state._replace(value=choice) if node.gives_value else state
+                    yield from self.run_block(node.body if choice == "yes" else node.other, items, start, may_repeat)
+            case Race():
+                yield from self._run_race(node, items, state, may_repeat)
+
+    def _list_choices(self, node: Unrecorded, items: str) -> set[str]:
+        return {each.answer for each in self._choices if each.site == f"{node.label}{items}"} or {"yes", "no"}
+
+    def _run_race(self, node: Race, items: str, state: _State, may_repeat: bool) -> Iterator[_State]:
+        choices = self._list_choices(node, items)
+        if "yes" in choices:
+            yield from self.run_block((*node.calls, *node.body), items, state, may_repeat)
+        if "no" in choices:
+            for count in range(0 if node.cancels else len(node.calls), len(node.calls) + 1):
+                for end in self.run_block(node.calls[:count], items, state, may_repeat):
+                    yield from self.run_block(node.other, items, end._replace(value=state.value, error=""), may_repeat)
 
     def _run_step(self, node: Step | Turn, items: str, state: _State) -> Iterator[_State]:
         key = (node.function, f"{node.label}{items}", state.value if node.takes_value else "")

@@ -16,6 +16,7 @@ interface Calls {
   request(node: Step | Effect | Turn, site: string, value: string): Promise<unknown>;
   callWrapped(node: Step | Effect | Agent, site: string, value: string, body: Body): Promise<unknown>;
   observe(name: string, site: string, value: string, call: Body): Promise<string>;
+  noteOutcome(kind: string, name: string, site: string, value: string, call: Body): Promise<string>;
 }
 
 /** An agent's context. Each change reaches an array, an object and a number. */
@@ -118,7 +119,9 @@ export class AgentRun {
     if (writes_before) this.#state.write(`in${site}`);
     const result =
       node.kind === "agent"
-        ? await new AgentRun(this.calls, node, this.items, node.shares_state ? this.#state : undefined).run(value)
+        ? await this.calls.noteOutcome("computed", functionOf(node), site, value, () =>
+            new AgentRun(this.calls, node, this.items, node.shares_state ? this.#state : undefined).run(value),
+          )
         : await this.calls.request(node, site, value);
     if (writes_after) this.#state.write(readAnswer(result));
     return result;

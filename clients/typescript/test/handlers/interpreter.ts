@@ -8,6 +8,7 @@ import { type Process, Rejection, readAnswer, Timeout } from "./services.js";
 import {
   type Agent,
   APPROVAL_ABOVE,
+  type Condition,
   checksum,
   type Each,
   type Effect,
@@ -17,12 +18,16 @@ import {
   type Nested,
   type Node,
   POOL_SIZE,
+  type Race,
+  type Return,
   type Step,
   TRIES,
   type Turn,
 } from "./trees.js";
 
 export const TICK_MS = 4;
+const RACE_TICK_MS = 50;
+const TIMEOUT_MS = 85;
 
 interface Input {
   site: string;
@@ -38,6 +43,15 @@ type Wrapped = (this: Account | undefined, input: Input) => Promise<unknown>;
 type Work = (item: string) => Promise<string>;
 
 class BatchFailed extends Error {}
+
+/** Unlike `NotDone`, this is a proof only with `oneWrite`. */
+class Refusal extends Error {
+  readonly code = "ECONNREFUSED";
+  readonly syscall = "connect";
+}
+
+/** The signal of the race in which a call is made. */
+const raceSignal = new AsyncLocalStorage<AbortSignal>();
 
 class Account {
   constructor(readonly amount: number) {}
@@ -56,19 +70,22 @@ function isHigh(this: Account | undefined, input: Input): boolean {
   return (this?.amount ?? input.amount ?? 0) > APPROVAL_ABOVE;
 }
 
-function findFunction(name: string): Wrapped {
-  functions[name] ??= effect<[Input], unknown, Account | undefined>(name, perform, {
+function findFunction(name: string, isStrict: boolean): Wrapped {
+  const oneWrite = isStrict && /^(pay|mail)/.test(name);
+  const id = oneWrite ? `${name} with oneWrite` : name;
+  functions[id] ??= effect<[Input], unknown, Account | undefined>(name, perform, {
     key: name.includes("keyed") ? "site" : undefined,
     inDoubt: name.includes("lookup") ? () => behaviour.getStore()?.lookup?.() : "throw",
     approval: name.includes("asks") && isHigh,
+    oneWrite,
   });
-  return functions[name];
+  return functions[id];
 }
 
 /** Returns an error's data. A replay must therefore bring back both its class and its data. */
 function describe(error: unknown): string {
   if (error instanceof ApprovalRejected) return "denied";
-  const isKnown = [BatchFailed, Rejection, NotNow, Timeout].some((each) => error instanceof each);
+  const isKnown = [BatchFailed, Refusal, Rejection, NotNow, Timeout].some((each) => error instanceof each);
   return isKnown ? (error as Error).message : "other";
 }
 
@@ -78,6 +95,10 @@ const loopDeferrals = new WeakSet<object>();
 function noteLoopError(error: unknown): never {
   if (error instanceof NotNow) loopDeferrals.add(error);
   throw error;
+}
+
+function throwAsRefusal(error: unknown): never {
+  throw error instanceof Rejection ? new Refusal(error.message) : error;
 }
 
 function catchError(node: { catches_all: boolean }, error: unknown): string {
@@ -105,11 +126,14 @@ export class Interpreter {
 
   async #runBlock(block: Node[], items: string, first: string): Promise<string> {
     let value = first;
-    for (const node of block) value = await this.#run(node, items, value);
+    for (const node of block) {
+      if (node.kind !== "return") value = await this.#run(node, items, value);
+      else if (this.#isTrue(node, items)) break;
+    }
     return value;
   }
 
-  async #run(node: Node, items: string, value: string): Promise<string> {
+  async #run(node: Exclude<Node, Return>, items: string, value: string): Promise<string> {
     switch (node.kind) {
       case "step":
         return this.#runCall(node, items, node.takes_value ? value : "");
@@ -142,18 +166,60 @@ export class Interpreter {
         return this.#runBlock(node.body, items, value);
       case "each":
         return this.#runEach(node, items, value);
+      case "condition": {
+        const isTaken = this.#isTrue(node, items);
+        const choice = isTaken ? "yes" : "no";
+        return this.#runBlock(isTaken ? node.body : node.other, items, node.gives_value ? choice : value);
+      }
+      case "race":
+        return this.#runRace(node, items, value);
     }
+  }
+
+  #isTrue(node: Condition | Return, items: string): boolean {
+    return this.#choose(node, items, node.flips.filter((each) => each <= this.process.attempt).length % 2 === 1);
+  }
+
+  #choose(node: Condition | Return | Race, items: string, isTaken: boolean): boolean {
+    this.process.note("chose", { function: node.kind, site: node.label + items, answer: isTaken ? "yes" : "no" });
+    return isTaken;
+  }
+
+  async #runRace(node: Race, items: string, value: string): Promise<string> {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const work = raceSignal.run(signal, async () => {
+      const result = await this.#runBlock(node.calls, items, value);
+      if (node.pauses) await sleep(this.process.countTicks(node.label + items) * RACE_TICK_MS, undefined, { signal });
+      return result;
+    });
+    // A replayed abort arrives before the timer, so the error decides and not the signal.
+    const ended = work.then(
+      () => true,
+      (error) => error?.name !== "AbortError",
+    );
+    if (node.cancels) setTimeout(() => controller.abort(), TIMEOUT_MS);
+    const isInTime = await (node.cancels ? ended : Promise.race([ended, sleep(TIMEOUT_MS, false)]));
+    if (this.#choose(node, items, isInTime)) return this.#runBlock(node.body, items, await work);
+    return this.#runBlock(node.other, items, value).finally(() => ended);
   }
 
   #runCall(node: Step | Effect | Nested, items: string, value: string): Promise<string> {
     const site = node.label + items;
-    const body = () =>
-      node.kind === "nested" ? this.#runBlock(node.body, items, value) : this.request(node, site, value);
+    const body = () => {
+      if (node.kind === "nested") {
+        return this.noteOutcome("computed", functionOf(node), site, value, () =>
+          this.#runBlock(node.body, items, value),
+        );
+      }
+      const answer = this.request(node, site, value);
+      return this.process.services.plan.is_strict && node.label % 2 ? answer.catch(throwAsRefusal) : answer;
+    };
     return this.observe(functionOf(node), site, value, () => this.callWrapped(node, site, value, body));
   }
 
   callWrapped(node: Step | Effect | Nested | Agent, site: string, value: string, body: Body): Promise<unknown> {
-    const wrapped = findFunction(functionOf(node));
+    const wrapped = findFunction(functionOf(node), this.process.services.plan.is_strict);
     if (node.kind !== "effect") return behaviour.run({ body }, () => wrapped.call(undefined, { site, value }));
     const { attempt } = this.process;
     const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
@@ -163,20 +229,26 @@ export class Interpreter {
   }
 
   /** Makes a call, and notes the outcome that the handler sees. */
-  async observe(name: string, site: string, value: string, start: Body): Promise<string> {
+  observe(name: string, site: string, value: string, start: Body): Promise<string> {
+    this.process.note("called", { function: name, site, value });
+    return this.noteOutcome("saw", name, site, value, start);
+  }
+
+  async noteOutcome(kind: string, name: string, site: string, value: string, start: Body): Promise<string> {
     const call = { function: name, site, value };
     try {
       const answer = readAnswer(await start());
-      this.process.note("saw", { ...call, answer });
+      this.process.note(kind, { ...call, answer });
       return answer;
     } catch (error) {
-      this.process.note("saw", { ...call, answer: describe(error) });
+      this.process.note(kind, { ...call, answer: describe(error) });
       throw error;
     }
   }
 
   async request(node: Step | Effect | Turn, site: string, value: string): Promise<unknown> {
-    await sleep(this.process.countTicks(site) * TICK_MS);
+    const signal = raceSignal.getStore();
+    await sleep(this.process.countTicks(site) * (signal ? RACE_TICK_MS : TICK_MS), undefined, { signal });
     return this.process.request(node, site, value);
   }
 

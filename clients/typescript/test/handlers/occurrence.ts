@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { serveJobs } from "../../src/api/wiring.js";
 import { RecordState } from "../../src/base/generated/tenure/v1/dedup_pb.js";
 import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../src/base/generated/tenure/v1/job_pb.js";
+import { Order } from "../../src/durable/order.js";
 import { History } from "../../src/integrations/testing/history.js";
 import { MemoryCluster } from "../../src/integrations/testing/memory.js";
 import { Store } from "../../src/integrations/testing/store.js";
@@ -25,6 +26,7 @@ const LOOP_NOTICES: Record<number, string> = {
 };
 const STATES: Record<string, string> = { succeeded: "succeeded", failed: "failed", retrying: "failed" };
 const silent = { info() {}, warn() {}, error() {} };
+const expectInOrder = Order.prototype.expect;
 
 export class Occurrence {
   readonly #history = new History(new Store(), undefined, { idempotencyKey: KEY });
@@ -49,6 +51,7 @@ export class Occurrence {
           function: name,
           shown: detail,
           hold: placement?.standsFor ? error || "the attempt has left its path" : "",
+          stands_for: placement?.standsFor,
         };
       }),
       requests: this.#requests.map((each) => ({ key: each.key, function: each.function, shown: each.arguments })),
@@ -66,6 +69,11 @@ export class Occurrence {
       if (receipt === null) store.resolve(record, RecordState.RETRYABLE);
       else store.resolve(record, RecordState.COMPLETED, { result: Buffer.from(JSON.stringify(receipt)) });
     }
+  }
+
+  accept(key: string, newPath: boolean): void {
+    const { store, inDoubt } = this.#history;
+    for (const record of inDoubt) if (record.key === key) store.resolve(record, RecordState.RETRYABLE, { newPath });
   }
 
   decide(key: string, approved: boolean): void {
@@ -104,6 +112,10 @@ export class Occurrence {
       if (end.case === "crash") replica.abortAll(0);
       else replica.stop();
     });
+    const { is_strict, has_waits } = this.#services.plan;
+    // Without waits, each timer of replay expires at once, as in chaos/handlers/waits.py.
+    Object.assign(connection, { isStrict: is_strict }, has_waits ? {} : { quietMs: 0 });
+    Order.prototype.expect = has_waits ? expectInOrder : () => {};
     const process = new Process(this.#services, run.attempt, cluster.crash, () => replica.handOver());
     const handler = () => new Interpreter(process).handle();
     const replica = new Replica(connection, silent);

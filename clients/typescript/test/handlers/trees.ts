@@ -65,12 +65,40 @@ export interface Agent {
   keeps_order: boolean;
 }
 
+export interface Race {
+  kind: "race";
+  label: number;
+  calls: (Step | Effect)[];
+  body: Node[];
+  other: Node[];
+  pauses: boolean;
+  cancels: boolean;
+}
+
+export interface Condition {
+  kind: "condition";
+  label: number;
+  body: Node[];
+  other: Node[];
+  flips: number[];
+  gives_value: boolean;
+}
+
+export interface Return {
+  kind: "return";
+  label: number;
+  flips: number[];
+}
+
 export type Node =
   | Step
   | Effect
   | Each
   | Nested
   | Agent
+  | Race
+  | Condition
+  | Return
   | { kind: "branch"; body: Node[]; other: Node[]; on_item: boolean }
   | { kind: "fallback"; body: Node[]; other: Node[]; catches_all: boolean }
   | { kind: "retry"; body: Node[]; catches_all: boolean };
@@ -81,6 +109,8 @@ export interface Case {
   kills: number[];
   stops?: number[];
   timing: number;
+  is_strict: boolean;
+  has_waits: boolean;
 }
 
 export const ITEMS = ["a", "b", "c"];

@@ -1,0 +1,174 @@
+"""Judges a history by the guarantee of ``strict``, from what the handler, the receivers and the operator have seen.
+
+No run succeeds with an unreached effect, an unkeyed merge or lost state until a person has answered, and nobody is
+asked the same thing twice. The operator accepts every hold, so the end shows whether a hold was needed.
+"""
+
+from __future__ import annotations
+
+import string
+from collections import Counter
+from collections.abc import Iterator
+
+from chaos.handlers import checker
+from chaos.handlers.checker import LOSSES, Verdict, identify
+from chaos.handlers.events import Event
+from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Nested, Tool, Unrecorded, walk
+from chaos.handlers.undisturbed import is_explained
+
+UNREACHED = "it succeeded while an earlier effect was unreached"
+UNCALLED = "it succeeded without calling an approved effect"
+MERGED = "it succeeded after merging two effects without a key"
+UNRESTORED = "it succeeded without the changes of a tool"
+ASKED_TWICE = "a person was asked the same thing twice"
+
+CHOICES = {"condition": "a changed condition", "return": "an early return", "race": "a race with another winner"}
+# Only after one of these can a hold of the path be about something that an accepted path has not covered.
+NEWS = ("answered", "killed", "settled", "approved", "denied", *LOSSES)
+
+
+def applies_to(case: Case) -> bool:
+    """Return True also for a lenient agent whose handler needs ``strict``, which shows that these checks can fail."""
+    return case.is_strict or not case.has_waits or any(isinstance(each, Unrecorded) for each in walk(case.body))
+
+
+def judge(case: Case, events: list[Event]) -> Verdict:
+    return _Checker(case, events).judge()
+
+
+class _Checker:
+    def __init__(self, case: Case, events: list[Event]) -> None:
+        self._case = case
+        self._events = events
+        self._last = events[-1]
+        self._has_succeeded = self._last.kind == "succeeded"
+        self._holds = self._select("accepted", "held")
+        self._path_holds = [each for each in self._holds if each.function not in ("merge", "state")]
+
+    def _select(self, *kinds: str, attempt: int | None = None) -> list[Event]:
+        return [each for each in self._events if each.kind in kinds and attempt in (None, each.attempt)]
+
+    def judge(self) -> Verdict:
+        if self._is_asked_twice():
+            return Verdict("violation", ASKED_TWICE)
+        if self._has_succeeded and (problem := self._check_success()):
+            return Verdict("violation", problem)
+        if verdict := checker.check_invariants(self._case, self._events):
+            return verdict
+        return self._judge_hold(self._holds[0]) if self._holds else self._judge_unaided()
+
+    # ---- the guarantee ---------------------------------------------------------------------------------------------
+
+    def _check_success(self) -> str:
+        reached = set(map(identify, self._list_reached(self._last.attempt)))
+        answered = max((each.attempt for each in self._path_holds), default=0)
+        unreached = {
+            each.kind
+            for each in self._select("received", "approved")
+            if each.attempt > answered and identify(each) not in reached and not self._was_denied_since(each)
+        }
+        if unreached:
+            return UNREACHED if "received" in unreached else UNCALLED
+        return MERGED if not self._holds and self._has_merged(self._last.attempt) else ""
+
+    def _was_denied_since(self, event: Event) -> bool:
+        denials = (each for each in self._select("denied") if each.attempt > event.attempt)
+        return event.kind == "approved" and identify(event) in map(identify, denials)
+
+    def _list_reached(self, attempt: int) -> Iterator[Event]:
+        """Yield the calls of an attempt, and those that have led to each outer outcome that it got from a record."""
+        yield from self._select("called", attempt=attempt)
+        computed = (each for each in self._select("computed") if each.attempt <= attempt)
+        origins = {(each.call, each.answer): each.attempt for each in computed}
+        for outer in self._select("saw", attempt=attempt):
+            origin = origins.get((outer.call, outer.answer.removeprefix("told-")), attempt)
+            if origin < attempt:
+                yield from (each for each in self._list_reached(origin) if self._is_inside(each.site, outer.site))
+
+    def _is_inside(self, site: str, outer_site: str) -> bool:
+        nodes = (each for each in walk(self._case.body) if isinstance(each, Nested | Agent))
+        inner = walk(each for each in nodes if str(each.label) == outer_site.rstrip(ITEMS))
+        has_label = any(isinstance(each, Call) and str(each.label) == site.rstrip(ITEMS) for each in inner)
+        return has_label and site.lstrip(string.digits).startswith(outer_site.lstrip(string.digits))
+
+    def _has_merged(self, attempt: int) -> bool:
+        """Return whether the handler got one receipt for two calls without a key. A repeated loop replays its tools."""
+        tools = {str(each.call.label) for each in walk(self._case.body) if isinstance(each, Tool)}
+        unkeyed = (each for each in self._select("received") if "keyed" not in each.function)
+        seen = Counter((each.call, each.answer) for each in self._select("saw", attempt=attempt))
+        return any(seen[each.call, each.answer] > 1 for each in unkeyed if each.site.rstrip(ITEMS) not in tools)
+
+    def _is_asked_twice(self) -> bool:
+        decided = [(each.call, each.answer) for each in self._select("approved", "denied")]
+        accepted = self._select("accepted")
+        pairs = ((first, second) for at, second in enumerate(accepted) for first in accepted[:at])
+        return len(set(decided)) < len(decided) or any(self._repeats(*each) for each in pairs)
+
+    def _repeats(self, first: Event, second: Event) -> bool:
+        is_about_same_call = first.site == second.site
+        match first.function, second.function:
+            case "effect", "effect":  # "New work" answers only for the held effect.
+                return first.value == second.value
+            case "effect", "path":
+                return is_about_same_call
+            case "path", "path" | "effect":
+                between = self._events[self._events.index(first) : self._events.index(second)]
+                has_news = any(each.kind in NEWS for each in between)
+                return first.attempt < second.attempt and (is_about_same_call or not has_news)
+            case _:
+                return first.function == second.function and is_about_same_call
+
+    # ---- what the guarantee costs, and what it leaves open ---------------------------------------------------------
+
+    def _find_change(self, attempt: int) -> str:
+        """Return what has changed outside the record up to an attempt."""
+        firsts: dict[str, str] = {}
+        for each in self._select("chose", "shrunk"):
+            if each.attempt > attempt:
+                break
+            if each.kind == "shrunk":
+                return "a shrunken list"
+            if firsts.setdefault(each.site, each.answer) != each.answer:
+                return CHOICES[each.function]
+        return "" if self._case.has_waits else "an expired wait"
+
+    def _judge_unaided(self) -> Verdict:
+        verdict = checker.judge(self._case, self._events)
+        if verdict.kind not in ("violation", "limit"):
+            return verdict
+        change = self._find_change(self._last.attempt)
+        if not self._has_succeeded:
+            return Verdict("limit", f"failed on a second path after {change}") if change else verdict
+        if verdict == checker.UNRESTORED:
+            return Verdict("violation", UNRESTORED)
+        if change and self._has_other_arguments() and "notice" in self._last.answer:
+            return Verdict("wrong success", f"a key had other arguments after {change}, named")
+        return Verdict("wrong success", verdict.reason) if verdict.kind == "limit" else verdict
+
+    def _has_other_arguments(self) -> bool:
+        sent = {identify(each): each.value for each in self._select("received")}
+        return any(
+            sent.get(identify(each), each.value) != each.value for each in self._list_reached(self._last.attempt)
+        )
+
+    def _judge_hold(self, hold: Event) -> Verdict:
+        """Judge the first hold by what had happened until then, and by the end to which accepting it has led."""
+        before = [*self._events[: self._events.index(hold)], Event(hold.attempt, "held")]
+        verdict = checker.judge(self._case, before)
+        cause = self._find_cause(hold)
+        if not cause:
+            return verdict
+        if verdict.kind == "violation":
+            change = self._find_change(hold.attempt)
+            return Verdict("limit", f"held only on a second path after {change}") if change else verdict
+        if self._has_succeeded and is_explained(self._case, self._events, self._select("received"), exactly=True):
+            return Verdict("precaution", f"held after {cause}")
+        return Verdict("right", f"held after {cause}")
+
+    def _find_cause(self, hold: Event) -> str:
+        if hold.function == "merge":
+            calls = Counter(each.call for each in self._select("called", attempt=hold.attempt))
+            unkeyed = {each.function for each in walk(self._case.body) if isinstance(each, Effect) and not each.keyed}
+            is_repeated = any(count > 1 and call[0] in {*unkeyed, "outer_effect"} for call, count in calls.items())
+            return "a repeated effect without a key" if is_repeated else ""
+        return self._find_change(hold.attempt)
