@@ -42,11 +42,11 @@ class Mailer:
     def draft(self, customer: str) -> str:
         return str(self._post(self._options.model_port, {"customer": customer})["text"])
 
-    @tenure.effect(name="email", key="to")
+    @tenure.effect(name="email", key="to", one_write=True)
     def send(self, to: str, text: str, signature: str = "") -> None:
         self._deliver(to, text + signature)
 
-    @tenure.effect  # Without a key, a reworded announcement is held for review.
+    @tenure.effect(one_write=True)  # Without a key, a reworded announcement is held for review.
     def announce(self, to: str, text: str) -> None:
         self._deliver(to, text)
 
@@ -120,7 +120,7 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_options()
-    agent = tenure.Agent(options.name, ttl_ms=TTL_MS)
+    agent = tenure.Agent(options.name, ttl_ms=TTL_MS, strict=True)
     agent.job(JOB)(Newsletter(options).handle)
     agent.run(finish_timeout=0.1)
 

@@ -25,6 +25,7 @@ from chaos.handlers.trees import (
     APPROVAL_ABOVE,
     ITEMS,
     POOL_SIZE,
+    SLOW_ATTEMPTS,
     TRIES,
     Agent,
     Block,
@@ -295,7 +296,7 @@ class Interpreter:
 
     async def request(self, node: Step | Effect | Turn, site: str, value: str) -> object:
         ticks = self._process.count_ticks(site)
-        if node in self._raced:
+        if node in self._raced and self._process.attempt <= SLOW_ATTEMPTS:
             await self._sleep(ticks * RACE_TICK_S)
         elif self.has_threads or not self.is_sync:
             await self._sleep(ticks * (THREAD_TICK_S if self.is_sync else TICK_S))

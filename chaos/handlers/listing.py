@@ -123,6 +123,6 @@ def format_history(events: list[Event]) -> str:
 
 def _format_event(event: Event) -> str:
     if event.kind == "accepted":
-        return f"ACCEPTED {event.function}: {event.answer}"
+        return f"ACCEPTED {event.function}: {event.answer.partition('. ')[0]}"
     call = f"{event.function}({', '.join(filter(None, event.call[1:]))})" if event.function else event.value
     return " ".join(filter(None, ["RECEIVED" if event.kind == "received" else event.kind, call, event.answer]))

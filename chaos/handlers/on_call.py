@@ -126,7 +126,7 @@ class _Operator:
 
     def _accept(self, attempt: int, hold: Question) -> None:
         subject: Subject = "effect" if self._case.answers_narrowly else "path"
-        subject = next((each for each in get_args(Subject) if re.search(rf"-{each}-\d+$", hold.key)), subject)
+        subject = next((each for each in get_args(Subject) if re.search(rf"[-/]{each}-\d+$", hold.key)), subject)
         self._events.append(Event(attempt, "accepted", subject, hold.stands_for, hold.key, hold.hold))
         self._occurrence.accept(hold.key, subject != "effect")
 

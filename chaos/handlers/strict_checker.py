@@ -109,8 +109,8 @@ class _Checker:
         match first.function, second.function:
             case "effect", "effect":  # "New work" answers only for the held effect.
                 return first.value == second.value
-            case "effect", "path":
-                return is_about_same_call
+            case "effect", "path":  # A handler that has changed its mind again may not call the new work any more.
+                return is_about_same_call and not self._find_change(second.attempt, since=first.attempt)
             case "path", "path" | "effect":
                 between = self._events[self._events.index(first) : self._events.index(second)]
                 has_news = any(each.kind in NEWS for each in between)
@@ -120,12 +120,12 @@ class _Checker:
 
     # ---- what the guarantee costs, and what it leaves open ---------------------------------------------------------
 
-    def _find_change(self, attempt: int) -> str:
+    def _find_change(self, attempt: int, since: int = 1) -> str:
         """Return what has changed outside the record up to an attempt."""
         firsts: dict[str, str] = {}
         for each in self._select("chose", "shrunk"):
-            if each.attempt > attempt:
-                break
+            if not since <= each.attempt <= attempt:
+                continue
             if each.kind == "shrunk":
                 return "a shrunken list"
             if firsts.setdefault(each.site, each.answer) != each.answer:

@@ -22,6 +22,8 @@ Naming = Literal["message", "key", "prompt", "state"]
 ITEMS = "abc"
 POOL_SIZE = 2
 TRIES = 2
+# A raced call is fast in later attempts, because an effect that always times out would be in doubt forever.
+SLOW_ATTEMPTS = 4
 APPROVAL_ABOVE = 100
 VALUE_MAX = 24
 

@@ -1,4 +1,4 @@
-"""The agent for tickets: a hand-written loop whose tool sends emails. A full night sets only its slots."""
+"""The agent for tickets: a hand-written loop whose tool sends emails. A full night has the default timings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def main() -> None:
     import httpx2  # Only this agent needs it, not the scenario that imports the constants.
 
     options = parse_options()
-    agent = tenure.Agent("support", slots=SLOTS)
+    agent = tenure.Agent("support", slots=SLOTS, strict=True)
     price = tenure.Price(input=INPUT_PRICE, output=OUTPUT_PRICE)
     model = httpx2.AsyncClient(transport=tenure.metering.async_transport(price=price), timeout=TIMEOUT_S)
     mail = httpx2.AsyncClient(headers={"User-Agent": options.name}, timeout=TIMEOUT_S, trust_env=False)
@@ -34,7 +34,7 @@ def main() -> None:
         response = await model.post(f"http://127.0.0.1:{options.model_port}/v1/chat/completions", json=request)
         return response.raise_for_status().json()["choices"][0]["message"]
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     async def email(to: str, text: str) -> None:
         response = await mail.post(f"http://127.0.0.1:{options.api_port}/", json={"to": to, "text": text})
         response.raise_for_status()

@@ -3,11 +3,11 @@
 import { Agent, effect, type Run, step } from "../../src/index.js";
 import { Mailer, options } from "./mailer.js";
 
-const agent = new Agent(options.name);
+const agent = new Agent(options.name, { strict: true });
 // The timeout is long because the scenario blocks some model calls, so that other occurrences queue up behind the run.
 const mailer = new Mailer(600_000);
 const draft = step("draft", mailer.draft);
-const send = effect("email", mailer.send, { key: "to" });
+const send = effect("email", mailer.send, { key: "to", oneWrite: true });
 
 async function sendReceipt(run: Run): Promise<void> {
   const { to } = run.payload as { to: string };

@@ -1,4 +1,4 @@
-/** The counterpart of chaos/emails/night/agent.py, on the AI SDK. All settings but the slots are defaults. */
+/** The counterpart of chaos/emails/night/agent.py, on the AI SDK. It sets only `slots` and `strict`. */
 
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, tool } from "ai";
@@ -7,8 +7,8 @@ import { Agent, meteredFetch, patient, type Run } from "../../src/index.js";
 import { durable } from "../../src/integrations/ai/index.js";
 import { options } from "./mailer.js";
 
-const agent = new Agent("support", { slots: 4 });
-const generate = durable(generateText);
+const agent = new Agent("support", { slots: 4, strict: true });
+const generate = durable(generateText, { oneWrite: ["email"] });
 const model = createOpenAI({
   apiKey: "unused",
   baseURL: `http://127.0.0.1:${options["model-port"]}/v1`,

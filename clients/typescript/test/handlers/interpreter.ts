@@ -20,6 +20,7 @@ import {
   POOL_SIZE,
   type Race,
   type Return,
+  SLOW_ATTEMPTS,
   type Step,
   TRIES,
   type Turn,
@@ -248,7 +249,8 @@ export class Interpreter {
 
   async request(node: Step | Effect | Turn, site: string, value: string): Promise<unknown> {
     const signal = raceSignal.getStore();
-    await sleep(this.process.countTicks(site) * (signal ? RACE_TICK_MS : TICK_MS), undefined, { signal });
+    const isSlow = signal && this.process.attempt <= SLOW_ATTEMPTS;
+    await sleep(this.process.countTicks(site) * (isSlow ? RACE_TICK_MS : TICK_MS), undefined, { signal });
     return this.process.request(node, site, value);
   }
 

@@ -116,6 +116,7 @@ export interface Case {
 export const ITEMS = ["a", "b", "c"];
 export const POOL_SIZE = 2;
 export const TRIES = 2;
+export const SLOW_ATTEMPTS = 4;
 export const APPROVAL_ABOVE = 100;
 const VALUE_MAX = 24;
 const ADLER_MODULUS = 65_521;
