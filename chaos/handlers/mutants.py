@@ -8,6 +8,7 @@ from typing import Any
 from unittest import mock
 
 from tenure._durable import approvals, decisions
+from tenure._durable.facts import Facts
 from tenure._durable.order import Order
 from tenure._durable.passages import Passage
 from tenure._durable.restoring.call_changes import CallChanges
@@ -52,6 +53,29 @@ def let_changed_prompt_take_any_loop() -> AbstractContextManager[object]:
     return mock.patch.object(Seat, "has_same_input", lambda *_: True)
 
 
+# ---- the rules of a strict agent -------------------------------------------------------------------------------------
+
+
+def let_any_return_succeed() -> AbstractContextManager[object]:
+    return mock.patch.object(decisions, "_list_departures", lambda *_: [])
+
+
+def drop_approved_effects() -> AbstractContextManager[object]:
+    return mock.patch.object(Facts, "list_approved", lambda _: [])
+
+
+def merge_without_asking() -> AbstractContextManager[object]:
+    return mock.patch.object(decisions, "decide_merge", lambda *_, **__: decisions.Decision(decisions.Action.REPLAY))
+
+
+def continue_without_state() -> AbstractContextManager[object]:
+    return mock.patch.object(decisions, "decide_unrestored", lambda *_: decisions.Decision(decisions.Action.REPLAY))
+
+
+def ask_again_about_held_attempt() -> AbstractContextManager[object]:
+    return mock.patch.object(Facts, "is_accepted", Facts.is_cleared)
+
+
 MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     each.__name__.replace("_", "-"): each
     for each in (
@@ -63,5 +87,10 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         approve_without_self,
         restore_no_state,
         let_changed_prompt_take_any_loop,
+        let_any_return_succeed,
+        drop_approved_effects,
+        merge_without_asking,
+        continue_without_state,
+        ask_again_about_held_attempt,
     )
 }

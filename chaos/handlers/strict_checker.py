@@ -106,15 +106,17 @@ class _Checker:
 
     def _repeats(self, first: Event, second: Event) -> bool:
         is_about_same_call = first.site == second.site
+        # A handler that changes its path again may have retried that call, or may have dropped the new work.
+        is_about_same_path = is_about_same_call and not self._find_change(second.attempt, since=first.attempt)
         match first.function, second.function:
             case "effect", "effect":  # "New work" answers only for the held effect.
-                return first.value == second.value
-            case "effect", "path":  # A handler that has changed its mind again may not call the new work any more.
-                return is_about_same_call and not self._find_change(second.attempt, since=first.attempt)
+                return first.value == second.value and is_about_same_path
+            case "effect", "path":
+                return is_about_same_path
             case "path", "path" | "effect":
                 between = self._events[self._events.index(first) : self._events.index(second)]
                 has_news = any(each.kind in NEWS for each in between)
-                return first.attempt < second.attempt and (is_about_same_call or not has_news)
+                return first.attempt < second.attempt and (is_about_same_path or not has_news)
             case _:
                 return first.function == second.function and is_about_same_call
 

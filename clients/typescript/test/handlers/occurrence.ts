@@ -97,7 +97,7 @@ export class Occurrence {
   #hasEffectsNotDone(): boolean {
     const { effects, run } = this.#history;
     const isUnused = run.decisions.some((each) => each.approved && effects.every(({ key }) => key !== each.effect));
-    return isUnused || effects.some((each) => each.state === RecordState.RETRYABLE);
+    return isUnused || effects.some((each) => each.state === RecordState.RETRYABLE && !each.placement?.wholePath);
   }
 
   async #attempt(): Promise<void> {

@@ -1,0 +1,55 @@
+"""The checker of ``strict`` on histories that are written out, so that no engine takes part."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.handlers.strict_checker import ASKED_TWICE, MERGED, UNCALLED, UNREACHED, judge
+from chaos.handlers.trees import Case, Condition, Effect, Nested, Race, Retry, Return
+from tests.chaos.handlers.test_checker import PAYMENTS, parse
+
+SIDES = Case((Condition(1, (Effect(2),), (Effect(3),)),))
+RACE = Case((Race(1, body=(Effect(2),), other=(Effect(3),)),))
+GUARD = Case((Return(1), Effect(2), Effect(3)))
+INNER_GUARD = Case((Nested(4, (Return(1), Effect(2))),))
+APPROVAL = Case((Return(1), Effect(2, amounts=(240,))))
+REPEAT = Case((Retry((Effect(1),)),))
+PRICE = Case((Condition(1, gives_value=True), *(Effect(each, keyed=True, takes_value=True) for each in (2, 3))))
+
+FLIPPED = "chose condition 1 =yes; received pay 2 | chose condition 1 =no"
+SECOND = "called pay 3; received pay 3"
+PAID = "chose return 1 =no; called pay 2; received pay 2"
+LEFT = "chose return 1 =yes"
+STORED = "computed outer_step 4 | saw outer_step 4; succeeded"
+TWICE = "called pay 1; received pay 1 =ok1; saw pay 1 =ok1; called pay 1"
+REPRICED = (
+    "chose condition 1 =no; received pay_keyed 2 no | "
+    "chose condition 1 =yes; called pay_keyed 2 yes; called pay_keyed 3 yes; received pay_keyed 3 yes"
+)
+
+HISTORIES = {
+    "both sides": (SIDES, f"{FLIPPED}; {SECOND}; succeeded =notice", UNREACHED),
+    "both sides, accepted": (SIDES, f"{FLIPPED}; accepted path a | {SECOND}; succeeded", "right"),
+    "only a merge accepted": (SIDES, f"{FLIPPED}; accepted merge a | {SECOND}; succeeded", UNREACHED),
+    "skipped after the answer": (SIDES, f"{FLIPPED}; accepted path a | {SECOND} | succeeded", UNREACHED),
+    "same question": (SIDES, f"{FLIPPED}; accepted effect a | {SECOND}; accepted path a | succeeded", ASKED_TWICE),
+    "nothing new": (SIDES, f"{FLIPPED}; accepted path a | accepted path b | succeeded", ASKED_TWICE),
+    "held too late": (RACE, f"chose race 1 =yes; received pay 2 | chose race 1 =no; {SECOND}; held", "limit"),
+    "early return": (GUARD, f"{PAID} | {LEFT}; succeeded", UNREACHED),
+    "half done": (GUARD, f"{PAID} | {LEFT}; accepted path a | succeeded", "right"),
+    "all done": (GUARD, f"{PAID}; {SECOND} | {LEFT}; accepted path a | succeeded", "precaution"),
+    "held for nothing": (PAYMENTS, "received pay 1 | accepted path a | succeeded", "needless hold"),
+    "inside a replayed step": (INNER_GUARD, f"{PAID}; {STORED}", "right"),
+    "left out of a replayed step": (INNER_GUARD, f"{PAID} | {LEFT}; {STORED}", UNREACHED),
+    "approved in vain": (APPROVAL, f"approved pay_asks 2 | {LEFT}; succeeded", UNCALLED),
+    "approved twice": (APPROVAL, "approved pay_asks 2 | approved pay_asks 2 | failed", ASKED_TWICE),
+    "merged": (REPEAT, f"{TWICE}; saw pay 1 =ok1; succeeded", MERGED),
+    "merge accepted": (REPEAT, f"{TWICE}; accepted merge a | called pay 1; succeeded", "precaution"),
+    "two prices": (PRICE, f"{REPRICED}; succeeded =notice", "wrong success"),
+    "two prices in silence": (PRICE, f"{REPRICED}; succeeded", "violation"),
+}
+
+
+@pytest.mark.parametrize(("case", "history", "kind_or_reason"), HISTORIES.values(), ids=HISTORIES)
+def test_history_gets_its_verdict(case: Case, history: str, kind_or_reason: str) -> None:
+    assert kind_or_reason in judge(case, parse(history))
