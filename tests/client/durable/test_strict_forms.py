@@ -12,6 +12,7 @@ import tenure
 from tenure.effects import current
 
 from tests.client.durable import support
+from tests.client.durable.test_approvals import asked
 from tests.client.durable.test_error_policy import REMEDY, ChatError, chat, post, post_with_retry, request, run
 from tests.client.failing_servers import Http, serving
 from tests.client.sidecar_helpers import working
@@ -183,3 +184,28 @@ async def test_operator_reads_the_remedy_and_settles_once(address, style, defers
                 await job.settle(happened=False)
                 await job.reaches("SUCCEEDED")
     assert server.requests == 2
+
+
+@pytest.mark.parametrize("approves_last", [False, True])
+async def test_effect_around_approvals_is_held_only_once(address, style, mail, approves_last):
+    pay = style.effect(mail.send, approval=True, one_write=True)
+
+    @style.effect
+    async def pay_both():
+        await pay("ann")
+        await pay("bob")
+
+    async def handler(run):
+        with contextlib.suppress(tenure.ApprovalRejected):
+            await pay_both()
+
+    async with support.serving(address, uuid.uuid4().hex) as job:
+        await job.client.apply_job(job.name, **support.OPTIONS)
+        await job.client.trigger_job(job.name)
+        async with replica(address, job, style.handler(handler), strict=True):
+            assert REMEDY in (await job.settle(happened=False)).error
+            for approve in (True, approves_last):
+                (waiting,) = await asked(job)
+                await job.client.decide_approval(waiting, approve=approve, reason="checked")
+            await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob"][: 1 + approves_last]

@@ -29,6 +29,7 @@ class AgentSpec:
     # If true, the SDK uses a client of `tenure.metering`, and each request allows 100 tokens of output.
     metered: bool = False
     key: object = None
+    one_write: Sequence[str] = ()
     # A message of the assistant before the user's. Only `run` without a stream supports it.
     question: str = ""
     name: str = "support"

@@ -32,7 +32,7 @@ def build(spec, more_tools=()):
     tools = [as_tool(each) for each in spec.tools]
     for each in tools:
         each.handle_tool_error = True
-    middleware = [TenureMiddleware(key=spec.key)]
+    middleware = [TenureMiddleware(key=spec.key, one_write=spec.one_write)]
     options = {"system_prompt": spec.instructions, "name": spec.name, "middleware": middleware}
     return create_agent(model_for(spec), [*tools, *more_tools], **options)
 

@@ -43,8 +43,8 @@ async def run(spec, message, data=None):
         if not spec.stream:
             if spec.question:
                 message = [{"role": "assistant", "content": spec.question}, {"role": "user", "content": message}]
-            return (await Runner.run(agent, message, context=data, key=spec.key)).final_output
-        result = Runner.run_streamed(agent, message, data, key=spec.key)
+            return (await Runner.run(agent, message, context=data, key=spec.key, one_write=spec.one_write)).final_output
+        result = Runner.run_streamed(agent, message, data, key=spec.key, one_write=spec.one_write)
         raw = [each.data async for each in result.stream_events() if each.type == "raw_response_event"]
         assert "".join(each.delta for each in raw if each.type == "response.output_text.delta") == result.final_output
         return result.final_output
@@ -56,6 +56,8 @@ def run_sync(spec, message, data=None):
         runner.get_loop()
         client = connect(spec)
         try:
-            return Runner.run_sync(build(spec, client), message, context=data, key=spec.key).final_output
+            return Runner.run_sync(
+                build(spec, client), message, context=data, key=spec.key, one_write=spec.one_write
+            ).final_output
         finally:
             runner.run(client.close())

@@ -24,7 +24,7 @@ def build(spec):
         instructions=spec.instructions,
         tools=spec.tools,
         toolsets=[MCPToolset(spec.mcp_url)] if spec.mcp_url else [],
-        capabilities=[TenureDurability(key=spec.key)],
+        capabilities=[TenureDurability(key=spec.key, one_write=spec.one_write)],
     )
 
 

@@ -95,6 +95,7 @@ class Call:
         self.has_job_scope = False
         self.has_passage = False  # True if the journal has an entry for it
         self.is_retry = False  # True if it, or an earlier call of its task, has failed in an earlier attempt
+        self.may_await_approval = False  # True for an effect that is known to do nothing before an inner approval
         self.is_in_doubt = False  # True if this call has left its effect in doubt
         self.numbers = Numbers()
         self.commands: set[object] = set()  # those that this call has started, or is about to start

@@ -38,6 +38,7 @@ from tenure._durable.changes.stored import detach
 from tenure._durable.databases.transactions import has_open_transaction
 from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
+from tenure._durable.error_policy import may_await_approval
 from tenure._durable.facts import Lookup, Question
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.idempotency import EffectOptions, keep, perform
@@ -196,6 +197,7 @@ class Effect:
         state = self._state
         call = self._call
         attempt.owner = current_owner()
+        call.may_await_approval = may_await_approval(state.facts.effects.get(call.key))
         state.callers[call.key] = self._caller
         state.account.note_performed()
         try:

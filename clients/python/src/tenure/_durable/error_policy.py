@@ -22,8 +22,17 @@ from tenure._durable.verdicts import Evidence, Verdict, decide_verdict
 from tenure._session.records.attempts import Failure
 from tenure._session.records.older_formats import mark_interrupted
 from tenure._stored_response import error_for, status_of
+from tenure.v1 import dedup_pb2
 
-__all__ = ["ErrorPolicy", "ProofPolicy", "find_unconfirmed_write", "is_proof", "judge_declined", "repeatable_failure"]
+__all__ = [
+    "ErrorPolicy",
+    "ProofPolicy",
+    "find_unconfirmed_write",
+    "is_proof",
+    "judge_declined",
+    "may_await_approval",
+    "repeatable_failure",
+]
 
 # An error's text is cut to this size before a remedy, so that the limit of a record does not cut the remedy off.
 CAUSE_BYTES_MAX = 500
@@ -165,7 +174,19 @@ def _find_decline(error: BaseException, call: Call | None, *, defers: bool) -> E
         return Evidence.ANSWERED
     is_from_approval = all(isinstance(each, errors.AwaitingApproval | errors.ApprovalRejected) for each in others)
     awaits_approval = call is not None and isinstance(call.rejection, errors.AwaitingApproval)
-    return Evidence.STOPPED if is_from_approval or awaits_approval or defers else None
+    if is_from_approval or awaits_approval:
+        return Evidence.STATED if call is not None and call.may_await_approval else Evidence.STOPPED
+    return Evidence.STOPPED if defers else None
+
+
+def may_await_approval(earlier: dedup_pb2.Record | None) -> bool:
+    """Return whether an operator has settled an effect's last try as not done, or that try was free to wait.
+
+    A doubt withholds the request for approval, so without this the effect would be held again in every attempt.
+    """
+    if earlier is None or earlier.state != dedup_pb2.RECORD_STATE_RETRYABLE:
+        return False
+    return earlier.resolved or errors.AwaitingApproval.__name__ in earlier.error
 
 
 def _is_result(error: BaseException, call: Call | None) -> bool:

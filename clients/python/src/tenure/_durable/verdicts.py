@@ -20,7 +20,7 @@ __all__ = ["Evidence", "Verdict", "decide_verdict"]
 
 
 class Evidence(Enum):
-    STATED = "stated"  # The function itself has raised `NotDone`.
+    STATED = "stated"  # The function itself has raised `NotDone`, or an operator has settled the same stop.
     ANSWERED = "answered"  # A tool has raised an answer for its model, and no write was seen.
     STOPPED = "stopped"  # An inner call's approval, or a tool's `NotNow`, has ended it, and no write was seen.
     REJECTED = "rejected"  # The error is a clear rejection, and nothing that was seen may have acted.
