@@ -23,8 +23,8 @@ function enqueue(send: Send, concurrency = 2): Send {
   return (channel) => queue.add(() => send(channel));
 }
 
-function viaSlack(slackApiUrl: string, options: object = {}): Send {
-  const slack = new WebClient("none", { slackApiUrl, logLevel: LogLevel.ERROR, ...options });
+function viaSlack(slackApiUrl: string, options: object = {}, Client = WebClient): Send {
+  const slack = new Client("none", { slackApiUrl, logLevel: LogLevel.ERROR, ...options });
   return (channel) => slack.chat.postMessage({ channel, text: "hi" });
 }
 
@@ -40,6 +40,8 @@ const QUEUES: Record<string, (chat: Chat) => Send> = {
   "p-queue with axios": ({ url }) => enqueue(viaAxios(url)),
   Bottleneck: ({ send }) => new Bottleneck({ maxConcurrent: 2 }).wrap(send),
   "Slack's SDK": ({ url }) => viaSlack(url, { maxRequestConcurrency: 2, ...NO_RETRIES }),
+  "Slack's SDK 7, which uses axios": ({ url }) =>
+    viaSlack(url, { maxRequestConcurrency: 2, ...NO_RETRIES }, require("slack-7").WebClient),
   "a pool of node:http": ({ url }) => viaAxios(url, { httpAgent: new HttpAgent({ keepAlive: true, maxSockets: 2 }) }),
   "a pool of undici": ({ url }) => {
     const pool = new Pool(url, { connections: 2 });
