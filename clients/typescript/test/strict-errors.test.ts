@@ -182,6 +182,26 @@ describe("with a sidecar", () => {
     assert.deepEqual(accepted, ["a"]);
   });
 
+  for (const approvesLast of [false, true]) {
+    test(`an effect around two approvals is held only once: the last is approved ${approvesLast}`, async (t) => {
+      const { send, accepted } = await startMailServer(t);
+      const pay = effect("pay", send, { approval: true, oneWrite: true });
+      const both = effect("both", () => pay("ann").then(() => pay("bob")));
+      const handler = () => both().catch(() => {});
+      const { agent, name, ended } = serveJob(t, sidecar, `around-${approvesLast}`, handler, {}, { strict: true });
+      await agent.applyJob(name, JOB);
+      await agent.triggerJob(name);
+      assert((await ended()).held);
+      await settle(t, sidecar, name, "retry");
+      await using operator = new Agent("operator", { address: sidecar.operatorAddress, ...PATIENT, logger: silent });
+      for (const approve of [true, approvesLast]) {
+        const request = await eventually(async () => (await operator.listApprovals(name))[0]);
+        await operator.decideApproval(request, { approve, reason: "checked" });
+      }
+      assert.deepEqual([(await ended()).state, accepted], ["succeeded", approvesLast ? ["ann", "bob"] : ["ann"]]);
+    });
+  }
+
   const CASES: [string, Answer, Omit<IdempotentOptions<[]>, "key">, string, boolean?][] = [
     ["a lost reply is in doubt", "reset", { oneWrite: true }, "RecordUnknown"],
     ["a 429 is in doubt", 429, {}, "RecordUnknown"],

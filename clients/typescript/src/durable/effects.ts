@@ -18,6 +18,7 @@ import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job
 import { warnOnce } from "../base/log.js";
 import { throwAsRunEnded } from "../jobs/context.js";
 import { effectsNotEnabled, supports } from "../session/older-sidecars.js";
+import { mayAwaitApproval } from "../session/records/evidence.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
@@ -201,6 +202,7 @@ class Effect<T> {
 
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt }, this.call.name);
     if (hold) return this.#hold(attempt, hold);
+    attempt.mayAwaitApproval = mayAwaitApproval(earlier);
     attempt.attach = (result) => this.passage.changes?.attachTo(result) ?? result;
     const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
     if (attempt.whyNotKept)

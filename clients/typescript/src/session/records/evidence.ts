@@ -2,6 +2,7 @@
 
 import { errorText } from "../../base/descriptions.js";
 import { ApprovalRejected, NotDone } from "../../base/errors.js";
+import { type Record, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
 import { NotNow } from "../../base/outcomes.js";
 import { get } from "../../base/properties.js";
 import { isWaiting } from "../../base/suspensions.js";
@@ -58,8 +59,18 @@ export function failureIn(result: unknown, requests: RequestLog, isTool = false)
  */
 function isTurnedBack(error: unknown, requests: RequestLog, isTool: boolean): boolean {
   if (requests.hasWritten) return false;
-  if (isWaiting(error) || error instanceof ApprovalRejected) return true;
-  return isTool && error instanceof NotNow;
+  return isFromApproval(error) || (isTool && error instanceof NotNow);
+}
+
+export const isFromApproval = (error: unknown): boolean => isWaiting(error) || error instanceof ApprovalRejected;
+
+/**
+ * Returns whether an operator has settled an effect's last try as not done, or that try was free to wait.
+ * A doubt withholds the request for a nested approval, so without this the effect would be held in every attempt.
+ */
+export function mayAwaitApproval(earlier: Record | undefined): boolean {
+  if (earlier?.state !== RecordState.RETRYABLE) return false;
+  return earlier.resolved || earlier.error.endsWith("because the run waits for an approval");
 }
 
 /** Returns the evidence that the call which threw `error` has had no effect. */

@@ -21,7 +21,7 @@ import { persist } from "../connection/resending.js";
 import type { Session } from "../connection/types.js";
 import { sendWithFallback } from "../older-sidecars.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
-import { failureIn, findEvidence, lenientOutcome, ResponseError } from "./evidence.js";
+import { failureIn, findEvidence, isFromApproval, lenientOutcome, ResponseError } from "./evidence.js";
 import { RequestLog } from "./observed-requests.js";
 import type { Caller } from "./queued-writes.js";
 import { decideVerdict, type VerdictOptions } from "./verdicts.js";
@@ -110,6 +110,8 @@ function applyOwnRule(rules: ErrorRules, error: unknown): ErrorOutcome | undefin
 export class Attempt {
   /** True if no earlier try can have happened, and the cluster can record that. */
   untried = false;
+  /** True if the work is known to do nothing before the approval of a nested call. */
+  mayAwaitApproval = false;
   /** True if the attempt has failed, and the work may have happened. */
   isUncertain = false;
   /** True if a person must also settle that. */
@@ -262,7 +264,8 @@ export class Attempt {
   private classify(error: unknown, policy: Policy): Ending {
     try {
       const evidence = findEvidence(error, this.requests, policy.tool !== undefined);
-      const proven = decideVerdict(evidence, policy) === "notDone";
+      const isSettled = evidence === "stopped" && this.mayAwaitApproval && isFromApproval(error);
+      const proven = decideVerdict(isSettled ? "stated" : evidence, policy) === "notDone";
       if (evidence === "stopped" && proven) return { outcome: "notDone" };
       // A `ResponseError` stands for a returned value. The user's `isFinal` and `classify` get only thrown errors.
       const thrown = !(error instanceof ResponseError);

@@ -4,7 +4,7 @@
  */
 
 export type Evidence =
-  | "stated" // The function itself has thrown `NotDone`.
+  | "stated" // The function itself has thrown `NotDone`, or an operator has settled its stop for an approval.
   | "stopped" // A nested call's approval, or a tool's `NotNow`, has ended it, and no write was seen.
   | "rejected" // The error is a clear rejection, and nothing that was seen may have acted.
   | "writesRejected" // Whatever the error is, all the deciding requests were clearly rejected.
