@@ -21,7 +21,7 @@ TEXT_LENGTH_MAX = 600
 TEXT_LINES_MAX = 3
 # The usual answers, by their labels. Any other keeps its whole text.
 ANSWERS = {
-    "It happened": "It happened (the handler gets None, unless you add --result JSON, and no changes to its state)",
+    "It happened": "It happened (the handler gets None, unless you add --result JSON; changes to state are lost)",
     "It did not happen": "It did not happen, so run it again",
     "Do not try again": "Do not try again (the handler gets an error)",
     "Same work": "Same work, so skip the new call",

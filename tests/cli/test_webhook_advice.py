@@ -137,3 +137,12 @@ async def test_retirement_forgets_the_election(chat, monkeypatch):
     await abandon(chat.cluster, "mail.poller", monkeypatch)
     await chat.run(await chat.find("lease retire"))
     assert not (await get_lease(chat.cluster.stubs(), "mail.poller")).HasField("election")
+
+
+async def test_hold_of_one_call_is_no_doubt_and_no_path(chat):
+    run = await chat.start()
+    await chat.worker.hold(run, "state", "book", "book has changed deps.token")
+    await chat.worker.fail(run, "book has changed deps.token", retryable=True)
+    assert "WITHOUT" in await chat.run(await chat.find("explain"))
+    text = "\n".join(chat.messages)
+    assert "Continue without the change / Give up" in text and not re.search("doubt|path", text), text

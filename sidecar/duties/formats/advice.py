@@ -72,6 +72,12 @@ def describe_advice(rows: Iterable[Notification]) -> str:
     return f"What to do: {first['advice']}{actions}"
 
 
+def is_call_held(row: Notification) -> bool:
+    """Return whether a notification is about a hold of one call. The core stores that like an effect in doubt."""
+    (diagnosis,) = _read([row], "diagnosis")
+    return bool(diagnosis) and diagnosis["cause"] in ("identical_call", "unrestored_state")
+
+
 def _settle_command(rows: Iterable[Notification]) -> str:
     """Return the command that settles the rows' unconfirmed costs, or "" if there are none."""
     found = list(filter(None, _read(rows, "unconfirmed")))

@@ -17,7 +17,7 @@ from sidecar.core.extensions.approvals.actions import NOTIFIED_MAX
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification, Subject
 from sidecar.core.jobs.reasons import Why, parse, without_advice
-from sidecar.duties.formats.advice import DETAILED_MAX, describe_advice, remedy_lines
+from sidecar.duties.formats.advice import DETAILED_MAX, describe_advice, is_call_held, remedy_lines
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
@@ -81,7 +81,7 @@ def cause_of(row: Notification) -> str:
     reason = round_quoted(without_advice(row.reason))
     error = round_quoted(without_command(without_advice(row.error)))
     if row.event in (kinds.FAILED, kinds.MISSED):
-        reason = in_words(reason)
+        reason = "" if is_call_held(row) else in_words(reason)
     if row.what == kinds.HELD:
         parsed = parse(reason)
         if parsed.why is Why.KEY_FORMAT:

@@ -33,6 +33,8 @@ CASES = {
     "restored": ("after the restored backup", "--as stopped-before", "DOUBT_CAUSE_RESTORED"),
     "held_turn": ("recorded answer for ask is lost", "Ask the model", "DOUBT_CAUSE_HELD_TURN"),
     "left_path": ("has left its recorded path", "--as new-path", "DOUBT_CAUSE_LEFT_PATH"),
+    "identical_call": ("pay was called twice", "Merge the calls into one", "DOUBT_CAUSE_IDENTICAL_CALL"),
+    "unrestored_state": ("the replay of pay lacks a change", "2 effects selected", "DOUBT_CAUSE_UNRESTORED_STATE"),
     "changed_call": ("email may repeat an earlier call", "email (new)", "DOUBT_CAUSE_CHANGED_CALL"),
     "held": ("held for review: its replica was lost", "to=ann", ""),
     "failed": ("1 occurrence of mail failed (no route).", "no route", "JOB_CAUSE_FAILED ATTENTION_KIND_FAILED"),
@@ -129,6 +131,19 @@ class Scene:
     async def two_in_doubt(self):
         await self.in_doubt()
         await self.in_doubt()
+
+    async def hold_call(self, kind):
+        started = await self.start()
+        await self.agent.hold(started, kind, "pay", "why")
+        await self.agent.complete(started)
+        await self.succeed()
+
+    async def identical_call(self):
+        await self.hold_call("merge")
+
+    async def unrestored_state(self):
+        await self.hold_call("state")
+        await self.hold_call("state")
 
     async def restored(self):
         await self.in_doubt(UNRECORDED)

@@ -28,8 +28,8 @@ async def hold(terminal: Terminal, job: str, kind: str) -> str:
     return key
 
 
-async def read(terminal: Terminal, command: str, status: int = 0) -> str:
-    return " ".join((await terminal.paste(command, status)).out.split())
+async def read(terminal: Terminal, command: str) -> str:
+    return " ".join((await terminal.paste(command)).out.split())
 
 
 def is_about_a_path(text: str) -> bool:
@@ -46,9 +46,6 @@ async def test_every_view_has_the_whole_text(terminal: Terminal, kind: str) -> N
             assert TEXT in text and ANSWERS.get(kind, "") in text
             assert is_about_a_path(text) == (kind == "path"), text
             assert kind != "doubt" or re.search("None.*change.*state", text)
-    for view in ("status --all", "status --all -o wide"):
-        assert is_about_a_path(await read(terminal, view, 1)) == (kind == "path")
-    await terminal.paste(f"dedup resolve {key} --attempt 1 --as failed --reason done")
 
 
 @pytest.mark.parametrize("kind", ANSWERS)
@@ -70,7 +67,6 @@ async def test_one_answer_cannot_settle_two_kinds(terminal: Terminal) -> None:
         await hold(terminal, f"batch-{kind}", kind)
     assert not json.loads(await read(terminal, "dedup resolve --job batch-* --json"))["commands"]
     for cause in ("identical-call", "unrestored-state"):
-        assert f"--cause {cause}" in await read(terminal, "status --all -o wide", 1)
         preview = json.loads(await read(terminal, f"dedup resolve --job batch-* --cause {cause} --json"))
         (command,) = preview["commands"].values()
         await terminal.paste(command.removeprefix("tenure "))

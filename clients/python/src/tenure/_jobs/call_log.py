@@ -291,7 +291,8 @@ class CallLog:
         if is_separate:
             entry.message.keyed = current.message.keyed
             # Only these notices can be about a call that has run.
-            if notice not in URGENT_NOTICES or current.message.state == job_pb2.CALL_STATE_REUSED:
+            may_have_run = notice in URGENT_NOTICES and current.message.notice in URGENT_NOTICES
+            if not may_have_run or current.message.state == job_pb2.CALL_STATE_REUSED:
                 entry.mark_reused()
             entry.end()
         else:
