@@ -87,6 +87,8 @@ CONSTANTS = {
     "jobs.runs.assignment.POLLED_GROUPS_MAX": 2,
     "jobs.runs.assignment._SLACK": 3,
     "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 3_000,
+    "jobs.runs.doubtful_successes.JOBS_MAX": 3,
+    "jobs.runs.doubtful_successes.MARKS_MAX": 2,
     "jobs.runs.ends.DISTURBED_MAX": 3,
     "jobs.runs.ends.DISTURBED_TOTAL_MAX": 4,
     "jobs.runs.ends.RESTARTS_MAX": 3,

@@ -345,7 +345,7 @@ def _explain_answer(
     """Return what settling the record means for the agent, or "" if the record's new state says it all."""
     if _holds_one_call(before):
         if request.new_path:
-            return f"{display.one_line(before.error)}\nYour answer, for this call only: {_describe_acceptance(before)}"
+            return f"{_describe_acceptance(before)} This answers only: {display.one_line(before.error)}"
         return "The hold is not accepted. If the handler reaches that call again, the occurrence is held again."
     if before.placement.whole_path:  # The record asks whether the handler may leave its recorded path.
         if after.cleared:

@@ -12,6 +12,7 @@ from sidecar.core.jobs.reasons import without_advice
 from sidecar.story import advice, calls, causes, effect_lists, facts, path_holds, tracebacks
 from sidecar.story.periods import list_periods
 from sidecar.text import display, sentences
+from sidecar.text.brief_errors import error_with_remedy
 from sidecar.text.reasons import EFFECTS_MERGED
 
 _STATUSES = {"pending": "queued", "retrying": "waiting for its next attempt", "unknown": "outcome unknown"}
@@ -74,7 +75,17 @@ def build_story(
     if story.HasField("last_input") and not can_drop(story.last_input.key):
         story.ClearField("last_input")
     story.short_traceback = "\n".join(tracebacks.summarize_failure(story))
+    _add_remedy(story.failed_call, occurrence)
     return advice.advise(story, occurrence, job, same_time)
+
+
+def _add_remedy(call: job_pb2.Call, occurrence: Occurrence) -> None:
+    """Show a doubt's recorded error if it says more. A call reports only its exception, without the client's remedy."""
+    for entry in facts.list_doubts(occurrence):
+        if entry.key == call.key and call.state == job_pb2.CALL_STATE_IN_DOUBT:
+            recorded = sentences.unwrap_doubt(without_advice(entry.error))
+            if len(recorded) > len(call.error):
+                call.error = error_with_remedy(recorded)
 
 
 def _excuse_replays_and_handovers(occurrence: Occurrence, attempts_by_number: dict[int, story_pb2.Period]) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 
-from sidecar.text.durations import shorten
-from sidecar.text.sentences import without_command
+from sidecar.text.durations import shorten, shorten_middle
+from sidecar.text.sentences import unwrap_doubt, without_command
 
 LENGTH_MAX = 100
+DOUBT_LENGTH_MAX = 900
 _SCAN_MAX = 600
 # Libraries end their errors with a link to their documentation.
 _REFERRAL = re.compile(
@@ -34,6 +35,11 @@ def mask_credentials(text: str) -> str:
 def brief_error(error: str) -> str:
     """Return the start of an error as one line, without advice or credentials, and with only the host of each URL."""
     line = " ".join(without_command(mask_credentials(error)[:_SCAN_MAX]).split())
-    line = re.sub(r"^interrupted \((.*?)\)?$", r"\1", line)  # A client wraps the error of an effect in doubt.
+    line = unwrap_doubt(line)
     line = _RETRIES.sub(lambda found: _WRAPPER.sub("", found[1]), _POOL.sub(r"\1:\2", line))
     return shorten(_URL.sub(r"\1", _REFERRAL.sub("", line) or line).rstrip(" .,;:"), LENGTH_MAX)
+
+
+def error_with_remedy(error: str) -> str:
+    """Return the error of an effect in doubt. It can quote a long response before its remedy, so the middle is cut."""
+    return shorten_middle(without_command(error), DOUBT_LENGTH_MAX)

@@ -23,6 +23,11 @@ def without_command(error: str) -> str:
     return without_code(cut_command(error, "…"))
 
 
+def unwrap_doubt(error: str) -> str:
+    """Remove the word with which a client wraps the error of an effect in doubt."""
+    return re.sub(r"^interrupted \((.*?)\)?\Z", r"\1", error, flags=re.DOTALL)
+
+
 def is_about_doubt(error: str) -> bool:
     """Return whether an error looks like a client's own words for a doubt. Use it only to shorten output."""
     return error.startswith("RecordUnknown")

@@ -304,3 +304,15 @@ async def test_unreported_doubt_stays_in_its_attempts(scene, answer, expected):
 def test_advice_for_a_lost_agent_names_finish_timeout() -> None:
     assert "finish_timeout" in ask_group(job_pb2.DOUBT_CAUSE_AGENT_LOST, "send").remark
     assert "finish_timeout" not in ask_group(job_pb2.DOUBT_CAUSE_ERROR, "send").remark
+
+
+async def test_call_in_doubt_shows_the_remedy_after_a_long_error(scene):
+    await scene.start()
+    error = "HTTPError: " + "too many requests " * 50
+    async with agent(scene.stubs.address) as one:
+        run = await one.claim("mail")
+        key = await one.doubt(run, "post", "1", f"interrupted ({error * 3}. Pass one_write=True)")
+        await one.report(run, Call(number=1, kind=job_pb2.CALL_KIND_EFFECT, state=FAILED, key=key, error=error))
+        await one.complete(run)
+    shown = (await scene.story()).failed_call.error
+    assert shown.startswith("HTTPError: ") and shown.endswith("Pass one_write=True") and len(shown) < 1_000

@@ -18,8 +18,8 @@ from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
 from sidecar.story import facts
 from sidecar.story.cautions import loss_lines
-from sidecar.text import display, sentences
-from sidecar.text.durations import shorten
+from sidecar.text import display
+from sidecar.text.brief_errors import error_with_remedy
 from sidecar.text.reasons import in_words
 
 # With more holds or doubts than this, they are grouped.
@@ -102,7 +102,7 @@ def group_lines(doubts: Iterable[Doubt], jobs: Selection, flags: str) -> list[st
         text = f"{function or 'unnamed'} in {_name_jobs(each.occurrence for each in members)}: {describe_cause(cause)}"
         if cause == job_pb2.DOUBT_CAUSE_ERROR:
             commonest_error, _ = Counter(each.entry.error for each in members).most_common(1)[0]
-            text += f", such as {shorten(sentences.without_command(commonest_error))}"
+            text += f", such as {error_with_remedy(commonest_error)}"
         lines += [
             f"{len(members):>5}  {display.one_line(text)}",
             *_example_lines(each.occurrence for each in members),

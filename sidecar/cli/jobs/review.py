@@ -8,10 +8,9 @@ from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import format_cap, label
 from sidecar.cli.terminal.stubs import dedup_pb2, job_pb2, story_pb2
 from sidecar.files import times
-from sidecar.text import display, sentences
-from sidecar.text.durations import shorten_middle
+from sidecar.text import display
+from sidecar.text.brief_errors import error_with_remedy
 
-ERROR_LENGTH_MAX = 900
 Command = Callable[["story_pb2.Action", "job_pb2.Occurrence", str], str]
 
 
@@ -76,9 +75,7 @@ def subject_lines(question: story_pb2.Question) -> list[str]:
 
 
 def format_error(entry: job_pb2.ProgressEntry) -> str:
-    """Return the whole text of a hold. An effect's error can quote a long response, so that loses its middle."""
-    error = display.one_line(sentences.without_command(entry.error))
-    return error if entry.whole_path else shorten_middle(error, ERROR_LENGTH_MAX)
+    return display.one_line(entry.error if entry.whole_path else error_with_remedy(entry.error))
 
 
 def action_lines(action: story_pb2.Action, its_command: str) -> list[str]:

@@ -21,6 +21,7 @@ from sidecar.services.overview.health import JobHealth
 from sidecar.services.overview.sentences import state_problem
 from sidecar.story.doubts import ask_group
 from sidecar.story.path_holds import OF_ONE_CALL
+from sidecar.text.brief_errors import error_with_remedy
 from sidecar.text.durations import shorten
 from sidecar.text.redacted import cut_command
 
@@ -85,6 +86,7 @@ class Group(NamedTuple):
             example_error=shorten(cut_command(without_advice(first.error), "…")),
         )
         if first.doubt is not None:
+            message.example_error = error_with_remedy(without_advice(first.error))
             message.doubt.function = first.doubt.function
             message.doubt.cause = first.doubt.cause
             if first.doubt.cause in OF_ONE_CALL:

@@ -43,7 +43,7 @@ NOT_DRAWN = {
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
         *.BACKOFF_MIN_MS *.BACKOFF_MAX_MS *.deferrals.DELAY_MIN_MS *.deferrals.POLL_MIN_MS *.STEP_MS *.WINDOW_STEPS
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
-        *.standings.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS
+        *.standings.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
     """,
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",
@@ -127,6 +127,12 @@ NAMED = {
         "jobs.runs.call_log.OCCURRENCE_BYTES_MAX"
     ],
     "core/jobs/test_definitions.py::test_the_oldest_tombstone_is_evicted": ["jobs.tombstones.REASON_CHARACTERS_MAX"],
+    "core/jobs/test_doubtful_successes.py::test_failure_is_not_shown_and_its_marks_are_bounded": [
+        "jobs.runs.doubtful_successes.MARKS_MAX"
+    ],
+    "core/jobs/test_doubtful_successes.py::test_tenants_are_separate_and_the_largest_gives_way": [
+        "jobs.runs.doubtful_successes.JOBS_MAX"
+    ],
     "core/jobs/test_ends.py::test_only_consecutive_restarts_are_limited": ["jobs.runs.ends.RESTARTS_MAX"],
     "core/jobs/test_fleet_limits.py::test_limit_queue_is_bounded_and_deduplicates_requests": [
         "jobs.limits.limit_queues.WAITING_MAX"
