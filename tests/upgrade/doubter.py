@@ -74,7 +74,7 @@ def healthy(run):
 
 @agent.job("healthy-after-lost-step")
 def healthy_after_lost_step(run):
-    tenure.step(lambda: object(), name="connect")()
+    tenure.step(lambda: [object()], name="connect")()
     bill(7, 5)
     bill(7, 5)
 

@@ -50,7 +50,9 @@ def test_warning_counts_only_after_a_replay(notice, then):
     assert shown(world) == ([notice] if then.startswith("replays") else [])
 
 
-@pytest.mark.parametrize(("definition", "keyed", "is_shown"), [("", False, True), ("k", False, False), ("", True, False)])
+@pytest.mark.parametrize(
+    ("definition", "keyed", "is_shown"), [("", False, True), ("k", False, False), ("", True, False)]
+)
 def test_only_an_unkeyed_merge_counts(definition, keyed, is_shown):
     world = started()
     key = world.key("send")

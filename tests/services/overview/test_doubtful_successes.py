@@ -15,8 +15,13 @@ from tests.services.work import apply, definition, ended, machine, trigger
 from tests.support.waiting import eventually
 
 SKIPPED = job_pb2.Call(
-    number=1, kind="CALL_KIND_EFFECT", state="CALL_STATE_REUSED", name="ship", detail="order=7", notice="CALL_NOTICE_SKIPPED"
-)  # fmt: skip
+    number=1,
+    kind="CALL_KIND_EFFECT",
+    state="CALL_STATE_REUSED",
+    name="ship",
+    detail="order=7",
+    notice="CALL_NOTICE_SKIPPED",
+)
 
 
 async def succeed(cluster, job, *calls):
