@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any
 
 from tenure._base import errors
@@ -66,6 +67,8 @@ class Passage:
         self._stored_error = ""
         self._rebuilt_error: Exception | None = None
         self._why_not_restored = ""  # why the call's changes to its loop's state could not be restored
+        self.arguments: object = None  # the function, bound to its arguments, if a replay can compare those
+        self.is_step = False
         self.has_number = False
         self.foreign_numbers: set[int] = set()  # those whose stored results are known to belong to other calls
         # A loop sets these for its own calls. A handler's timeout covers the whole loop, whose start replays quickly.
@@ -191,7 +194,7 @@ class Passage:
 
     async def run(self, driver: Driver, call: Call, work: Callable[[], Awaitable[Any]]) -> Any:
         """Return or raise the call's outcome, in the recorded order. ``work`` loads its result or performs it."""
-        self.changes = CallChanges(self._run, call)
+        self.changes = CallChanges(self._run, call, self.arguments, is_step=self.is_step)
         self.changes.open()
         self._open(call)
         # The place ">LABEL" is inside this call, and "LABEL" is after it.
@@ -210,6 +213,9 @@ class Passage:
                 self.changes.note_failure()
             else:
                 self._record(call, error)
+                if self._replays_error:
+                    with suppress(errors.TenureError):  # The attempt is stopped, and the cancellation must go on.
+                        await self.changes.hold_if_incomplete(driver)
             raise
         # The run stops here and continues in another attempt, so the call has no outcome to record.
         except Suspension:
@@ -292,6 +298,8 @@ class Passage:
         position = min(self._position, latest)
         with self._run.path.blocked(call):
             await order.deliver(driver, position, act=lambda: None, remaining=self._patience_s)
+        if self._run.facts.is_strict and not self.is_step:  # One of those calls may have been held for its changes.
+            self._run.check_not_stopped(call)
 
     def note_stored(self, saved_ms: int, sequence: int) -> None:
         """Record that the call has a stored result from that time, so that its function does not run."""
@@ -343,7 +351,7 @@ class Passage:
 
     async def _load_changes(self, driver: Driver) -> None:
         if self.entry.changes:
-            await self.changes.load_or_hold(driver, Stored.decode(self.entry.changes))
+            await self.changes.load_or_hold(driver, Stored.decode(self.entry.changes), is_error=True)
 
     async def _await_cancellation(self, driver: Driver, call: Call) -> None:
         """Wait for the handler to cancel the call, as it did in an earlier attempt. If it does not, try the call."""
@@ -357,6 +365,7 @@ class Passage:
         except asyncio.CancelledError:
             self._note_replayed(call)
             raise
+        self.changes.forget()
         self._try_again()
 
     def _note_replayed(self, call: Call) -> None:
@@ -391,9 +400,8 @@ class Passage:
                 await order.deliver(
                     driver, self._position, record, self._patience_s, self._trail.submitters, self._delivered_before
                 )
-        # `_record` could not restore the call's changes, and cannot await the hold itself.
-        if self._why_not_restored:
-            await self.changes.hold(driver, self._why_not_restored)
+        # `_record` has restored the call's changes, but cannot await a hold.
+        await self.changes.hold_if_incomplete(driver, self._why_not_restored)
 
     def _patience_s(self) -> float:
         """Return the seconds for which the call may still wait."""

@@ -32,6 +32,7 @@ from tenure._durable.journal.journal_pages import JournalPages
 from tenure._durable.path import Path
 from tenure._durable.read_ahead import EffectScan, StepScan
 from tenure._durable.replay import Replay
+from tenure._durable.restoring.omissions import Omissions
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import persist
@@ -70,6 +71,7 @@ class RunState:
         self._replay: Replay | None = None
         self._creating_replay = threading.RLock()
         self.changes = Tracker(message.token)
+        self.omissions = Omissions(self.changes)
         self.unawaited = run.unawaited
         self.conversations = Conversations()
         self.root = Call("")  # stands for the handler, which encloses all calls
@@ -121,6 +123,7 @@ class RunState:
 
     def end(self) -> None:
         self.changes.end()
+        self.omissions.clear()
         self.conversations.clear()
         self.step_scan.close()
         self.effect_scan.close()

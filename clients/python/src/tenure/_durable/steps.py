@@ -84,6 +84,8 @@ class Step:
                     return await self._load_or_perform(driver, check)
                 if self.passage is None:
                     self.passage = await Passage(self._state, self._key).enter(driver)
+                self.passage.arguments = self._function
+                self.passage.is_step = True
                 return await self.passage.run(driver, self._call, lambda: self._load_or_perform(driver, check))
         finally:
             await wait_for_cancellation(self._state, driver, self._call)
@@ -168,6 +170,7 @@ class Step:
         self._repeats += 1
         self._stored_as = f"{self._key}-repeat-{self._repeats}"
         self.passage.changes.store_as(self._stored_as)
+        self.passage.changes.forget()
         value = await self.load(driver)
         if value is MISSING:
             log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)

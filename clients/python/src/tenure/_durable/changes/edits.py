@@ -20,8 +20,11 @@ from tenure._durable.changes.objects import (
     read_parts,
     write_part,
 )
+from tenure._durable.codec.credentials import has_secret
+from tenure._durable.codec.loaded_classes import derives
+from tenure._durable.databases.lazy_values import own_dict
 
-__all__ = ["Edit", "Footprint", "Operation", "apply", "compare", "count", "is_present"]
+__all__ = ["Edit", "Footprint", "Operation", "apply", "compare", "count", "is_present", "trim_path"]
 
 # These names are the stored format.
 Operation = Literal[
@@ -35,12 +38,13 @@ Operation = Literal[
     "splice",  # The key is the start, the end and the old length.
     "add",
     "discard",
-    "omit",  # stands for a credential, a client or a private change that was left out
+    "omit",  # stands for a credential, a client or a private change that was left out. See `Edit.field`.
     "lost",  # stands for a change that cannot be stored. The key says why.
 ]
 ON_ONE_PART = ("set", "put", "delete", "move", "grow")
 # A shorter text may start with its predecessor by chance.
 GROWING_TEXT_MIN = 200
+NAME_LENGTH_MAX = 100
 
 Found = tuple[Operation, Any, Any]  # with its key and its value
 
@@ -54,6 +58,20 @@ class Edit(NamedTuple):
     def place(self) -> Path:
         """The path of the part that the edit changes, or of the whole object if it affects several parts."""
         return (*self.path, self.key) if self.operation in ON_ONE_PART else self.path
+
+    @property
+    def field(self) -> Path:
+        """Like `place`, but to name the edit. The key of an omission is the rest of its path, if that is known."""
+        return trim_path((*self.path, *(self.key or ())) if self.operation == "omit" else self.place)
+
+
+def trim_path(path: Iterable[object]) -> Path:
+    """Cut a path before its first key that is long, contains a secret or is no plain data."""
+
+    def is_name(key: object) -> bool:
+        return type(key) is int or (type(key) is str and len(key) <= NAME_LENGTH_MAX and not has_secret(key))
+
+    return tuple(itertools.takewhile(is_name, path))
 
 
 class Footprint:
@@ -160,7 +178,7 @@ def _compare_fields(
     for key, old in before.items():
         if key not in now and not is_client(old):
             # An exposed collection also leaves the parts if it is replaced with another kind of value.
-            yield ("delete", key, None) if is_dict or key[:1] != "_" else ("omit", None, None)
+            yield ("delete", key, None) if is_dict or key[:1] != "_" else ("omit", trim_path([key]), None)
     for key, value in now.items():
         old = before.get(key)
         if key in before and is_same(old, value):
@@ -169,7 +187,8 @@ def _compare_fields(
             continue
         # It may be data with an unlucky name or a method ``close``, so a replay reports the gap.
         if is_client(value) or is_secret(key, value):
-            yield "omit", None, None
+            if not _is_loaded_file(old, value):
+                yield "omit", trim_path([key]), None
             continue
         # An old value that has itself changed is no reliable base for an addition.
         addition = None if id(old) in changed else _find_addition(old, value)
@@ -179,6 +198,11 @@ def _compare_fields(
             yield "set", key, value
         else:
             yield "put", key, value
+
+
+def _is_loaded_file(old: object, new: object) -> bool:
+    """Return whether Django has wrapped the name in a file column, as it does when that is first read."""
+    return derives(type(new), "django.db.models.fields.files", "FieldFile") and is_same(old, own_dict(new).get("name"))
 
 
 def _find_addition(old: Any, new: Any) -> Any:

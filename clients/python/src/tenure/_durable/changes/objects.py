@@ -33,6 +33,7 @@ __all__ = [
     "Path",
     "Walk",
     "delete_part",
+    "find_private_field",
     "follow",
     "has_property",
     "has_same_parts",
@@ -133,11 +134,18 @@ def has_property(cls: type, private_name: str) -> bool:
     return any(type(vars(base).get(name)) is property for base in cls.__mro__)
 
 
-def is_private_place(root: object, place: Path) -> bool:
-    """Return whether a path leads to an exposed collection, or into one."""
+def find_private_field(root: object, place: Path) -> Path:
+    """Return the start of a path up to its first private attribute, or () if it has none."""
     private = [at for at, key in enumerate(place) if type(key) is str and key[:1] == "_"]
     holders = follow(root, place) if private else []
-    return any(at < len(holders) and not issubclass(type(holders[at]), dict) for at in private)
+    return next(
+        (place[: at + 1] for at in private if at < len(holders) and not issubclass(type(holders[at]), dict)), ()
+    )
+
+
+def is_private_place(root: object, place: Path) -> bool:
+    """Return whether a path leads to an exposed collection, or into one."""
+    return bool(find_private_field(root, place))
 
 
 def is_too_large(value: object, parts: Any) -> bool:

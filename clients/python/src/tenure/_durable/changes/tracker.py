@@ -30,7 +30,7 @@ from weakref import ref
 
 from tenure._base import errors
 from tenure._base.notices import warn_once
-from tenure._durable.changes.edits import Edit, Operation, compare, count
+from tenure._durable.changes.edits import Edit, Operation, compare, count, trim_path
 from tenure._durable.changes.handles import Handle, Handles
 from tenure._durable.changes.objects import (
     SCALARS,
@@ -51,6 +51,7 @@ __all__ = ["Change", "Root", "Tracker", "Watch"]
 OBJECTS_MAX = 5_000  # under one root
 HIDDEN_OBJECTS_MAX = 1_000
 EXPOSED_BYTES_MAX = 100_000  # of one change
+OMITTED_FIELDS_MAX = 20  # of one change
 # Comparing an object takes about as long as comparing this many of its parts.
 PARTS_PER_OBJECT = 30
 TOO_LARGE = (
@@ -192,12 +193,14 @@ class Tracker:
         self.identity = object()
         self.handles = Handles()
         self.older: dict[int, object] = {}  # see sharing.py
+        self.find_reachable: Callable[[], dict[int, object]] = dict  # stands in for ``older`` in a first attempt
         self.loaded: dict[str, Any] = {}  # the stored changes of other calls, by their keys (overlaps.py)
         self._nodes: dict[int, _Node] = {}  # by the ids of their objects
         self._marks: dict[str, list[Mark]] = {}  # by the labels of their changes
 
     def end(self) -> None:
         self.older = {}
+        self.find_reachable = dict
         self.handles = Handles()
         self.loaded = {}
         self._marks = {}
@@ -228,6 +231,10 @@ class Tracker:
             if not root.first.keys().isdisjoint(ids):
                 return True
         return False
+
+    def may_be_shared(self, values: list[object]) -> bool:
+        """Return whether a replay is likely to find that another run may use one of these objects."""
+        return self.is_shared(values) or not self.find_reachable().keys().isdisjoint(map(id, values))
 
     def mark(self, label: str, roots: Sequence[Root], targets: list[object]) -> None:
         """Record that ``targets`` now have the change with this label, so that a replay does not repeat it there."""
@@ -340,7 +347,9 @@ class Tracker:
                 edits = [_spare_exposed(root, each) for each in unrestored.list_edits()]
                 if edits:
                     number = _tick()
-                    distinct = list(dict.fromkeys(edits))
+                    distinct = [each for each in dict.fromkeys(edits) if each.operation == "lost"]
+                    fields = _shorten_fields(each.key for each in edits if each.operation == "omit")
+                    distinct += (Edit((), "omit", each) for each in fields)
                     change = Change(f"{self.token}.{number}", number, [watch], {root: distinct}, {root: []}, "[]")
                     with self.lock:
                         watch.changes[change] = True
@@ -411,6 +420,7 @@ class Tracker:
             return None
         found = self._omit_unstorable_exposed(found, paths)
         encoder = self._create_encoder(paths)
+        encoded = found
         try:
             values = encoder.encode([each.value for each in found])
         except Exception as error:  # noqa: BLE001  an undisturbed run must not fail for this
@@ -418,8 +428,7 @@ class Tracker:
             targets = dict.fromkeys(each.target for each in found)
             found = [_Found(target, "lost", why, None) for target in targets]
             values = "[]"
-        if encoder.has_omitted:
-            found.append(_Found(found[0].target, "omit", None, None))
+        found = found + _list_omitted(encoded, encoder.omitted)
 
         # The same object has a different path under each root.
         edits = {}
@@ -448,13 +457,22 @@ class Tracker:
             size = len(self._create_encoder(paths).encode([each.value for each in exposed]))
             if size <= EXPOSED_BYTES_MAX and all(each.operation != "lost" for each in exposed):
                 return found
-        return [*public, _Found(exposed[0].target, "omit", None, None)]
+        return public + _list_omitted(exposed, [(index,) for index in range(len(exposed))], only_private=True)
 
 
 def _spare_exposed(root: Root, edit: Edit) -> Edit:
-    """Return an edit as it is stored. Only a public change is lost, and an omitted one needs no place."""
+    """Return an edit as it is stored. Only a public change is lost."""
     is_lost = edit.operation == "lost" and not is_private_place(root.value, edit.path)
-    return edit if is_lost else Edit((), "omit", None)
+    return edit if is_lost else Edit((), "omit", edit.field)
+
+
+def _shorten_fields(fields: Iterable[Path]) -> list[Path]:
+    """Return the distinct paths. If there are too many to store, return those of the objects around them."""
+    distinct = list(dict.fromkeys(fields))
+    while len(distinct) > OMITTED_FIELDS_MAX:
+        length = max(map(len, distinct)) - 1
+        distinct = list(dict.fromkeys(each[:length] for each in distinct))
+    return distinct
 
 
 class _Found(NamedTuple):
@@ -462,6 +480,20 @@ class _Found(NamedTuple):
     operation: Operation
     key: Any
     value: Any
+
+
+def _list_omitted(found: list[_Found], paths: list[Path], *, only_private: bool = False) -> list[_Found]:
+    """Return the edits that stand for the parts at these paths, each of which starts with an index of ``found``.
+
+    With ``only_private``, the edits name only private attributes, because the keys inside those may be secret.
+    """
+    omitted: dict[_Found, None] = {}
+    for index, *inner in paths:
+        edit = found[index]
+        keys = [*Edit((), edit.operation, edit.key).field, *inner]
+        names = (each for each in keys if type(each) is str and (each[:1] == "_" or not only_private))
+        omitted[_Found(edit.target, "omit", trim_path(names), None)] = None
+    return list(omitted)[:OMITTED_FIELDS_MAX]
 
 
 def _explain_unstored(found: list[_Found], error: Exception) -> str:

@@ -3,7 +3,7 @@
 Rules
   * A change to a frame, array or in-memory file, or an uncommitted change to a row, cannot be restored.
   * A change to a *hidden* part, which is private or named like a secret, is *omitted*. It may be a cache or an access
-    token, whose loss is harmless, so it never causes a hold.
+    token, whose loss is harmless, so it causes a hold only under ``strict``.
   * Filling or clearing a library's cache, such as a queryset's rows, is no change. Changing what it has held is one.
 """
 
@@ -41,6 +41,7 @@ class Unrestored:
 
     def __init__(self, watched: Iterable[tuple[Any, Path, Any]], is_known: Callable[[Any], bool], limit: int) -> None:
         self._checks: list[tuple[Path, Callable[[], str | bool], bool]] = []  # True marks one inside a hidden part
+        self._attributes: list[tuple[Path, Callable[[], list[str]], bool]] = []
         self._rows: dict[tuple[Any, bool], tuple[Path, list[Any]]] = {}  # by session, and whether they are hidden
         self._hidden: dict[int, object] = {}
         self._is_known = is_known
@@ -62,6 +63,11 @@ class Unrestored:
                 found = check()
             if found:
                 yield Edit(path, "omit", None) if is_hidden or found is True else Edit(path, "lost", found)
+        for path, list_changed, is_hidden in self._attributes:
+            try:
+                yield from [Edit(path, "omit", None if is_hidden else (name,)) for name in list_changed()]
+            except Exception:  # noqa: BLE001  as above
+                yield Edit(path, "omit", None)
 
     def _look(self, value: Any, path: Path, parts: Any, *, is_hidden: bool) -> None:
         cls: type = type(value)
@@ -71,12 +77,12 @@ class Unrestored:
                 return
             if parts is OPAQUE:
                 self._add_rows(value, path, is_hidden=is_hidden)
-            self._look_at_attributes(value, path)
+            self._look_at_attributes(value, path, is_hidden=is_hidden)
         if is_hidden:
             self._checks.append((path, functools.partial(_check_parts, value, parts), True))
-            self._descend((each for _, each in objects.list_parts(parts)), path)
+            self._descend(objects.list_parts(parts), path, is_hidden=True)
         elif type(parts) is dict and not SCALARS.issuperset(map(type, parts.values())):
-            self._descend((each for key, each in parts.items() if is_secret(key, each)), path)
+            self._descend((each for each in parts.items() if is_secret(*each)), path, is_hidden=False)
 
     def _add_rows(self, value: object, path: Path, *, is_hidden: bool) -> None:
         if (session := find_session(value)) is not None:
@@ -85,14 +91,14 @@ class Unrestored:
             _, states = self._rows.setdefault((state.session, is_hidden), (path, []))
             states.append(state)
 
-    def _look_at_attributes(self, value: object, path: Path) -> None:
+    def _look_at_attributes(self, value: object, path: Path, *, is_hidden: bool) -> None:
         hidden, cached = _read_hidden(value)
-        self._checks.append((path, functools.partial(_check_hidden, value, hidden, cached), True))
-        self._descend([*hidden.values(), *cached.values()], path)
+        self._attributes.append((path, functools.partial(_list_changed_hidden, value, hidden, cached), is_hidden))
+        self._descend([*hidden.items(), *cached.items()], path, is_hidden=is_hidden)
 
-    def _descend(self, values: Iterable[object], path: Path) -> None:
-        """Queue objects inside a hidden part. They keep the path of its owner, because their keys may be secret."""
-        for value in values:
+    def _descend(self, items: Iterable[tuple[object, object]], path: Path, *, is_hidden: bool) -> None:
+        """Queue hidden objects. A path ends at the first hidden part, because the keys inside that may be secret."""
+        for key, value in items:
             if len(self._hidden) >= self._limit:
                 return
             if type(value) in SCALARS or id(value) in self._hidden or self._is_known(value):
@@ -101,7 +107,7 @@ class Unrestored:
                 continue
             if (parts := read_parts(value)) is not None:
                 self._hidden[id(value)] = value
-                self._queue.append((value, path, parts, True))
+                self._queue.append((value, path if is_hidden else (*path, key), parts, True))
 
 
 def _check_sum(value: Any, checksum: Callable[[Any], int], before: int) -> str:
@@ -120,16 +126,16 @@ def _check_parts(value: object, before: Any) -> bool:
     return not objects.has_same_parts(before, now) and any(compare(value, before, now, ()))
 
 
-def _check_hidden(value: object, before: dict[str, Any], cached_before: dict[str, Any]) -> bool:
+def _list_changed_hidden(value: object, before: dict[str, Any], cached_before: dict[str, Any]) -> list[str]:
     now, cached = _read_hidden(value)
+    names = []
     for name, each in now.items():
         old = before.get(name, _MISSING)
         if not is_same(old, each) and not objects.is_connection(old if each is None else each):
-            return True
-    # An attribute that has become an exposed collection is restored.
-    if before and any(not is_client(before[name]) for name in before.keys() - objects.read_attributes(value).keys()):
-        return True
-    return any(not is_same(each, cached.get(name, each)) for name, each in cached_before.items())
+            names.append(name)
+    if before:  # An attribute that has become an exposed collection is restored.
+        names += (name for name in before.keys() - objects.read_attributes(value).keys() if not is_client(before[name]))
+    return names + [name for name, each in cached_before.items() if not is_same(each, cached.get(name, each))]
 
 
 def _read_hidden(value: object) -> tuple[dict[str, Any], dict[str, Any]]:

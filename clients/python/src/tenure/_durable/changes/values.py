@@ -40,12 +40,12 @@ class ValueEncoder:
         self._was_in_state = was_in_state
         self._seen: dict[int, Path] = {}
         self.links: list[object] = []
-        self.has_omitted = False
+        self.omitted: list[Path] = []  # Each starts with the index of its value.
 
     def encode(self, values: list[Any]) -> str:
         converted = self._convert(values, ())
         # Saving a model whose password or file was left out would erase that column.
-        text = codec.encode(converted, database_objects=not self.has_omitted).decode(errors="surrogatepass")
+        text = codec.encode(converted, database_objects=not self.omitted).decode(errors="surrogatepass")
         # The encoded form also shows keys, the members of sets, and the private attributes of new objects.
         if has_secret(_ESCAPE.sub(" ", text)):
             raise ValueError(HAS_SECRET)
@@ -54,7 +54,7 @@ class ValueEncoder:
     def _convert(self, value: Any, path: Path) -> Any:
         """Return a value without its credentials and clients, and with references in place of known objects."""
         if path and (is_secret(path[-1], value) or is_client(value)):
-            self.has_omitted = True
+            self.omitted.append(path)
             return None
         if type(value) is bytes and value.isascii() and has_secret(value.decode()):
             raise ValueError(HAS_SECRET)

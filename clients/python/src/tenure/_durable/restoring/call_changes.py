@@ -8,6 +8,8 @@ Rules
   * If changes cannot be restored, the first attempt continues. A replay runs a step again, and holds the
     occurrence for an effect. It also holds if a change does not fit the state. An accepted path continues without them.
   * An omitted change (changes/unrestored.py) prevents a hand-over. A replay continues with a notice.
+  * Under ``strict``, a replay is held for each recorded change that it lacks (strict_changes.py), and an accepted path
+    excuses none. A change that a call only may have made keeps its notice.
 """
 
 from __future__ import annotations
@@ -30,8 +32,10 @@ from tenure._durable.changes.values import HAS_SECRET, decode_values
 from tenure._durable.codec.credentials import has_secret
 from tenure._durable.databases.lazy_values import own_dict
 from tenure._durable.records import hold_path
-from tenure._durable.restoring.call_arguments import CallArguments
+from tenure._durable.restoring import omissions
+from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments
 from tenure._durable.restoring.overlaps import Overlaps, describe_place
+from tenure._durable.restoring.strict_changes import StrictChanges
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX
@@ -43,8 +47,6 @@ log = logging.getLogger("tenure")
 
 ERROR_CHANGES_BYTES_MAX = 100_000
 LOST_PLACES_MAX = 100
-# Stands for a root's name in an omitted change to a call's arguments.
-ARGUMENTS = ":arguments"
 OMITTED = (
     "has changed data that a replay does not restore, such as a private attribute, a secret or a client. That is "
     "harmless for a cache. Return any other data, or keep it in a public field that is not named like a secret"
@@ -54,7 +56,8 @@ OMITTED = (
 class CallChanges:
     """Outside a loop with state, this only stores that a change to the arguments was omitted."""
 
-    def __init__(self, run: RunState, call: Call) -> None:
+    def __init__(self, run: RunState, call: Call, arguments: object, *, is_step: bool) -> None:
+        self._strict = StrictChanges(run, call, arguments, is_step=is_step) if run.facts.is_strict else None
         self._run = run
         self._call = call
         self._tracker = run.changes
@@ -127,8 +130,13 @@ class CallChanges:
         current_entry.reset(token)
 
     def note_unknown(self) -> None:
-        """Report that the changes are unknown: the result is from a person, a lookup or another occurrence."""
+        """Report that the changes are unknown: the result is from a person, a lookup or another occurrence.
+
+        That is no hold under ``strict`` either. Most tools change nothing, the person has already answered, and a lookup
+        or job scope is the author's word that this result is enough.
+        """
         if self.has_state:
+            self._entry.mark_reused()
             self._is_unknown = True
             self._show_not_restored(
                 "has its result from elsewhere, so a replay does not restore what it may have changed"
@@ -138,7 +146,7 @@ class CallChanges:
 
     def watch(self, function: Callable[[], Any]) -> Callable[[], Any]:
         """Return the function to call in place of the call's own."""
-        self._restorable = []
+        self.forget()
         if self._watch is None or not self._watch.roots:
             return function
         return watch_function(self._tracker, self._watch, function)
@@ -156,7 +164,10 @@ class CallChanges:
         return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes or self._omits_arguments() else ""
 
     def _omits_arguments(self) -> bool:
-        return self.arguments is not None and self.arguments.has_omitted_change(has_failed=self._has_failed)
+        return bool(self._list_argument_edits())
+
+    def _list_argument_edits(self) -> list[Edit]:
+        return [] if self.arguments is None else self.arguments.list_stored_edits(has_failed=self._has_failed)
 
     def _encode(self, limit: int) -> str:
         """Return the changes in their stored form. If they exceed ``limit`` bytes, only their places are kept."""
@@ -166,7 +177,9 @@ class CallChanges:
         if self._omits_arguments() or any(each.operation == "omit" for each in edits):
             self._run.replay.has_omitted_change = True
         if self._omits_arguments():
-            changes.append(StoredChange(self._call.key, 0, ARGUMENTS, [Edit((), "omit", None)], is_needed=False))
+            changes.append(StoredChange(self._call.key, 0, ARGUMENTS, self._list_argument_edits(), is_needed=False))
+        if self._strict and (warning := self._strict.note_stored(changes, has_failed=self._has_failed)):
+            self._show_not_restored(warning)
         if self._is_unknown:
             # This placeholder makes every replay show a notice too.
             root = next(name for name, each in self._roots.items() if not each.is_counter)
@@ -183,7 +196,13 @@ class CallChanges:
         if has_secret(" ".join({key for place in places for key in place if type(key) is str})):
             why_lost = HAS_SECRET
         if why_lost:
+            if self._strict and (names := self._strict.name_changed(changes)):
+                why_lost = f"in {names}, {why_lost}"
             stored.changes = _as_lost(changes, why_lost)
+            if self._strict:
+                if self._omits_arguments():
+                    stored.changes.append(StoredChange(self._call.key, 0, ARGUMENTS, [UNNAMED], is_needed=False))
+                self._strict.note_stored(stored.changes, has_failed=self._has_failed)
             text = stored.encode()
         self._warn_if_lost(stored)
         return text
@@ -210,21 +229,30 @@ class CallChanges:
 
     # ---- replaying -----------------------------------------------------------------------------------------------
 
-    async def load(self, driver: Driver, stored: Stored | None) -> str:
-        """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
+    def forget(self) -> None:
+        """Drop the loaded changes, because the call's function makes them again."""
         self._restorable = []
+        if self._strict:
+            self._strict.forget()
+
+    async def load(self, driver: Driver, stored: Stored | None, *, is_error: bool = False) -> str:
+        """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
+        self.forget()
         if self.has_state and not all(each.is_complete for each in self._roots.values()):
+            # This is no hold under ``strict``, because no change is known. Large state is mostly a catalog to read.
             self._show_not_restored(
                 "may have changed data that a replay does not restore, because the state is too large"
             )
-        is_in_loop = self._call.loop.stand_in is not None
         if stored is None:
             return ""
-        if stored.token != self._run.token and any(each.root == ARGUMENTS for each in stored.changes):
+        is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
+        if self._strict and not is_from_other_occurrence:
+            self._strict.load([each for each in stored.changes if not self._is_placeholder(each)], is_error=is_error)
+        elif stored.token != self._run.token and any(each.root == ARGUMENTS for each in stored.changes):
             self._show_not_restored(OMITTED)
+        is_in_loop = self._call.loop.stand_in is not None
         if not is_in_loop:
             return ""
-        is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
         if is_from_other_occurrence:
             self.note_unknown()
             return ""
@@ -233,13 +261,37 @@ class CallChanges:
         await overlaps.load(driver)
         self._token = stored.token
         self._restorable = overlaps.list_restorable()
+        if self._strict:
+            self._restorable = [each for each in self._restorable if each.root != ARGUMENTS]
+            for change, edit, why in overlaps.list_losses(stored):
+                self._note_omitted(change, edit, omissions.UNSTORED, why)
         return overlaps.why_lost
 
-    async def load_or_hold(self, driver: Driver, stored: Stored | None) -> None:
-        if why := await self.load(driver, stored):
-            await self.hold(driver, why)
+    def _is_placeholder(self, change: StoredChange) -> bool:
+        """Return whether a change only stands for unknown ones (`note_unknown`)."""
+        return change.label == self._call.key and change.root != ARGUMENTS
 
-    async def hold(self, driver: Driver, why: str) -> None:
+    def _note_omitted(self, change: StoredChange, edit: Edit, remedy: str, why: str = "") -> None:
+        root = self._roots.get(change.root)
+        if self._strict and root and not root.is_counter and not self._has_been_made(self._call.key, root):
+            is_shared = self._tracker.is_shared(follow(root.value, edit.path))
+            self._strict.add(change, edit, omissions.SHARED if is_shared else remedy, why)
+
+    async def load_or_hold(self, driver: Driver, stored: Stored | None, *, is_error: bool = False) -> None:
+        why = await self.load(driver, stored, is_error=is_error)
+        if why and not self._strict:  # Otherwise `hold_if_incomplete` names this with the call's other omissions.
+            await self._hold_path(driver, why)
+
+    async def hold_if_incomplete(self, driver: Driver, misfit: str = "") -> None:
+        """Hold the occurrence for changes that are not restored. ``misfit`` is the result of `restore`."""
+        if not self._strict:
+            if misfit:
+                await self._hold_path(driver, misfit)
+        elif omitted := self._strict.take_omitted():
+            self._show_not_restored(omissions.explain(omitted, "This attempt lacks that change"))
+            await self._strict.hold(driver, omitted)
+
+    async def _hold_path(self, driver: Driver, why: str) -> None:
         """Hold the occurrence for changes that are not restored. Return if the run may continue without them."""
         run = self._run
         self._show_not_restored()
@@ -302,47 +354,46 @@ class CallChanges:
             values = decode_values(change.values or "[]", [_find(root, each) for each in change.links])
             # An "omit" or "lost" edit may have no value.
             for edit, route, value in itertools.zip_longest(change.edits, routes, values):
-                if id(route[-1]) not in done:
-                    self._repeat(root, edit, route, value, beside)
+                if id(route[-1]) not in done and (remedy := self._repeat(root, edit, route, value, beside)):
+                    self._report_skipped(change, edit, remedy)
         except Exception as error:  # noqa: BLE001  the code or the state may have changed in any way
+            for each in change.edits[change.edits.index(edit) :]:
+                self._note_omitted(change, each, omissions.MISFIT, str(error))
             if any(self._matters(change, each) for each in change.edits):
                 return f"{describe_place(change, edit)} ({error})"
         finally:
             self._tracker.note_restored(watch, change.label, root, [each[-1] for each in routes])
         return ""
 
-    def _repeat(self, root: Root, edit: Edit, route: list[Any], value: Any, beside: Footprint) -> None:
+    def _report_skipped(self, change: StoredChange, edit: Edit, remedy: str) -> None:
+        if not self._strict or self._is_placeholder(change):
+            self._show_not_restored(OMITTED if remedy == omissions.HIDDEN else "")
+        elif edit.operation not in ("omit", "lost"):  # `load` has noted those, for the call that has made them.
+            self._note_omitted(change, edit, remedy)
+
+    def _repeat(self, root: Root, edit: Edit, route: list[Any], value: Any, beside: Footprint) -> str:
         """Apply one edit to the last object of ``route``, or raise if it does not fit.
 
-        An edit that was not stored, or is in an object that other runs may use, gets at most a notice.
+        An edit that was not stored, or is in an object that other runs may use, is skipped. Return the remedy if the
+        object then lacks it.
         """
         target = route[-1]
         # A complete route has the root, and one more object for each key of the path.
         exists = len(route) > len(edit.path)
         if edit.operation in ("omit", "lost") or self._tracker.is_shared(route):
-            is_harmless = root.is_counter or (exists and is_present(target, edit, value))
-            if not is_harmless:
-                self._show_not_restored(OMITTED if edit.operation == "omit" else "")
-            return
+            if root.is_counter or (exists and is_present(target, edit, value)):
+                return ""
+            return omissions.HIDDEN if edit.operation == "omit" else omissions.SHARED
         if list_states(target):
-            self._skip_row_edit(target, edit, value)
-            return
+            return _skip_row_edit(target, edit, value)
         try:
             self._apply(root, edit, target if exists else None, value, beside)
         except (LookupError, ValueError):
             # An earlier change to an exposed collection may have been omitted.
             if not is_private_place(root.value, edit.place):
                 raise
-            self._show_not_restored(OMITTED)
-
-    def _skip_row_edit(self, row: object, edit: Edit, value: Any) -> None:
-        """Leave a row alone. An older release has stored its expiry as deletions, and its loading as additions."""
-        loaded = own_dict(row)
-        if edit.operation == "delete" or (edit.key in loaded and loaded[edit.key] == value):
-            return
-        if edit.operation != "put":
-            raise ValueError("a replay never writes into a database row")
-        self._show_not_restored()
+            return omissions.HIDDEN
+        return ""
 
     def _apply(self, root: Root, edit: Edit, target: object, value: Any, beside: Footprint) -> None:
         if target is None:
@@ -351,6 +402,16 @@ class CallChanges:
             raise ValueError("a parallel call has changed it first")
         if not _was_there_at_first(root, target, edit, value):
             apply(target, edit, value)
+
+
+def _skip_row_edit(row: object, edit: Edit, value: Any) -> str:
+    """Leave a row alone. An older release has stored its expiry as deletions, and its loading as additions."""
+    loaded = own_dict(row)
+    if edit.operation == "delete" or (edit.key in loaded and loaded[edit.key] == value):
+        return ""
+    if edit.operation != "put":
+        raise ValueError("a replay never writes into a database row")
+    return omissions.ROW
 
 
 def _find(root: Root, path: Path) -> object:

@@ -9,7 +9,6 @@ Each call that may have made a change stores a *copy* of it, but only one stores
 from __future__ import annotations
 
 import dataclasses
-import functools
 from collections.abc import Callable, Iterable, Iterator
 
 from tenure._base.runtime.drivers import Driver
@@ -21,7 +20,7 @@ from tenure._session.connection.resending import persist
 from tenure._session.connection.session import GET_RECORD, GET_STEP
 from tenure.v1 import dedup_pb2, job_pb2
 
-__all__ = ["Overlaps", "describe_place"]
+__all__ = ["Overlaps", "describe_place", "load_changes"]
 
 
 def describe_place(change: StoredChange, edit: Edit) -> str:
@@ -76,14 +75,17 @@ class Overlaps:
         changes = (dataclasses.replace(each, values=self._find_values(each)) for each in self._stored.changes)
         return [each for each in changes if each.values is not None]
 
-    def _explain_loss(self, stored: Stored) -> str:
-        """Describe the first edit of a call that a replay needs and cannot repeat. Return "" if there is none."""
+    def list_losses(self, stored: Stored) -> Iterator[tuple[StoredChange, Edit, str]]:
+        """Yield each edit of a call that a replay needs and cannot repeat, with the reason."""
         for change in stored.changes:
-            if not change.is_needed:
-                continue
-            for edit, why in self._list_unrepeatable(change):
-                if self._matters(change, edit):
-                    return f"{describe_place(change, edit)} ({why})"
+            if change.is_needed:
+                yield from ((change, edit, why) for edit, why in self._list_unrepeatable(change))
+
+    def _explain_loss(self, stored: Stored) -> str:
+        """Describe the first loss that matters. Return "" if there is none."""
+        for change, edit, why in self.list_losses(stored):
+            if self._matters(change, edit):
+                return f"{describe_place(change, edit)} ({why})"
         return ""
 
     def _list_unrepeatable(self, change: StoredChange) -> Iterator[tuple[Edit, str]]:
@@ -126,10 +128,7 @@ class Overlaps:
         run = self._run
         cache_key = f"{self._stored.token} {key}"
         if cache_key not in run.changes.loaded:
-            fetch = functools.partial(persist, run.message, run.remaining, lambda: self._fetch(key))
-            with run.replay.order.loading():
-                result = await driver.io(run.connection.io_thread, fetch)
-            _, changes = detach(result)
+            changes = await load_changes(run, driver, key)
             if changes is None:
                 changes = self._find_with_error(key)
             # Another call may have filled the cache during the wait.
@@ -149,9 +148,15 @@ class Overlaps:
                     return Stored.decode(entry.changes)
         return None
 
-    async def _fetch(self, key: str) -> bytes:
-        """Return the stored result of the effect or step with this key, or empty bytes."""
-        run = self._run
+
+async def load_changes(run: RunState, driver: Driver, key: str) -> Stored | None:
+    """Return the changes that are stored with the result of the effect or step with this key."""
+
+    async def fetch() -> bytes:
         if run.facts.effects.get(key) is not None or key in run.facts.finished_effects:
             return bytes((await run.ask(GET_RECORD, dedup_pb2.GetRecordRequest(key=key))).record.result)
         return bytes((await run.ask(GET_STEP, job_pb2.GetStepRequest(run_id=run.run_id, key=key))).result)
+
+    with run.replay.order.loading():
+        result = await driver.io(run.connection.io_thread, lambda: persist(run.message, run.remaining, fetch))
+    return detach(result)[1]

@@ -37,6 +37,7 @@ from tenure._durable.changes.tracker import Root, Watch
 from tenure._durable.effects import FINGERPRINT_DIGITS
 from tenure._durable.identity.arguments import digest
 from tenure._durable.passages import Passage
+from tenure._durable.restoring.strict_changes import hold_if_skipped, hold_unless_accepted
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._models.loops.identity import digest_texts
@@ -450,7 +451,23 @@ class Loop:
         self._adopt_seat(seat)
         if not has_key and seat.has_changed(prompt):
             run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
+            # Another date stays a notice, because any retry can pass midnight. Other input can name another customer.
+            if seat.has_other_input(prompt) and not self._numbering.is_confirmed(seat):
+                await self._hold_for_prompt(driver, seat)
         return seat
+
+    async def _hold_for_prompt(self, driver: Driver, seat: Seat) -> None:
+        why = (
+            f"the prompt of agent {self._agent} has changed in more than a date, so its recorded turns may be about "
+            "other work. Accepting continues those turns under the new prompt. Load the prompt's data in a step, or "
+            "name the work with the adapter's key="
+        )
+        about = Call(self._run.key(f"loop-{self._call.key}"), self._agent)
+        try:
+            await hold_unless_accepted(self._run, driver, about, why)
+        except BaseException:
+            seat.is_taken = False  # Otherwise another try of the loop would record a new one.
+            raise
 
     async def _resume(self, driver: Driver) -> Seat | None:
         """Continue a conversation that the framework has restored from a checkpoint, and return its seat.
@@ -488,12 +505,13 @@ class Loop:
             self._turn += 1
             for index, name, arguments in calls:
                 which = digest([self._call.key, self._turn, index, name, arguments])
-                self._skip_tool(name, tool_key(run, which))
+                await self._skip_tool(driver, name, tool_key(run, which))
 
-    def _skip_tool(self, name: str, key: str) -> None:
+    async def _skip_tool(self, driver: Driver, name: str, key: str) -> None:
         """Count a tool call from the framework's checkpoint as replayed.
 
-        The checkpoint lacks the call's changes to the loop's state, so a loop with state shows a notice.
+        The checkpoint lacks the call's changes to the loop's state, so a loop with state shows a notice. Under
+        ``strict``, it is held if the call has stored such a change.
         """
         run = self._run
         run.facts.note_replay(key)
@@ -501,6 +519,9 @@ class Loop:
             with run.calls.recording(job_pb2.CALL_KIND_STEP, name, "", key, None) as entry:
                 entry.mark_reused()
                 run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, name, "", key)
+            if run.facts.is_strict:
+                with self._inside(self._call):
+                    await hold_if_skipped(run, driver, Call(key, name))
 
     def _adopt_seat(self, seat: Seat) -> None:
         """Give the loop's call the key and the scope that follow from a seat."""

@@ -63,6 +63,9 @@ class Seat:
         """Return whether a loop that continues here has another date or other input than was recorded."""
         if self.has_stored_input and prompt.digest_parts().dates != self.digests.dates:
             return True
+        return self.has_other_input(prompt)
+
+    def has_other_input(self, prompt: Prompt) -> bool:
         return prompt.digest_for_key() != self.prompt and not self.has_same_input(prompt)
 
 
@@ -122,6 +125,10 @@ class Numbering:
         if needs_stored_end and not seat.is_finished:
             await self._fact(run, seat, "end", value=True).run(driver)
         seat.is_finished = True
+
+    def is_confirmed(self, seat: Seat) -> bool:
+        """Return whether a person has confirmed that a loop with another prompt is the same work as this seat's."""
+        return any(each.is_withdrawn and each.replaces == seat.number for each in list(self._seats))
 
     async def list_free(self, run: RunState, driver: Driver) -> list[Seat]:
         await self._load(run, driver)

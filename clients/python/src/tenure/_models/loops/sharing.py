@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import functools
 import sys
 from collections import deque
 from types import CodeType, FrameType, FunctionType, ModuleType
@@ -32,10 +33,17 @@ def predates(run: RunState, value: object) -> bool:
 def note_older_objects(run: RunState, handler: object) -> None:
     """Before a replay starts, collect the objects that its handler can reach, breadth first, for `predates`."""
     is_replay = run.message.may_have_steps or run.message.has_effects
-    if not is_replay:
-        return
-    older = run.changes.older
-    pending = deque([[handler, *contextvars.copy_context().values()]])
+    starts = [handler, *contextvars.copy_context().values()]
+    if is_replay:
+        run.changes.older.update(_find_reachable(starts))
+    elif run.facts.is_strict:
+        # A first attempt only warns of a shared object, so it pays for the search only once a tool has changed state.
+        run.changes.find_reachable = functools.cache(lambda: _find_reachable(starts))
+
+
+def _find_reachable(starts: list[object]) -> dict[int, object]:
+    older: dict[int, object] = {}
+    pending = deque([starts])
     texts = {}  # Strings show whether a prompt is new. They are kept apart, so that OBJECTS_MAX does not count them.
     while pending and len(older) < OBJECTS_MAX:
         for value in pending.popleft():
@@ -45,6 +53,7 @@ def note_older_objects(run: RunState, handler: object) -> None:
                 older[id(value)] = value
                 pending.append(_list_reachable(value)[:PARTS_MAX])
     older.update(texts)
+    return older
 
 
 def _list_reachable(value: Any) -> list[Any]:
