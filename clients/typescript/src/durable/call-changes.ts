@@ -11,18 +11,20 @@ import { attachChanges } from "../base/codec/results.js";
 import { VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { errorText, quoted } from "../base/descriptions.js";
 import { ResultNotKept } from "../base/errors.js";
-import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
 import { Differences, pathTo } from "./changes/differences.js";
-import type { Changes, Patch } from "./changes/patches.js";
+import { fieldOf, listChangedFields } from "./changes/fields.js";
+import { type Cause, type Changes, type Key, listOmissions, type Omission, type Patch } from "./changes/patches.js";
 import type { ChangingCall, LoopState } from "./changes/restorer.js";
 import { inSlice, observe } from "./changes/slices.js";
-import { isInExposed, routeTo, Snapshot } from "./changes/snapshots.js";
+import { isInExposed, routeTo, Snapshot, type Visit } from "./changes/snapshots.js";
 import { Unrestored } from "./changes/unrestored.js";
 import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
 import type { RunState } from "./state.js";
+import type { StrictChanges } from "./strict-changes.js";
 
 export class Recording implements ChangingCall {
   /** The enclosing calls, and then this one. */
@@ -38,12 +40,17 @@ export class Recording implements ChangingCall {
   #hasChangedShared = false;
   #unrestored: Unrestored | undefined;
   #hasOmitted = false;
+  #isBlind = false;
+  /** Under `strict`: what a replay leaves out, and the fields that it also lacks if the changes are lost. */
+  readonly #omissions: Omission[] = [];
+  readonly #changedFields: Key[][] = [];
 
   constructor(
     private readonly state: RunState,
     readonly about: { key: string; name: string; detail: string },
     readonly loop: LoopState,
     readonly parent: Recording | undefined,
+    private readonly strict: StrictChanges | undefined,
   ) {
     this.lineage = [...(parent?.lineage ?? []), this];
     this.#entry = state.context.callLog.current;
@@ -122,8 +129,12 @@ export class Recording implements ChangingCall {
     const [conflict] = restorer.settle((call) => call.lineage.includes(this));
     if (conflict) this.whyLost ||= `those of ${show(conflict.call.about)} were not restored`;
     this.#compareUnrestored();
-    if (this.#hasOmitted) this.state.handOver.hasUnstoredChanges = true;
-    const isIncomplete = this.#hasChangedShared || this.#hasOmitted || this.#snapshot?.isPartial === true;
+    if (this.#hasOmitted || this.#isBlind) this.state.handOver.hasUnstoredChanges = true;
+    const named = this.strict?.collect(this.#omissions, { isLost: this.whyLost !== "" });
+    const hasOmission = named ? named.length > 0 : this.#hasChangedShared || this.#hasOmitted;
+    const mayHaveMore = this.#isBlind || this.#snapshot?.isPartial === true;
+    if (this.strict && this.#isBlind) this.#showNotice();
+    const isIncomplete = hasOmission || mayHaveMore;
     if (!this.#patches.length && !this.whyLost && !isIncomplete) return "";
 
     const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
@@ -131,6 +142,7 @@ export class Recording implements ChangingCall {
       ...origin,
       patches: this.#patches,
       shared: isIncomplete,
+      omitted: named ?? (mayHaveMore && !hasOmission ? [] : undefined),
     } satisfies Changes);
     if (measure(text) > VALUE_BYTES_MAX) this.whyLost ||= "they are too large";
     if (!this.whyLost) return text;
@@ -138,8 +150,10 @@ export class Recording implements ChangingCall {
     const why = `the changes of ${show(this.about)} to its context are not stored (${this.whyLost})`;
     context.log.warn(`a later attempt repeats a step, or is held at an effect: ${quoted(why)}. Keep plain data there`);
     replay.noteUnreplayable(why);
-    this.reportNotRestored();
-    return JSON.stringify({ ...origin, lost: this.whyLost } satisfies Changes);
+    this.#showNotice();
+    this.#omit("unstored", this.#changedFields.length ? this.#changedFields : [[0]]);
+    const omitted = this.strict?.collect(this.#omissions, { isLost: true });
+    return JSON.stringify({ ...origin, lost: this.whyLost, omitted } satisfies Changes);
   }
 
   /** Takes the changes of a replayed outcome. They are restored when the call returns. */
@@ -149,12 +163,13 @@ export class Recording implements ChangingCall {
     const firstLoop = restorer.loops.get(this.about.key) ?? this.loop.key;
     if (!text || firstLoop !== this.loop.key) return;
     restorer.loops.set(this.about.key, this.loop.key);
-    const { occurrence, token, patches, lost = "", shared }: Changes = JSON.parse(text);
+    const { occurrence, token, patches, lost = "", shared, omitted }: Changes = JSON.parse(text);
     // An effect with job scope may have happened in another occurrence, whose state is not this one's.
-    if (occurrence !== callId(context.message.idempotencyKey)) return this.reportNotRestored();
-    if (shared) this.reportNotRestored();
+    if (occurrence !== callId(context.message.idempotencyKey)) return this.#showNotice();
+    // `strict` shows a named omission only if this attempt lacks it.
+    if (shared && !(this.strict && omitted?.length)) this.#showNotice();
     if (patches) restorer.add({ call: this, token, patches });
-    else await this.giveUp(token, lost);
+    else if (!this.strict) await this.giveUp(token, lost, []);
   }
 
   /** Notes that the caller gets the outcome now. */
@@ -168,9 +183,11 @@ export class Recording implements ChangingCall {
   }
 
   /** Holds the occurrence for changes of the run with this token, unless a person has accepted their loss. */
-  async giveUp(token: number, cause: string): Promise<void> {
-    const { state } = this;
-    this.reportNotRestored();
+  async giveUp(token: number, cause: string, omissions: Omission[]): Promise<void> {
+    const { state, strict } = this;
+    this.#showNotice();
+    strict?.add(omissions);
+    if (strict) return await strict.holdIfIncomplete();
     const isFromThisRun = token === state.restorer.token;
     if (isFromThisRun || state.facts.isCleared(BigInt(token))) return;
     const why = `the changes of ${show(this.about)} to its context cannot be restored (${cause})`;
@@ -183,17 +200,51 @@ export class Recording implements ChangingCall {
     this.#hasOmitted = true;
   }
 
-  /** Reports that some of the call's changes are not restored. */
+  /** Notes edits that the replay has left out. */
+  noteSkipped(omissions: Omission[]): void {
+    if (!this.strict) this.#showNotice();
+    else if (this.hasReturned) this.state.restorer.incomplete.add(this);
+    this.strict?.add(omissions);
+  }
+
+  holdIfIncomplete(): Promise<never> | undefined {
+    return this.strict?.holdIfIncomplete();
+  }
+
+  /** Reports that the result is from a person or a lookup, so that the call's changes are unknown. */
   reportNotRestored(): void {
+    this.#entry.state = CallState.REUSED;
+    this.#showNotice();
+  }
+
+  #omit(cause: Cause, paths: Key[][]): void {
+    this.#hasOmitted ||= cause === "hidden" && paths.length > 0;
+    if (this.strict) for (const path of paths) this.#omissions.push({ cause, path });
+  }
+
+  /** Keeps the edits of a shared object, by which a replay tells whether the object has them. */
+  #omitShared(snapshot: Snapshot, visit: Visit): void {
+    try {
+      const differences = new Differences(snapshot);
+      this.#omissions.push(...listOmissions([{ path: pathTo(visit), edits: differences.list(visit) }], "shared"));
+      this.#omit("shared", differences.omitted);
+    } catch {
+      this.#omit("shared", listChangedFields(visit));
+    }
+  }
+
+  #showNotice(): void {
     this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.about, this.#entry);
   }
 
   #compareUnrestored(): void {
     if (!this.#unrestored) return;
-    const { lost, hasOmitted, isBlind } = this.#unrestored.compare();
-    this.#hasOmitted ||= hasOmitted || isBlind;
-    for (const visit of lost) {
+    const { lost, omitted, isBlind } = this.#unrestored.compare();
+    this.#omit("hidden", omitted);
+    this.#isBlind = isBlind;
+    for (const [visit, key] of lost) {
       const isShared = this.state.restorer.claimAndCheckShared(routeTo(visit).map((each) => each.container));
+      this.#omit(isShared ? "shared" : "unstored", [fieldOf(visit, key)]);
       if (isShared) this.#hasChangedShared = true;
       else this.whyLost ||= "a change inside a typed array cannot be stored";
     }
@@ -241,14 +292,16 @@ export class Recording implements ChangingCall {
       const isShared = restorer.claimAndCheckShared(route);
       if (isShared) {
         this.#hasChangedShared = true;
+        if (this.strict) this.#omitShared(this.#snapshot, visit);
         continue;
       }
+      if (this.strict) for (const each of listChangedFields(visit)) this.#changedFields.push(each);
       const edits = differences.list(visit);
       if (!edits.length) continue;
       restorer.noteEdits(writer, route, edits);
       patch.targets.push({ path: pathTo(visit), edits, ...(isInExposed(visit) && { exposed: true }) });
     }
-    this.#hasOmitted ||= differences.hasOmitted;
+    this.#omit("hidden", differences.omitted);
     if (patch.targets.length) this.#patches.push(patch);
   }
 }
@@ -257,8 +310,14 @@ export class Recording implements ChangingCall {
 export async function settleChanges({ restorer }: RunState, isChosen: (call: ChangingCall) => boolean): Promise<void> {
   for (;;) {
     const [conflict] = restorer.settle(isChosen);
+    for (const call of restorer.incomplete) {
+      restorer.incomplete.delete(call);
+      const holding = call.holdIfIncomplete();
+      if (holding) await holding;
+    }
     if (!conflict) return;
+    const omissions = listOmissions(conflict.patches[0]?.targets ?? [], "misfit");
     restorer.dropFirstPatch(conflict);
-    await conflict.call.giveUp(conflict.token, "the data is not as the call had found it");
+    await conflict.call.giveUp(conflict.token, "the data is not as the call had found it", omissions);
   }
 }

@@ -203,7 +203,7 @@ class Effect<T> {
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt }, this.call.name);
     if (hold) return this.#hold(attempt, hold);
     attempt.mayAwaitApproval = mayAwaitApproval(earlier);
-    attempt.attach = (result) => this.passage.changes?.attachTo(result) ?? result;
+    attempt.attach = (result) => this.passage.attachChanges(result);
     const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
     if (attempt.whyNotKept)
       replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
@@ -435,7 +435,7 @@ class Effect<T> {
     const changes = readChanges(begun.record?.result);
     // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
     if (!changes && isSettledByOperator) this.passage.changes?.reportNotRestored();
-    await this.passage.changes?.load(changes);
+    await this.passage.loadChanges(changes);
     return result;
   }
 

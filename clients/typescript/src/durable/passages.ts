@@ -8,10 +8,13 @@
 import { now } from "../base/clock.js";
 import { decodeError, encodeError, type Rebuilt } from "../base/codec/exceptions.js";
 import { callId } from "../base/codec/keys.js";
+import { attachChanges } from "../base/codec/results.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../base/errors.js";
+import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { digestSite, listCauses } from "../jobs/reporting/stacks.js";
 import { Recording } from "./call-changes.js";
 import type { Call, OpenCall } from "./calls.js";
+import { OMITTED } from "./changes/arguments.js";
 import { decideFailedCall, isOutdated, isStillInDoubt } from "./decisions.js";
 import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
@@ -23,6 +26,7 @@ import { type Position, positionOf, Rank } from "./order.js";
 import { holdError } from "./path.js";
 import type { Replay } from "./replay.js";
 import type { RunState, Scope } from "./state.js";
+import { StrictChanges } from "./strict-changes.js";
 
 type Ending<T> = { value: T } | { error: unknown };
 
@@ -39,6 +43,8 @@ export class Passage implements OpenCall {
   foreignNumbers: ReadonlySet<number> | undefined;
   /** Set inside a tool that has a context. */
   changes: Recording | undefined;
+  isStep = false;
+  #strict: StrictChanges | undefined;
   readonly #replay: Replay;
   readonly #journal: Journal;
   readonly #scope: Scope;
@@ -233,7 +239,8 @@ export class Passage implements OpenCall {
     if (isNewError && "error" in ending) {
       // This can wait for I/O, so it precedes the delivery, in which nothing may be awaited.
       encodedError = await encodeError(ending.error);
-      entry.patches = this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? "";
+      entry.patches =
+        this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? this.#strict?.encode() ?? "";
     }
 
     if (!this.#replaysError) {
@@ -241,7 +248,11 @@ export class Passage implements OpenCall {
       for (const child of this.#journal.listChildren(entry)) order.forget(child);
     }
     await state.path.whileBlocked([...this.#scope.inside, entry.call], order.waitUntilNext(this.#position));
-    return this.#deliver(ending, outcome, encodedError);
+    this.#deliver(ending, outcome, encodedError);
+    const holding = this.#strict?.holdIfIncomplete();
+    if (holding) await holding;
+    if ("error" in ending) throw ending.error;
+    return ending.value;
   }
 
   /** Gives the call its final key, which for a step includes its number. */
@@ -250,11 +261,37 @@ export class Passage implements OpenCall {
     this.entry.call = callId(key);
     const { loop } = this.#scope;
     const [parent] = this.#ancestors;
-    this.changes = loop && new Recording(this.state, { ...this.call.description, key }, loop, parent?.changes);
+    const { state, call, isStep } = this;
+    const about = { ...call.description, key };
+    if (state.facts.isStrict) {
+      // An effect's `this` is usually a client, which may count what it has sent.
+      const given = (call.given ?? []).filter((each) => isStep || each !== call.callee.self);
+      const caller = { inside: this.entry.inside, started: parent ? parent.#startEvent : 0 };
+      this.#strict = new StrictChanges(state, { about, caller, given, roots: loop?.roots ?? [], isStep });
+    }
+    this.changes = loop && new Recording(state, about, loop, parent?.changes, this.#strict);
   }
 
-  /** Ends the call, and returns its value or throws its error. */
-  #deliver<T>(ending: Ending<T>, outcome: Outcome, encodedError: string): T {
+  /** Returns the result to store, with the call's changes. `otherwise` stands for those if nothing here records any. */
+  attachChanges(result: Uint8Array, otherwise = ""): Uint8Array {
+    const stored = this.changes?.attachTo(result) ?? attachChanges(result, this.#strict?.encode() ?? otherwise);
+    if (stored !== result) this.#strict?.noteResult();
+    return stored;
+  }
+
+  /** Takes the changes of a replayed outcome. */
+  async loadChanges(text: string, { isError = false } = {}): Promise<void> {
+    if (!text) return;
+    if (!isError) this.#strict?.noteResult();
+    this.#strict?.load(text);
+    if (this.changes) await this.changes.load(text);
+    else if (!this.#strict && (text === OMITTED || JSON.parse(text).omitted?.length)) {
+      this.state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...this.call.description, key: this.#key });
+    }
+  }
+
+  /** Ends the call, and restores its changes. */
+  #deliver(ending: Ending<unknown>, outcome: Outcome, encodedError: string): void {
     const { entry } = this;
     // A recorded outcome stays if this attempt was cut short.
     const keepsRecordedOutcome = this.#hasRecordedOutcome && outcome === "open";
@@ -263,13 +300,12 @@ export class Passage implements OpenCall {
     this.#replay.open.delete(entry);
     this.changes?.end();
     this.trail.end();
-    if ("error" in ending) throw ending.error;
-    return ending.value;
   }
 
   /** Calls the user's function inside this call. */
   invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
     const { changes } = this;
+    this.#strict?.watchArguments();
     return this.state.enter(this.#key, changes ? () => changes.record(work) : work, this);
   }
 
@@ -304,7 +340,7 @@ export class Passage implements OpenCall {
       throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
     }
 
-    if (this.changes) await this.changes.load(entry.patches);
+    if (this.changes || entry.patches) await this.loadChanges(entry.patches, { isError: true });
     this.#claimChildren();
     this.#replaysError = true;
     state.facts.noteFailure([entry, ...this.#children].map((each) => each.call));

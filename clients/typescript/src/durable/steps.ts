@@ -6,7 +6,7 @@
  */
 
 import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
-import { attachChanges, readChanges, readResult, storeResult } from "../base/codec/results.js";
+import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
@@ -70,6 +70,7 @@ export function performInPassage<T>(
   passage?: Passage,
   check?: Check,
 ): Promise<T> {
+  if (passage) passage.isStep = true;
   return state.watch(call, CallKind.STEP, key, passage, (runUserCode) => {
     const step = new Step(state, call, key, passage, runUserCode);
     // Concurrent calls with one key run one after another, so that the later ones get the first one's result.
@@ -103,9 +104,7 @@ class Step<T> {
     const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
       this.#noteReplay(savedMs, position);
-      const changes = readChanges(result);
-      if (changes === OMITTED) this.#reportNotRestored();
-      await passage?.changes?.load(changes);
+      await passage?.loadChanges(readChanges(result));
       this.#noteStored();
       return decoded?.value as T;
     }
@@ -151,7 +150,8 @@ class Step<T> {
     context.throwIfEnded();
 
     const started = performance.now();
-    const compareArguments = call.given && watchArguments(call.given);
+    // Under `strict`, the passage watches the arguments.
+    const compareArguments = call.given && !state.facts.isStrict ? watchArguments(call.given) : undefined;
     const invoke = () => (passage ? passage.invoke(call.work) : state.enter(key, call.work));
     const value = await this.runUserCode(() => new RequestLog().observe(invoke));
     const change = compareArguments?.(value, state.scope.loop?.roots);
@@ -177,7 +177,7 @@ class Step<T> {
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
     let whyNot: string;
     if (stored.bytes) {
-      const result = passage?.changes?.attachTo(stored.bytes) ?? attachChanges(stored.bytes, changes);
+      const result = passage?.attachChanges(stored.bytes, changes) ?? stored.bytes;
       whyNot = this.#explainLostChanges();
       if (!whyNot) whyNot = await save(context, { ...fields, result });
     } else {

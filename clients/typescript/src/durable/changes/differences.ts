@@ -9,6 +9,7 @@ import { isPlainObject, typeName } from "../../base/codec/json.js";
 import { asData, storeResult } from "../../base/codec/results.js";
 import { hasSecret } from "../../base/codec/secrets.js";
 import { isCollection, isContainer, isExposed, publicParts, readContent, sizeOf } from "./containers.js";
+import { fieldOf } from "./fields.js";
 import { type Edit, type Key, markOf, type Value } from "./patches.js";
 import { isInExposed, routeTo, type Snapshot, type Visit } from "./snapshots.js";
 
@@ -23,8 +24,10 @@ export function pathTo(visit: Visit): Key[] {
 
 /** The edits of one patch. */
 export class Differences {
-  /** True if a private field, a credential or a client was left out. */
-  hasOmitted = false;
+  /** The paths of the private fields, credentials and clients that were left out. */
+  readonly omitted: Key[][] = [];
+  /** The part whose edits are being listed. */
+  #part: [Visit, ...unknown[]] | undefined;
   /** The numbers of the new containers, by which a second reference names them. */
   readonly #ids = new Map<unknown, number>();
 
@@ -32,23 +35,31 @@ export class Differences {
 
   /** Returns the edits since a visit. */
   list(visit: Visit): Edit[] {
+    this.#part = [visit];
     return isInExposed(visit) ? this.#omitIfUnstorable(() => this.#list(visit)) : this.#list(visit);
   }
 
-  /** An exposed collection may be a cache, which must not cause a hold. */
+  #omit(...keys: unknown[]): void {
+    if (this.#part) this.omitted.push(fieldOf(...this.#part, ...keys));
+  }
+
+  /** An exposed collection may be a cache, which must not make the other changes lost. */
   #omitIfUnstorable(list: () => Edit[]): Edit[] {
     const known = this.#ids.size;
+    const part = this.#part;
     try {
       const edits = list();
       if (JSON.stringify(edits).length <= EXPOSED_LENGTH_MAX) return edits;
     } catch {}
     for (const [value, id] of this.#ids) if (id >= known) this.#ids.delete(value);
-    this.hasOmitted = true;
+    this.#part = part;
+    this.#omit();
     return [];
   }
 
   /** `present` is the visited container, or the one that has replaced it. */
-  #list({ container, content, parent }: Visit, present = container): Edit[] {
+  #list(visit: Visit, present = visit.container): Edit[] {
+    const { container, content, parent } = visit;
     if (!content) throw new Error("a collection is too large to compare");
     const now = readContent(present);
     const isSequence = !content.keys;
@@ -64,12 +75,14 @@ export class Differences {
     }
     for (const [key, value] of after) {
       if (before.has(key) && Object.is(before.get(key), value)) continue;
+      this.#part = [visit, key];
       const replace = () => [this.#replace(checkKey(key), before.get(key), value)];
       edits.push(...(isExposed(present, key, value) ? this.#omitIfUnstorable(replace) : replace()));
     }
     // A copy gets the hidden parts of its original.
     const isNewHidden = (key: unknown, at: number) => !after.has(key) && !Object.is(now.values[at], content.values[at]);
-    if (present !== container && now.keys?.some(isNewHidden)) this.hasOmitted = true;
+    this.#part = [visit];
+    if (present !== container) for (const key of now.keys?.filter(isNewHidden) ?? []) this.#omit(key);
     return edits;
   }
 
@@ -112,8 +125,10 @@ export class Differences {
     }
     const data = isContainer(value) ? asData(value) : undefined;
     if (isMap(data) || isPlainObject(data)) {
-      const parts = [...publicParts(value as object, readContent(data))].flat();
-      if (parts.length < 2 * sizeOf(data)) this.hasOmitted = true;
+      const content = readContent(data);
+      const shown = publicParts(value as object, content);
+      if (shown.size < sizeOf(data)) this.#omit(content.keys?.find((key) => !shown.has(key)));
+      const parts = [...shown].flat();
       return [isMap(data) ? "map" : "object", this.#assignId(value), parts.map((each) => this.#encode(each))];
     }
 

@@ -41,6 +41,32 @@ export interface Changes {
   lost?: string;
   /** True if the call has also made a change that is left out: a private one, or in an object that other runs share. */
   shared?: boolean;
+  /** What is known to be left out. Without `strict`, this is stored only if it is empty. */
+  omitted?: Omission[] | undefined;
+}
+
+export type Cause = "hidden" | "argument" | "shared" | "misfit" | "unstored";
+
+/** A change that a replay leaves out. With the cause "argument", its path starts with the index of an argument. */
+export interface Omission {
+  cause: Cause;
+  path: Key[];
+  /** The digest of an argument's new value, to tell whether a replay already has that. */
+  digest?: string;
+  /** The edit of a shared object, for the same purpose. */
+  edit?: [target: Key[], edit: Edit];
+}
+
+/** Returns the omissions that leaving out these edits would cause. */
+export function listOmissions(targets: Patch["targets"], cause: Cause): Omission[] {
+  return targets.flatMap(({ path, edits }) =>
+    edits.map((edit): Omission => {
+      // The new keys of an inner object are data, so they all count as that object's field.
+      const isData = path.length > 1 && edit.op === "set" && edit.old === markOf([undefined]);
+      const field = edit.key === undefined || isData ? path : [...path, edit.key];
+      return { cause, path: field, ...(cause === "shared" && { edit: [path, edit] }) };
+    }),
+  );
 }
 
 /** Returns a short digest of values. Objects count alike, because their contents have edits of their own. */

@@ -5,6 +5,7 @@
  * sequence is *shifted* once items were appended at other positions than recorded, so its indexes cannot be trusted.
  */
 
+import { isDeepStrictEqual } from "node:util";
 import { isDate, isMap, isSet } from "node:util/types";
 import { readResult } from "../../base/codec/results.js";
 import { isCollection, isContainer, isSequence, itemsOf, readPart } from "./containers.js";
@@ -58,6 +59,32 @@ export class Plan {
     this.#writes.push(
       edit.op === "splice" ? this.#splice(target, edit, permissions) : this.#assign(target, edit, permissions),
     );
+  }
+
+  /** Returns whether the container at a path already looks as an edit would leave it. */
+  has(path: Key[], edit: Edit): boolean {
+    try {
+      return this.#has(this.find(path), edit);
+    } catch (error) {
+      if (error instanceof Conflict) return false;
+      throw error;
+    }
+  }
+
+  #has(target: object, edit: Edit): boolean {
+    if (edit.op === "splice") {
+      if (!isSequence(target)) return false;
+      const present = itemsOf(target);
+      const items = edit.items.map((each) => this.#decode(each));
+      const hasLength = edit.at === edit.length || present.length === edit.length - edit.removed + items.length;
+      return hasLength && isDeepStrictEqual(present.slice(edit.at, edit.at + items.length), items);
+    }
+    const present = readPart(target, edit.key);
+    if (edit.op === "copy") return isContainer(present) && edit.edits.every((each) => this.#has(present, each));
+    if (edit.op === "delete") return present === undefined;
+    if (edit.op === "set") return isDeepStrictEqual(present, this.#decode(edit.value));
+    if (typeof present !== "string" || !present.includes(edit.text)) return false;
+    return markOf([present.slice(0, present.lastIndexOf(edit.text))]) === edit.old;
   }
 
   apply(): void {

@@ -13,7 +13,8 @@
  * from a root down to the edited one. An edit *overlaps* if it has replaced an unfinished call's value.
  */
 
-import type { Edit, Patch } from "./patches.js";
+import { Omissions } from "./omissions.js";
+import { type Edit, listOmissions, type Omission, type Patch } from "./patches.js";
 import { Conflict, Plan } from "./plans.js";
 import { claim } from "./sharing.js";
 import type { Owner } from "./slices.js";
@@ -37,8 +38,9 @@ export interface ChangingCall extends Owner {
   readonly lineage: readonly ChangingCall[];
   readonly hasReturned: boolean;
   readonly isSaved: boolean;
-  reportNotRestored(): void;
-  giveUp(token: number, cause: string): Promise<void>;
+  noteSkipped(omissions: Omission[]): void;
+  holdIfIncomplete(): Promise<never> | undefined;
+  giveUp(token: number, cause: string, omissions: Omission[]): Promise<void>;
 }
 
 /** The patches of one call that are not applied yet. */
@@ -64,6 +66,9 @@ export class Restorer {
   slice = 0;
   /** The loop in which each call was first made, by the call's key. */
   readonly loops = new Map<string, string>();
+  readonly omissions = new Omissions();
+  /** Under `strict`, the calls of which an edit was skipped after they had returned. */
+  readonly incomplete = new Set<ChangingCall>();
   readonly #run = Symbol();
   readonly #backlogs = new Set<Backlog>();
   readonly #histories = new WeakMap<object, History>();
@@ -171,7 +176,7 @@ export class Restorer {
         if (isApplied) continue;
         const isShared = this.claimAndCheckShared(route);
         if (isShared || (exposed && route.length < path.length && this.#isDue(backlog))) {
-          call.reportNotRestored();
+          call.noteSkipped(listOmissions([{ path, edits }], isShared ? "shared" : "hidden"));
           continue;
         }
         const target = plan.find(path);

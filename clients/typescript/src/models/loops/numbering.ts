@@ -23,6 +23,7 @@ import { CallNotice } from "../../base/generated/tenure/v1/job_pb.js";
 import { TOGETHER_MS } from "../../durable/path.js";
 import type { RunState } from "../../durable/state.js";
 import { loadStep, performStep } from "../../durable/steps.js";
+import { holdUnlessAccepted } from "../../durable/strict-changes.js";
 import { digestForKey, digestForOlderKey, digestParts, type Prompt, type PromptDigests } from "./prompts.js";
 
 interface Input extends PromptDigests {
@@ -88,7 +89,23 @@ export class Numbering {
     if (hasOtherDates || hasOtherInput) {
       this.state.notices.add(CallNotice.OTHER_PROMPT, { key, name: this.agent, detail: "" });
     }
+    // Another date stays a notice, because any retry can pass midnight. Other input can name another customer.
+    const isConfirmed = this.#seats.some((each) => each.isWithdrawn && each.input?.replaces === seat.number);
+    if (hasOtherInput && !isConfirmed) await this.#holdForPrompt(seat);
     return seat;
+  }
+
+  #holdForPrompt(seat: Seat): Promise<never> | undefined {
+    const { state, agent } = this;
+    const why = [
+      `the prompt of agent ${agent} has changed in more than a date, so its recorded turns may be about other work`,
+      "Accepting continues those turns under the new prompt",
+      "Load the prompt's data in a step, or name the work with the adapter's { key }",
+    ].join(". ");
+    const key = runKey(state.context.message, `loop-${seat.key}`);
+    const holding = holdUnlessAccepted(state, { key, name: agent, detail: "" }, why);
+    if (holding) seat.isTaken = false; // Otherwise another try of the loop would record a new one.
+    return holding;
   }
 
   /** Records that the handler gets the loop's result. Only a sole loop's end matters, and that has number 0. */

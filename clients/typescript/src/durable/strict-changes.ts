@@ -1,0 +1,164 @@
+/**
+ * Warns of one call's omitted changes when it ends, and holds its replay for them. Only `strict` uses this.
+ *
+ * changes/omissions.ts has the rules. A change that a call only may have made keeps its notice:
+ *   * A context that is too large to compare is mostly a catalogue to read, and nothing can read `#private` fields.
+ *   * A person who has supplied a result has already answered.
+ *   * A lookup or job scope is the author's word that a result from elsewhere is enough.
+ */
+
+import { callId } from "../base/codec/keys.js";
+import { quoted } from "../base/descriptions.js";
+import { ResultNotKept } from "../base/errors.js";
+import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
+import type { Entry } from "../jobs/reporting/call-log.js";
+import { OMITTED, watchFields } from "./changes/arguments.js";
+import { digestField } from "./changes/fields.js";
+import { type Caller, explain, type Field, findField, nameFields } from "./changes/omissions.js";
+import { type Changes, listOmissions, type Omission } from "./changes/patches.js";
+import { Plan } from "./changes/plans.js";
+import { decideUnrestored } from "./decisions.js";
+import type { Named } from "./facts.js";
+import { holdPath } from "./holds.js";
+import type { RunState } from "./state.js";
+
+/** Of the stored omissions of one call, as JSON. */
+const LENGTH_MAX = 20_000;
+
+/** Returns a promise that holds the occurrence and rejects, or nothing if the handler may continue. */
+export function holdUnlessAccepted(state: RunState, about: Named, why: string): Promise<never> | undefined {
+  if (decideUnrestored(state.facts, about.key).action !== "hold") return undefined;
+  if (state.replay.isOn) return holdPath(state, about, why, "state").then((error) => Promise.reject(error));
+  // A cluster without the journal cannot store this hold.
+  const error = new ResultNotKept(why, { reason: "RESULT_NOT_KEPT" });
+  state.reject(Symbol(), error);
+  return Promise.reject(error);
+}
+
+interface Subject {
+  about: Named;
+  caller: Caller;
+  given: readonly unknown[];
+  roots: readonly object[];
+  isStep: boolean;
+}
+
+export class StrictChanges {
+  readonly #entry: Entry;
+  #omissions: Omission[] = [];
+  #compareArguments: ((roots: readonly object[]) => Omission[]) | undefined;
+  #whyLost = "";
+  #isMerged = false;
+
+  constructor(
+    private readonly state: RunState,
+    private readonly call: Subject,
+  ) {
+    this.#entry = state.context.callLog.current;
+  }
+
+  /** Takes a snapshot of the arguments, before the call's function runs. */
+  watchArguments(): void {
+    if (this.call.given.length) this.#compareArguments ??= watchFields(this.call.given);
+  }
+
+  /** Returns the omissions to store: these, and those in the arguments. Warns of them unless the changes are lost. */
+  collect(inContext: Omission[], { isLost = false } = {}): Omission[] {
+    const { context, replay, handOver, restorer } = this.state;
+    const { about, roots } = this.call;
+    const omissions = shorten([...inContext, ...(this.#compareArguments?.(roots) ?? [])]);
+    const fields = omissions.map((each) => this.#find(each));
+    for (const each of fields) restorer.omissions.made.add(each, about.key);
+    if (!fields.length || isLost) return omissions;
+
+    handOver.hasUnstoredChanges = true;
+    // A rehearsal then meets the hold before anybody approves a call that rests on this state.
+    if (omissions.some((each) => each.cause !== "shared")) {
+      replay.noteUnreplayable(`${about.name} has changed ${nameFields(fields)}`);
+    }
+    const warning = quoted(`${about.name} ${explain(fields, "A replay that lacks the change is held for review")}`);
+    warnOnce(context.log, warning, warning);
+    this.#showNotice();
+    return omissions;
+  }
+
+  /** Returns the stored changes of a call that has no loop's context, or "" if there are none. */
+  encode(): string {
+    const { context, restorer } = this.state;
+    const omitted = this.collect([]);
+    if (!omitted.length) return "";
+    const occurrence = callId(context.message.idempotencyKey);
+    return JSON.stringify({ occurrence, token: restorer.token, patches: [], shared: true, omitted } satisfies Changes);
+  }
+
+  /** Notes that the caller gets a result with changes. */
+  noteResult(): void {
+    const { omissions } = this.state.restorer;
+    const { about, caller } = this.call;
+    this.#isMerged = omissions.isMerged(about.key, caller);
+    omissions.callers.set(about.key, caller);
+  }
+
+  /** Takes the stored changes of an outcome that is replayed. A replica without `strict` has named no fields. */
+  load(text: string): void {
+    const { given, roots } = this.call;
+    const { occurrence, patches = [], lost = "", shared, omitted }: Changes = JSON.parse(text);
+    if (text === OMITTED) {
+      const first = given.findIndex((each) => typeof each === "object");
+      this.add([{ cause: "argument", path: [first] }]);
+    } else if (occurrence !== callId(this.state.context.message.idempotencyKey)) {
+      this.#showNotice();
+    } else {
+      this.#whyLost = lost;
+      this.add(omitted ?? (lost || shared ? [{ cause: lost ? "unstored" : "hidden", path: [0] }] : []));
+      if (!roots.length) this.add(patches.flatMap((each) => listOmissions(each.targets, "misfit")));
+    }
+  }
+
+  add(omissions: Omission[]): void {
+    this.#omissions = this.#omissions.concat(omissions);
+  }
+
+  /** Like `holdUnlessAccepted`, for the changes that the handler's objects lack now. */
+  holdIfIncomplete(): Promise<never> | undefined {
+    const { made, accepted } = this.state.restorer.omissions;
+    const { about, isStep } = this.call;
+    const lacking = this.#omissions.splice(0).filter((each) => !this.#isPresent(each));
+    const fields = lacking.map((each) => this.#find(each)).filter((each) => !made.has(each, about.key));
+    if (!fields.length) return undefined;
+    this.#showNotice();
+    if (this.#isMerged || (isStep && fields.every((each) => accepted.has(each)))) return undefined;
+
+    const consequence = "Accepting continues without that change: the old value stays, even if it is undefined";
+    const holding = holdUnlessAccepted(
+      this.state,
+      about,
+      `${about.name} ${explain(fields, consequence, this.#whyLost)}`,
+    );
+    if (!holding && isStep) for (const each of fields) accepted.add(each);
+    return holding;
+  }
+
+  #isPresent({ path, digest, edit }: Omission): boolean {
+    if (digest) return digestField(this.call.given, path) === digest;
+    return edit !== undefined && new Plan(this.call.roots, () => false).has(...edit);
+  }
+
+  #find(omission: Omission): Field {
+    return findField(omission.cause === "argument" ? this.call.given : this.call.roots, omission);
+  }
+
+  #showNotice(): void {
+    this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.call.about, this.#entry);
+  }
+}
+
+/** Returns the distinct omissions. If they are too large to store, returns those of the objects around them. */
+function shorten(omissions: Omission[]): Omission[] {
+  const distinct = [...new Map(omissions.map((each) => [JSON.stringify(each), each])).values()];
+  if (JSON.stringify(distinct).length <= LENGTH_MAX) return distinct;
+  const hasValues = distinct.some((each) => each.edit || each.digest);
+  const longest = distinct.reduce((most, each) => Math.max(most, each.path.length), 0);
+  return shorten(distinct.map(({ cause, path }) => ({ cause, path: hasValues ? path : path.slice(0, longest - 1) })));
+}
