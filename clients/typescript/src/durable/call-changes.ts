@@ -151,7 +151,8 @@ export class Recording implements ChangingCall {
     context.log.warn(`a later attempt repeats a step, or is held at an effect: ${quoted(why)}. Keep plain data there`);
     replay.noteUnreplayable(why);
     this.#showNotice();
-    this.#omit("unstored", this.#changedFields.length ? this.#changedFields : [[0]]);
+    this.#omit("unstored", this.#changedFields);
+    if (!this.#omissions.some((each) => each.cause === "unstored")) this.#omit("unstored", [[0]]);
     const omitted = this.strict?.collect(this.#omissions, { isLost: true });
     return JSON.stringify({ ...origin, lost: this.whyLost, omitted } satisfies Changes);
   }

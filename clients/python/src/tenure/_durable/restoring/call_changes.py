@@ -132,8 +132,8 @@ class CallChanges:
     def note_unknown(self) -> None:
         """Report that the changes are unknown: the result is from a person, a lookup or another occurrence.
 
-        That is no hold under ``strict`` either. Most tools change nothing, the person has already answered, and a lookup
-        or job scope is the author's word that this result is enough.
+        That is no hold under ``strict`` either. Most tools change nothing, the person has already answered, and a
+        lookup or job scope is the author's word that this result is enough.
         """
         if self.has_state:
             self._entry.mark_reused()

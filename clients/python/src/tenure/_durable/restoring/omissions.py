@@ -34,6 +34,7 @@ GONE = "Pass the loop the same state in every attempt"
 MISFIT = "Start the loop with the same state in every attempt, and let parallel tools change separate fields"
 UNSTORED = "Keep small, plain data or a reference there, commit rows, and let parallel tools change separate fields"
 SKIPPED = "Keep that data in the graph's own state, or remove the graph's checkpointer"
+ACCEPTING = "Accepting continues without that change: the old value stays, even if it is None"
 # The cluster cuts a long explanation, whose end matters most.
 NAMES_MAX = 5
 NAME_LENGTH_MAX = 60

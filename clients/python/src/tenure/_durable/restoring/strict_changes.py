@@ -18,7 +18,17 @@ from tenure._durable.decisions import Action
 from tenure._durable.facts import Question, enclosing_ids
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
-from tenure._durable.restoring.omissions import GONE, HIDDEN, SHARED, SKIPPED, UNSTORED, Omission, explain, name_fields
+from tenure._durable.restoring.omissions import (
+    ACCEPTING,
+    GONE,
+    HIDDEN,
+    SHARED,
+    SKIPPED,
+    UNSTORED,
+    Omission,
+    explain,
+    name_fields,
+)
 from tenure._durable.restoring.overlaps import load_changes
 from tenure._durable.state import RunState
 
@@ -140,8 +150,7 @@ class StrictChanges:
         known = self._run.omissions
         if self._is_merged or (self._is_step and all(map(known.is_accepted, omitted))):
             return
-        consequence = "Accepting continues without that change: the old value stays, even if it is None"
-        await hold_unless_accepted(self._run, driver, self._call, f"{self._call.name} {explain(omitted, consequence)}")
+        await hold_unless_accepted(self._run, driver, self._call, f"{self._call.name} {explain(omitted, ACCEPTING)}")
         if self._is_step:
             known.note_accepted(omitted)
 

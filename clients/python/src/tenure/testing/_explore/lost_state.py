@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
+from tenure._durable.restoring.omissions import ACCEPTING
 from tenure.testing._explore.checker import list_fields
 from tenure.testing._explore.memory import Suspect
 from tenure.testing._explore.occurrence import Trial
@@ -76,10 +77,14 @@ class LostState:
         self._references: list[_Outcome] = []
 
     def find(self, plans: Sequence[Plan]) -> tuple[Scenario, Finding] | None:
-        """Return the first scenario that lacks something that every undisturbed run sends."""
+        """Return the first scenario that lacks something that every undisturbed run sends, or is held for state."""
         self._add_references(pairs=1)
         for plan in plans:
-            if not self._list_missing(self._play(plan)):
+            outcome = self._play(plan)
+            for finding in outcome.scenario.findings.values():
+                if ACCEPTING in finding.summary:  # A shared object lacks its change only in a new process.
+                    return outcome.scenario, finding
+            if not self._list_missing(outcome):
                 continue
             # Rule out chance: the same data must be missing in every repeat, and present in every reference.
             self._add_references(CONFIRMING_PAIRS)

@@ -1,0 +1,396 @@
+"""A strict replay that lacks a recorded change is held, once."""
+
+import asyncio
+import contextlib
+import functools
+import itertools
+from datetime import UTC, datetime
+
+import pytest
+import tenure.testing
+from tenure._base.runtime.drivers import IN_LOOP
+from tenure._durable.attachment import find_run
+from tenure._durable.changes.stored import detach
+from tenure._models.loops.loop import Loop
+from tenure._models.loops.tools import Kind
+
+from tests.client.durable.support import fail_first, triggered
+from tests.client.durable.test_approvals import asked
+from tests.client.models.loops.test_loop import FRAMEWORK, TryAgain
+from tests.client.models.loops.test_state import (
+    CHANGES,
+    KINDS,
+    NOTICE,
+    Cart,
+    Line,
+    adding,
+    build_state,
+    run_agent,
+    saved,  # noqa: F401
+    setting,
+)
+from tests.client.models.loops.test_unrestored import OMITTED, SCOPE, Basket, running
+
+(book,) = running("s.booking_token = 'hunter2'")
+
+
+def strict(handler):
+    tenure.Agent("shop", strict=True).job("shop")(handler)
+    return handler
+
+
+def twice(work):
+    async def handler(run):
+        await work(run)
+        fail_first(run)
+
+    return handler
+
+
+async def play(handler):
+    """Return the explanation of a strict handler's hold, or "" if it succeeds."""
+    run = functools.partial(tenure.testing.run, strict(handler), attempts=2)
+    ended = await (run() if asyncio.iscoroutinefunction(handler) else asyncio.to_thread(run))
+    assert ended.state in ("held", "succeeded"), ended.error
+    return ended.error if ended.state == "held" else ""
+
+
+def field_of(code):
+    return "".join(itertools.takewhile(lambda each: each.isalpha() or each == "_", code.partition("s.")[2]))
+
+
+@KINDS
+@pytest.mark.parametrize("code", OMITTED)
+async def test_hidden_change_warns_and_then_holds(code, kind, caplog, saved):  # noqa: F811
+    problem = f"has changed deps.{field_of(code)}, which"
+    seen = []
+
+    async def work(_):
+        await run_agent(Basket(), *running(code), kind=kind)
+        seen.append((problem in caplog.text, find_run().replay.has_omitted_change))
+
+    why = await play(twice(work))
+    assert problem in why
+    assert "Accepting continues without that change" in why
+    assert seen == [(True, True)]
+    assert "hunter2" not in why + caplog.text + repr(list(map(detach, saved)))
+
+
+@pytest.mark.parametrize("form", ["step", "effect"])
+@pytest.mark.parametrize("code", ["s.total = 7", "s._lines.clear()", "s.booking_token = 'a'", "s._items.append(1)"])
+@pytest.mark.parametrize("fails", [False, True], ids=["result", "error"])
+async def test_changed_argument_holds(style, form, code, fails):
+    @getattr(style, form)(key=lambda _: 1)
+    def change(basket):
+        exec(code, SCOPE, {"s": basket})
+        if fails:
+            raise tenure.NotDone("no")
+
+    async def work(_):
+        with contextlib.suppress(Exception):
+            await change(Basket())
+        await style.effect(lambda: None, name="mail")()
+
+    assert f"change has changed basket.{field_of(code)}, which" in await play(style.handler(twice(work)))
+
+
+class Prices:
+    def __init__(self):
+        self.api_key = "a"
+        self.cache = {}
+
+    @tenure.step
+    async def look(self, item):
+        self.cache[item] = 1
+
+    @tenure.effect
+    async def send(self, item):
+        self.cache[item] = 1
+
+
+async def test_only_a_step_is_held_for_its_self():
+    assert "self.cache, which" in await play(twice(lambda _: Prices().look("tea")))
+    assert not await play(twice(lambda _: Prices().send("tea")))
+
+
+async def test_objects_that_have_the_change_are_not_held(caplog):
+    prices = Prices()
+    cart = Cart()
+    assert not await play(twice(lambda _: prices.look("tea")))
+    assert not await play(twice(lambda _: run_agent(cart, adding("tea"), adding("jam"), key=1)))
+    assert "Create that object inside the handler" in caplog.text
+
+
+@KINDS
+@pytest.mark.parametrize("item", ["tea", iter([])], ids=["stored", "lost"])
+async def test_shared_object_without_the_change_holds(kind, item):
+    lists = [[], []]
+    why = await play(twice(lambda run: run_agent(Cart(lists[run.attempt - 1]), adding(item), key=1, kind=kind)))
+    assert "deps.items, which" in why
+    assert "inside the handler" in why
+
+
+@KINDS
+@pytest.mark.parametrize("later", [lambda: None, lambda: Line([])], ids=["gone", "misfit"])
+async def test_other_state_holds(kind, later):
+    def work(run):
+        return run_agent(Cart() if run.attempt == 1 else later(), adding("tea"), key=1, kind=kind)
+
+    assert "deps.items, which" in await play(twice(work))
+
+
+@pytest.mark.parametrize("build", [lambda: "x" * 900_001, lambda: iter([])], ids=["large", "iterator"])
+async def test_lost_change_repeats_a_step_and_holds_an_effect(build):
+    assert "other" in await play(twice(lambda _: run_agent(Cart(), setting(build))))
+    assert not await play(twice(lambda _: run_agent(Cart(), setting(build), kind=Kind.STEP)))
+
+
+async def test_secret_in_new_data_is_named():
+    tool = setting(lambda: {"user": "ann", "password": "a"})
+    assert "deps.other.password, which" in await play(twice(lambda _: run_agent(Cart(), tool)))
+
+
+@pytest.mark.parametrize("decorate", [lambda tool: tool, tenure.step, tenure.effect], ids=["plain", "step", "effect"])
+async def test_told_error_holds(decorate):
+    @decorate
+    async def refuse(context):
+        book(context)
+        raise TryAgain("no")
+
+    assert "deps.booking_token" in await play(twice(lambda _: run_agent(Cart(), refuse)))
+
+
+async def test_replayed_cancellation_holds():
+    async def work(run):
+        @tenure.step
+        async def fill(items):
+            items.append(1)
+            timeout.reschedule(0)
+            await asyncio.Future()
+
+        await find_run().replay.load(IN_LOOP)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None if run.attempt == 1 else 0) as timeout:
+                await fill([])
+        await Prices().send("tea")
+
+    assert "fill has changed items" in await play(twice(work))
+
+
+@pytest.mark.parametrize("name", sorted(CHANGES.keys() - {"dict", "model", "attributes", "new alias", "cycle"}))
+async def test_restored_state_and_usage_are_silent(name, caplog):
+    assert not await play(twice(lambda _: run_agent(build_state(), *running(*CHANGES[name]), usage=Cart())))
+    assert NOTICE not in caplog.text
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+async def test_loop_tried_again_holds_only_on_new_state(is_same):
+    async def handler(_):
+        cart = Cart()
+        with contextlib.suppress(IndexError):
+            await run_agent(cart, book, adding("tea"), key=1, ask=["one answer"].pop)
+        await run_agent(cart if is_same else Cart(), book, adding("tea"), key=1)
+
+    assert bool(await play(handler)) is not is_same
+
+
+async def test_keyed_merge_and_job_scope_are_not_held():
+    @tenure.effect(key=lambda _: 1, scope="job")
+    async def reserve(context):
+        book(context)
+
+    @strict
+    async def handler(_):
+        for message in "ab":
+            await run_agent(Cart(), reserve, message=message)
+
+    with tenure.testing.cluster():
+        for day in (1, 2):
+            assert (await tenure.testing.run(handler, due=datetime(2026, 1, day, tzinfo=UTC))).state == "succeeded"
+
+
+async def test_lookup_and_large_state_keep_their_notice(caplog, monkeypatch):
+    @tenure.effect(in_doubt=lambda _: "found")
+    async def order(_):
+        raise TimeoutError
+
+    @strict
+    async def handler(run):
+        await run_agent(Cart(), order)
+        if run.attempt == 2:
+            raise ValueError("a later failure")
+
+    assert (await tenure.testing.run(handler, attempts=3)).state == "succeeded"
+    assert "from elsewhere" in caplog.text
+    monkeypatch.setattr("tenure._durable.changes.tracker.OBJECTS_MAX", 5)
+    assert not await play(twice(lambda _: run_agent(Cart([{} for _ in range(9)]), setting(int))))
+    assert "too large" in caplog.text
+
+
+@KINDS
+@pytest.mark.parametrize("has_changed", [True, False])
+async def test_checkpoint_that_skips_a_change_holds(kind, has_changed):
+    async def handler(run):
+        if run.attempt == 1:
+            await run_agent(Cart(), setting(lambda: has_changed or None), key=1, kind=kind)
+        fail_first(run)
+        loop = Loop.start(FRAMEWORK, "shop", [], key=1, state={"deps": Cart()})
+        loop.restored = lambda _: [(0, "keep", {})]
+        await loop.turn(IN_LOOP, str)
+
+    assert ("deps.other, which" in await play(handler)) is has_changed
+
+
+def prompting(*prompts):
+    async def work(run):
+        prompt = prompts[min(run.attempt, len(prompts)) - 1]
+        await Loop.start(FRAMEWORK, "shop", []).turn(IN_LOOP, str, prompt, built=prompt)
+
+    return twice(work)
+
+
+async def test_other_prompt_holds_but_another_date_does_not():
+    assert "key=" in await play(prompting("Help Ann.", "Help Bob."))
+    assert not await play(prompting("It is 2026-01-01.", "It is 2026-01-02."))
+
+
+@pytest.mark.parametrize("work", [lambda: run_agent(Cart(), book), lambda: fill_cache(Basket())], ids=["tool", "step"])
+async def test_change_from_a_lenient_replica_holds(work):
+    async def switch(run):
+        find_run().facts.is_strict = run.attempt > 1
+        await work()
+
+    assert NOTICE in await play(twice(switch))
+
+
+@tenure.step
+async def fill_cache(basket):
+    basket._ready = True
+
+
+SHARED = Cart()
+
+
+@pytest.mark.parametrize(
+    ("build", "tool", "field"), [(Cart, book, "booking_token"), (lambda: SHARED, adding(1), "items")]
+)
+def test_explore_names_the_field(build, tool, field):
+    mails = []
+
+    @strict
+    async def handler(_):
+        await run_agent(build(), tool, lambda _: mails.append("sent"), key=1, kind=Kind.EFFECT)
+
+    result = tenure.testing.explore(handler, effects={"mail": mails}, faults=["crash"])
+    with pytest.raises(AssertionError, match=f"is held: .* has changed deps.{field}"):
+        result.assert_ok()
+
+
+# ---- answers ---------------------------------------------------------------------------------------------------------
+
+
+async def accept(job, *texts):
+    for text in texts:
+        assert text in (await job.doubt()).error
+        await job.accept_new_path()
+
+
+def fill(context):
+    context.data._lines.append(1)
+
+
+@pytest.mark.process
+async def test_cache_asks_once_and_repeats_nothing(address):
+    turns = []
+    pay = tenure.effect(adding("tea"), approval=True)
+
+    async def handler(_):
+        await run_agent(Basket(), *[fill] * 50, pay, kind=Kind.STEP, ask=lambda: turns.append(1))
+
+    async with triggered(address, handler, strict=True) as job:
+        await accept(job, "deps._lines")
+        (request,) = await asked(job)
+        await job.client.decide_approval(request, approve=True)
+        await job.reaches("SUCCEEDED")
+    assert len(turns) == 51
+
+
+@pytest.mark.process
+async def test_each_approval_gets_its_own_rehearsal(address):
+    payments = [tenure.effect(adding("tea"), name=name, approval=True) for name in "abc"]
+
+    async def handler(_):
+        await run_agent(Basket(), *(tool for pay in payments for tool in (fill, pay)), kind=Kind.STEP)
+
+    async with triggered(address, handler, strict=True, max_attempts=1) as job:
+        await accept(job, "deps._lines")
+        for _ in payments:
+            (request,) = await asked(job)
+            await job.client.decide_approval(request, approve=True)
+        await job.reaches("SUCCEEDED")
+
+
+@pytest.mark.process
+async def test_answer_excuses_no_other_field_object_or_effect(address):
+    @tenure.effect
+    async def pay(context):
+        fill(context)
+
+    async def work(_):
+        await run_agent(Basket(), fill, fill, book, pay, kind=Kind.STEP)
+        await run_agent(Basket(), fill, kind=Kind.STEP, message="another")
+
+    async with triggered(address, twice(work), strict=True) as job:
+        await accept(job, "fill has changed", "booking_token", "pay has changed", "fill has changed")
+        await job.reaches("SUCCEEDED")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("is_state_first", [True, False])
+async def test_state_and_path_need_an_answer_each(start, style, is_state_first):
+    change = style.step(lambda items: items.append(1), name="change")
+    send = style.effect(lambda to: None, name="send")
+
+    async def work(run):
+        calls = [lambda: send(run.attempt > 1), lambda: change([])]
+        for call in reversed(calls) if is_state_first else calls:
+            await call()
+
+    async with start(twice(work), strict=True) as job:
+        await accept(job, *(["items", "send"] if is_state_first else ["send", "items"]))
+        await job.reaches("SUCCEEDED")
+
+
+@pytest.mark.process
+async def test_accepted_error_keeps_its_fallback(start, style):
+    calls = []
+
+    @style.step
+    def change(items):
+        calls.append("change")
+        items.append(1)
+        raise KeyError
+
+    async def work(_):
+        try:
+            await change([])
+        except KeyError:
+            await style.effect(lambda: calls.append("fallback"), name="fallback")()
+
+    async with start(twice(work), strict=True) as job:
+        await accept(job, "items")
+        await job.reaches("SUCCEEDED")
+    assert calls == ["change", "fallback"]
+
+
+@pytest.mark.process
+async def test_prompt_and_doubt_need_one_answer(address):
+    async def order(_):
+        raise TimeoutError
+
+    async with triggered(address, prompting("Help Ann.", "Help Bob."), strict=True) as job:
+        await accept(job, "prompt")
+        await job.reaches("SUCCEEDED")
+    async with triggered(address, twice(lambda _: run_agent(Cart(), order)), strict=True) as job:
+        await job.settle(happened=True, result="ordered")
+        await job.reaches("SUCCEEDED")
