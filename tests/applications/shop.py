@@ -251,6 +251,24 @@ def django_arguments(shop):
     shop.mail("used")
 
 
+def save_and_reload(order, status):
+    order.status = f"{status} for {order.email}"
+    order.save()
+    order.refresh_from_db()
+
+
+def django_saved(shop):
+    order = OrderModel.objects.defer("email").get(id=shop.id)
+    for status in ("paid", "shipped"):
+        shop.effect(name=status, key=lambda order, _: order.id)(save_and_reload)(order, status)
+    shop.pause()
+    shop.mail(order.status)
+
+
+if "STRICT" in os.environ:  # Only a strict replay checks whether its arguments have a change.
+    case(django_saved)
+
+
 class Desk:
     def __init__(self, rows):
         self.frame = pd.DataFrame({column: [f"{column}{row}" for row in range(rows)] for column in "abcdefgh"})
@@ -339,7 +357,7 @@ def compare():
 
 async def serve(prefix):
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * len(CASES)))
-    async with tenure.connect() as client:
+    async with tenure.connect(strict="STRICT" in os.environ) as client:
         for name in CASES:
             client.job(f"{prefix}-{name}")(build_handler(name))
         await client.work(slots=len(CASES), finish_timeout=10)

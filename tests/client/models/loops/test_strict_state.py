@@ -199,10 +199,15 @@ async def test_keyed_merge_and_job_scope_are_not_held():
     async def reserve(context):
         book(context)
 
+    @tenure.effect(key=lambda _: 1, scope="job")
+    async def add(items):
+        items.append(1)
+
     @strict
     async def handler(_):
-        for message in "ab":
-            await run_agent(Cart(), reserve, message=message)
+        await run_agent(Cart(), reserve, reserve)
+        for _ in range(2):
+            await add([])
 
     with tenure.testing.cluster():
         for day in (1, 2):
@@ -263,7 +268,7 @@ async def test_change_from_a_lenient_replica_holds(work):
     assert NOTICE in await play(twice(switch))
 
 
-@tenure.step
+@tenure.step(key=lambda _: 1)
 async def fill_cache(basket):
     basket._ready = True
 
