@@ -84,7 +84,13 @@ for (const [name, form] of Object.entries(FORMS)) {
     const warnings: string[] = [];
     const model = createOpenAI({ apiKey: "none" }).chat("m");
     const create = () => Object.assign(new Cart(), { model, fetch, url: new URL("https://shop.example") });
-    assert.equal(await play(twice(() => runScript(create(), [form(using(push)), using(push)])), warnings), "");
+    assert.equal(
+      await play(
+        twice(() => runScript(create(), [form(using(push)), using(push)])),
+        warnings,
+      ),
+      "",
+    );
     assert.doesNotMatch(warnings.join(), /restore/);
   });
 }
@@ -144,13 +150,16 @@ test("a context that is gone or does not fit holds", async () => {
 test("a lost change repeats a step, and holds an effect", async () => {
   const changes = { note: assign({ note: "x".repeat(1e6) }), pixels: (cart: Cart) => void cart.pixels.fill(1) };
   for (const [field, change] of Object.entries(changes)) {
-    assert.match(await play(twice(() => runScript(new Cart(), [using(change)]))), new RegExp(`context.${field}, which`));
+    assert.match(
+      await play(twice(() => runScript(new Cart(), [using(change)]))),
+      new RegExp(`context.${field}, which`),
+    );
     assert.equal(await play(twice(() => runScript(new Cart(), [step("change", using(change))]))), "");
   }
 });
 
 test("a keyed merge and a large context are not held", async () => {
-  const reserve = effect("reserve", using(book), { key: () => 1 });
+  const reserve = effect("reserve", using(book), { key: (_input, _options) => 1 });
   assert.equal(await play(async () => void (await runScript({}, [reserve], [reserve]))), "");
   const large = () => ({ items: [], catalogue: Array(60_000).fill(0.5) });
   assert.equal(await play(twice(() => runScript(large(), [using(push)]))), "");
@@ -158,10 +167,15 @@ test("a keyed merge and a large context are not held", async () => {
 
 test("a call that is tried again holds only on a new object", async () => {
   const inner = step("inner", fill, { key: () => 1 });
-  const outer = step("outer", (cart: Cart) => inner(cart).then(() => Promise.reject(new Error("down"))), { key: () => 1 });
+  const outer = step("outer", (cart: Cart) => inner(cart).then(() => Promise.reject(new Error("down"))), {
+    key: () => 1,
+  });
   for (const isSame of [true, false]) {
     const cart = new Cart();
-    const handler = () => outer(cart).catch(() => outer(isSame ? cart : new Cart())).catch(() => "gave up");
+    const handler = () =>
+      outer(cart)
+        .catch(() => outer(isSame ? cart : new Cart()))
+        .catch(() => "gave up");
     assert.match(await play(handler), isSame ? /^$/ : /Cart._cache/);
   }
 });
@@ -230,8 +244,16 @@ describe("an answer", () => {
   test("about the path or the state does not excuse the other", async (t) => {
     const change = () => step("change", (items: number[]) => items.push(1))([]);
     const send = effect("send", (isLate: boolean) => isLate);
-    await answer(t, twice((run) => change().then(() => send(run.attempt > 1))), [/change has/, /send/]);
-    await answer(t, twice((run) => send(run.attempt > 1).then(change)), [/send/, /change has/]);
+    await answer(
+      t,
+      twice((run) => change().then(() => send(run.attempt > 1))),
+      [/change has/, /send/],
+    );
+    await answer(
+      t,
+      twice((run) => send(run.attempt > 1).then(change)),
+      [/send/, /change has/],
+    );
   });
 
   test("continues a loop under another prompt", (t) => answer(t, prompting("Help Ann.", "Help Bob."), [/prompt/]));
