@@ -211,7 +211,7 @@ describe("an answer", () => {
   /** Accepts these holds in their order, approves some requests, and then expects a success. */
   async function answer(t: TestContext, handler: Handler, holds: RegExp[], approvals = 0): Promise<void> {
     const { agent, name, ended } = serveJob(t, sidecar, randomUUID(), handler, undefined, { strict: true });
-    await agent.applyJob(name, { ...JOB, ...(approvals > 0 && { maxAttempts: 1 }) });
+    await agent.applyJob(name, { ...JOB, ...(approvals > 0 && { attemptsMax: 1 }) });
     await agent.triggerJob(name);
     for (const text of holds) {
       assert.match((await ended()).error, text);

@@ -11,11 +11,9 @@ import type { Action } from "../jobs/extensions.js";
 import type { RunState } from "./state.js";
 
 /** Returns the requests to file. If there are none, notes the withheld ones in the journal. */
-export function chooseRequests({ approvals, facts, replay }: RunState): Action[] {
+export function chooseRequests({ approvals, replay }: RunState): Action[] {
   const { journal } = replay;
   const requests = [...approvals.requests.values()];
-  // A new page ends the rehearsal, so that a later request can have its own.
-  if (facts.isStrict && requests.length && journal.lastPage?.withheld?.length) journal.needsSaving = true;
   if (!requests.length || !replay.whyUnreplayable || !replay.isOn) return requests;
   // The requests that the last attempt has withheld, and that this one has made again.
   const rehearsed = requests.filter((each) => journal.lastPage?.withheld?.includes(callId(each.key)));

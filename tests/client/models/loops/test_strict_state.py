@@ -117,6 +117,9 @@ async def test_objects_that_have_the_change_are_not_held(caplog):
     prices = Prices()
     cart = Cart()
     assert not await play(twice(lambda _: prices.look("tea")))
+    items = []
+    add = tenure.effect(lambda items: items.append(1), name="add", key=lambda _: 1)
+    assert not await play(lambda run: (add(items), fail_first(run)) and None)
     assert not await play(twice(lambda _: run_agent(cart, adding("tea"), adding("jam"), key=1)))
     assert "Create that object inside the handler" in caplog.text
 
@@ -158,6 +161,16 @@ async def test_told_error_holds(decorate):
         raise TryAgain("no")
 
     assert "deps.booking_token" in await play(twice(lambda _: run_agent(Cart(), refuse)))
+
+
+async def test_told_error_holds_for_the_self_of_a_step():
+    class Desk:
+        @tenure.step
+        async def refuse(self, _):
+            self._tries = 1
+            raise TryAgain("no")
+
+    assert "self._tries, which" in await play(twice(lambda _: run_agent(None, Desk().refuse)))
 
 
 async def test_replayed_cancellation_holds():
@@ -327,7 +340,7 @@ async def test_each_approval_gets_its_own_rehearsal(address):
     async def handler(_):
         await run_agent(Basket(), *(tool for pay in payments for tool in (fill, pay)), kind=Kind.STEP)
 
-    async with triggered(address, handler, strict=True, max_attempts=1) as job:
+    async with triggered(address, handler, strict=True, attempts_max=1) as job:
         await accept(job, "deps._lines")
         for _ in payments:
             (request,) = await asked(job)

@@ -18,8 +18,6 @@ def choose_requests(run: RunState) -> list[job_pb2.ActionRequest]:
     """Return the requests to file. If there are none, note the withheld ones in the journal."""
     replay = run.replay
     requests = list(run.requests.values())
-    if replay.is_on and run.facts.is_strict and replay.journal.last_page.withheld:
-        replay.journal.needs_saving = True  # This ends the rehearsal, so that a later request can have its own.
     if not replay.why_unreplayable or not replay.is_on:
         return requests
     # A replay may differ, so file only the requests that the previous attempt has made too, and has withheld.

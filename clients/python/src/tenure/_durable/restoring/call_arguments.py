@@ -123,7 +123,7 @@ class CallArguments:
         is_public = not private and edit.operation not in ("omit", "lost")
         if (index, *place) not in fields or not is_public:
             after = _digest_at(argument, place) if is_public else ""
-            before = digest_data(parts[edit.key]) if is_column and after else ""
+            before = digest_data(parts.get(edit.key)) if is_column and after else ""
             fields[index, *place] = _Field(_name_argument(self._function, label), place, after, before)
 
     def _is_omitted(self, edit: Edit) -> bool:

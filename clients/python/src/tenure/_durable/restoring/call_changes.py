@@ -167,6 +167,8 @@ class CallChanges:
         return bool(self._list_argument_edits())
 
     def _list_argument_edits(self) -> list[Edit]:
+        if self._call.is_wrapper:
+            return self._run.omissions.of_told_errors.get(self._call.key, [])
         return [] if self.arguments is None else self.arguments.list_stored_edits(has_failed=self._has_failed)
 
     def _encode(self, limit: int) -> str:

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from tenure._durable.calls import Call
+from tenure._durable.changes.edits import Edit
 from tenure._durable.changes.handles import Handle
 from tenure._durable.changes.objects import Path, follow
 from tenure._durable.changes.tracker import Tracker
@@ -75,6 +76,9 @@ class Omissions:
         self._tracker = tracker
         self._made: set[tuple[str, Handle, Path]] = set()  # each with the key of the call
         self._accepted: set[tuple[Handle, Path]] = set()
+        # By a tool's key, the edits to the arguments of its decorated function, which has failed. The tool stores them
+        # with the error that the model is told, because its replay skips that function.
+        self.of_told_errors: dict[str, list[Edit]] = {}
         self._callers: dict[str, tuple[str, weakref.ref[Call] | None]] = {}
 
     def clear(self) -> None:

@@ -113,6 +113,8 @@ class StrictChanges:
         run.omissions.note_made(call, omitted)
         if not has_failed:
             run.omissions.note_caller(call)
+        elif call.parent is not None and call.parent.is_wrapper:
+            run.omissions.of_told_errors[call.parent.key] = _list_argument_edits(changes)
         if not omitted:
             return ""
         run.replay.has_omitted_change = True

@@ -129,6 +129,7 @@ export class RequestStep {
     this.#isReached = true;
     this.run.state.facts.noteRequestReached(this.key);
     if (areEqual(recorded, this.times)) return;
+    // Only times differ, so this is no hold under `strict` either.
     this.run.state.notices.add(CallNotice.OTHER_PROMPT, { key: `${NAME}-${recorded.dates}`, name: NAME, detail: "" });
   }
 
