@@ -217,9 +217,10 @@ describe("an answer", () => {
       assert.match((await ended()).error, text);
       await settle(t, sidecar, name, "new-path");
     }
+    await using operator = new Agent("operator", { address: sidecar.operatorAddress, logger: silent });
     for (let count = 0; count < approvals; count++) {
       const request = await eventually(async () => (await agent.listApprovals(name))[0]);
-      await agent.decideApproval(request, { approve: true });
+      await operator.decideApproval(request, { approve: true });
     }
     assert.equal((await ended()).state, "succeeded");
   }
@@ -243,17 +244,13 @@ describe("an answer", () => {
 
   test("about the path or the state does not excuse the other", async (t) => {
     const change = () => step("change", (items: number[]) => items.push(1))([]);
-    const send = effect("send", (isLate: boolean) => isLate);
-    await answer(
-      t,
-      twice((run) => change().then(() => send(run.attempt > 1))),
-      [/change has/, /send/],
-    );
-    await answer(
-      t,
-      twice((run) => send(run.attempt > 1).then(change)),
-      [/send/, /change has/],
-    );
+    const skipsMail = (changesAgainFrom: number) =>
+      twice(async (run) => {
+        if (run.attempt === 1) await mail();
+        if (run.attempt === 1 || run.attempt >= changesAgainFrom) await change();
+      });
+    await answer(t, skipsMail(2), [/change has/, /mail/]);
+    await answer(t, skipsMail(3), [/mail/, /change has/]);
   });
 
   test("continues a loop under another prompt", (t) => answer(t, prompting("Help Ann.", "Help Bob."), [/prompt/]));
