@@ -67,6 +67,14 @@ def identify(event: Event) -> tuple[str, ...]:
     return event.call[:2] if "keyed" in event.function else event.call
 
 
+def encloses_approval(case: Case, event: Event) -> bool:
+    """Return whether an approval can interrupt this effect. A strict agent then asks once what it has done so far."""
+    outer = (
+        each for each in walk(case.body) if isinstance(each, Nested) and str(each.label) == event.site.rstrip(ITEMS)
+    )
+    return case.is_strict and any(isinstance(each, Effect) and each.amounts for each in walk(outer))
+
+
 def _waits_after_write(case: Case) -> bool:
     """Return whether a tool can be interrupted after a change on which a parallel tool builds."""
     parallel = (each for each in walk(case.body) if isinstance(each, Turn) and len(each.tools) > 1)
@@ -190,6 +198,9 @@ class _Checker:
         unclear = ERRORS if settled.function == "outer_effect" else ("lose", "time_out")
         earlier = self._events[: self._events.index(settled)]
         if any(each.kind == "killed" for each in earlier):
+            return True
+        is_first = not any(each.kind == "settled" and each.call == settled.call for each in earlier)
+        if is_first and encloses_approval(self._case, settled):
             return True
         races = (each for each in walk(self._case.body) if isinstance(each, Race) and each.cancels)
         cancellable = {str(call.label) for each in races for call in each.calls if isinstance(call, Call)}

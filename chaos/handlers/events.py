@@ -26,7 +26,7 @@ Kind = Literal[
     "overlapped",
     # The operator.
     "settled",
-    "accepted",  # a hold: its `Subject`, the key that it stands for, its own key, and its explanation
+    "accepted",  # a hold: its `Subject`, the try that it stands for, its own key, and its explanation
     "approved",
     "denied",
     "evicted",

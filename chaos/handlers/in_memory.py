@@ -7,7 +7,7 @@ import contextvars
 import copy
 import itertools
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from typing import Any, cast
@@ -63,9 +63,11 @@ def has_tasks(case: Case) -> bool:
     return has_parallel_tools or has_parallel_items or has_race(case)
 
 
-def describe_doubt(record: dedup_pb2.Record) -> Question:
-    hold = (record.error or "the attempt has left its path") if record.placement.stands_for else ""
-    return Question(record.key, record.name, record.detail, hold, record.placement.stands_for)
+def describe_doubt(record: dedup_pb2.Record, records: Mapping[str, dedup_pb2.Record]) -> Question:
+    earlier = record.placement.stands_for
+    tries = records[earlier].attempt if earlier in records else 0
+    hold = (record.error or "the attempt has left its path") if earlier else ""
+    return Question(record.key, record.name, record.detail, hold, f"{earlier} {tries}")
 
 
 def build_resolution(receipt: str | None, *, new_path: bool = False) -> dedup_pb2.ResolveRecordRequest:
@@ -144,7 +146,7 @@ class _Occurrence:
         return Status(
             state="succeeded" if outcome.state == SUCCEEDED else "failed" if has_failed else "continues",
             attempt=self._services.attempts,
-            doubts=[describe_doubt(each) for each in in_doubt],
+            doubts=[describe_doubt(each, self._store.records) for each in in_doubt],
             requests=[Question(each.key, each.function, each.arguments) for each in awaited],
             has_effects_not_done=last.not_done > 0,
             has_notice=not self._notices.isdisjoint(PATH_NOTICES),

@@ -30,7 +30,7 @@ class Question(msgspec.Struct):
     function: str
     shown: str
     hold: str = ""  # the explanation, if the attempt has left its path
-    stands_for: str = ""
+    stands_for: str = ""  # the key of the call that a hold is about, and the number of its last try
 
 
 class Status(msgspec.Struct):

@@ -141,11 +141,10 @@ class _Occurrence:
             status.state = "failed"
             status.is_withheld = WITHHELD in occurrence.error
         elif occurrence.held:
-            request = dedup_pb2.ListRecordsRequest(
-                tenant="default", prefix=occurrence.idempotency_key, state=dedup_pb2.RECORD_STATE_UNKNOWN
-            )
-            self._doubts = {each.key: each for each in self._records.ListRecords(request, TIMEOUT_S).records}
-            status.doubts = [describe_doubt(each) for each in self._doubts.values()]
+            request = dedup_pb2.ListRecordsRequest(tenant="default", prefix=occurrence.idempotency_key, page_size=1_000)
+            records = {each.key: each for each in self._records.ListRecords(request, TIMEOUT_S).records}
+            self._doubts = {key: each for key, each in records.items() if each.state == dedup_pb2.RECORD_STATE_UNKNOWN}
+            status.doubts = [describe_doubt(each, records) for each in self._doubts.values()]
         elif occurrence.state != job_pb2.OCCURRENCE_STATE_RUNNING:
             listed = self._approvals.ListApprovals(
                 approval_pb2.ListApprovalsRequest(tenant="default", job=occurrence.job), TIMEOUT_S

@@ -23,7 +23,7 @@ UNRESTORED = "it succeeded without the changes of a tool"
 ASKED_TWICE = "a person was asked the same thing twice"
 
 CHOICES = {"condition": "a changed condition", "return": "an early return", "race": "a race with another winner"}
-# Only after one of these can a hold of the path be about something that an accepted path has not covered.
+# Only after these or a lookup can a hold of the path be about something that an accepted path has not covered.
 NEWS = ("answered", "killed", "settled", "approved", "denied", *LOSSES)
 
 
@@ -115,7 +115,7 @@ class _Checker:
                 return is_about_same_path
             case "path", "path" | "effect":
                 between = self._events[self._events.index(first) : self._events.index(second)]
-                has_news = any(each.kind in NEWS for each in between)
+                has_news = any(each.kind in NEWS or "lookup" in each.function for each in between)
                 return first.attempt < second.attempt and (is_about_same_path or not has_news)
             case _:
                 return first.function == second.function and is_about_same_call
@@ -136,6 +136,10 @@ class _Checker:
 
     def _judge_unaided(self) -> Verdict:
         verdict = checker.judge(self._case, self._events)
+        if verdict.kind == "right" and any(
+            checker.encloses_approval(self._case, each) for each in self._select("settled")
+        ):
+            return Verdict("precaution", "an effect around an approval was in doubt")
         if verdict.kind not in ("violation", "limit"):
             return verdict
         change = self._find_change(self._last.attempt)

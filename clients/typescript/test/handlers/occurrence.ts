@@ -41,7 +41,7 @@ export class Occurrence {
 
   async advance(): Promise<object> {
     await runInVirtualTime(this.#attempt());
-    const { outcome, run, inDoubt } = this.#history;
+    const { outcome, run, inDoubt, effects } = this.#history;
     return {
       state: STATES[outcome ?? ""] ?? "continues",
       attempt: run.attempt,
@@ -51,7 +51,7 @@ export class Occurrence {
           function: name,
           shown: detail,
           hold: placement?.standsFor ? error || "the attempt has left its path" : "",
-          stands_for: placement?.standsFor,
+          stands_for: `${placement?.standsFor} ${effects.find((each) => each.key === placement?.standsFor)?.attempt ?? 0}`,
         };
       }),
       requests: this.#requests.map((each) => ({ key: each.key, function: each.function, shown: each.arguments })),
