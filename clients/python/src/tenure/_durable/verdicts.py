@@ -8,7 +8,7 @@ Rules
     request. A strict agent therefore relies on it only with ``one_write``.
   * unrecognized: With ``one_write``, rejected writes are proof even if the exception is of an unknown kind.
   * unknown: Nothing else is proof, whatever the options say.
-  * retried: Under ``strict``, a write that was repeated after an unknown outcome is in doubt, although it has succeeded.
+  * retried: Under ``strict``, a write that was repeated after an unknown outcome is in doubt despite its success.
   * repeats: ``in_doubt="repeat"`` and a lookup allow another try, so ``strict`` changes nothing for them.
 """
 
