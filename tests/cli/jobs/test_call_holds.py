@@ -17,8 +17,12 @@ TEXT = f"book has changed deps.token. {'This is why it is held. ' * 15}Return th
 ANSWERS = {"merge": "Merge the calls into one", "state": "Continue WITHOUT the change"}
 
 
-async def hold(terminal: Terminal, job: str, kind: str) -> str:
+def write_job_file(job: str) -> None:
     Path("jobs.yaml").write_text(f"jobs: [{{name: {job}, owner: a, runbook_url: 'https://a.test', schedule: manual}}]")
+
+
+async def hold(terminal: Terminal, job: str, kind: str) -> str:
+    write_job_file(job)
     await terminal.paste("job apply -f jobs.yaml")
     await terminal.paste(f"job trigger {job} --reason test")
     async with agent(terminal.address()) as one:
