@@ -86,11 +86,15 @@ $(VENV)/peers/.installed: bench/programs/requirements.txt clients/python/pyproje
 $(VENV)/peers/.installed: options := --compile --editable clients/python
 $(VENV)/recipes/.installed: tests/recipes/requirements.txt tests/recipes/constraints.txt clients/python/pyproject.toml
 $(VENV)/recipes-oldest/.installed: tests/recipes/loops/oldest.txt tests/recipes/loops/newest.txt clients/python/pyproject.toml
+$(VENV)/http-oldest/.installed: tests/recipes/http-oldest.txt clients/python/pyproject.toml
 $(VENV)/recipes-newest/.installed: tests/recipes/loops/newest.txt always
 $(VENV)/applications/.installed: tests/applications/requirements.txt clients/python/pyproject.toml
-	@command -v micromamba >/dev/null || { echo "make test-applications gets Python from conda-forge: put micromamba on PATH" >&2; exit 1; }
-	@rm -rf $(@D) && micromamba create --quiet --yes --prefix "$(abspath $(@D))" --channel conda-forge python=3.13 uv
-	@$(with_uv) --compile --editable clients/python --requirement $<
+$(VENV)/applications/.installed: python := 3.13
+$(VENV)/http-oldest/.installed: python := 3.11
+$(VENV)/applications/.installed $(VENV)/http-oldest/.installed:
+	@command -v micromamba >/dev/null || { echo "$(@D) gets its Python from conda-forge: put micromamba on PATH" >&2; exit 1; }
+	@rm -rf $(@D) && micromamba create --quiet --yes --prefix "$(abspath $(@D))" --channel conda-forge python=$(python) uv
+	@$(with_uv) --compile --editable clients/python --requirement $(filter %.txt,$^)
 	@touch $@
 always:
 RECIPES := $(foreach each,recipes recipes-oldest recipes-newest,$(VENV)/$(each)/.installed)
@@ -213,6 +217,9 @@ test-applications: $(VENV)/.dev $(VENV)/applications/.installed $(TS_PACKAGES)  
 
 test-frameworks-oldest: $(VENV)/.dev $(VENV)/recipes-oldest/.installed  ## the adapters with the oldest supported version of each framework
 	@$(call pytest_in,recipes-oldest) $(or $(TESTS),tests/recipes/loops)
+
+test-http-oldest: $(VENV)/.dev $(VENV)/http-oldest/.installed  ## effects through the oldest common HTTP libraries
+	@$(call pytest_in,http-oldest) tests/recipes/test_http_libraries.py
 
 test-frameworks-newest: $(VENV)/.dev $(VENV)/recipes-newest/.installed  ## the adapters with today's newest releases
 	@$(call pytest_in,recipes-newest) $(or $(TESTS),tests/recipes/loops)

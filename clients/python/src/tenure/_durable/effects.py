@@ -35,7 +35,7 @@ from tenure._durable import decisions
 from tenure._durable.approvals import Approval
 from tenure._durable.calls import Call, call_id, current_call
 from tenure._durable.changes.stored import detach
-from tenure._durable.databases.transactions import has_open_transaction
+from tenure._durable.databases.transaction_check import TransactionCheck
 from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
 from tenure._durable.error_policy import may_await_approval
@@ -49,7 +49,7 @@ from tenure._durable.state import RunState
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._session.older_sidecars import Feature
 from tenure._session.records import records
-from tenure._session.records.attempts import AttemptState, current_owner
+from tenure._session.records.attempts import AttemptState, Failure, current_owner
 from tenure._session.records.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
 from tenure._session.records.records import Admission
 from tenure.v1 import dedup_pb2, job_pb2
@@ -83,6 +83,7 @@ class Effect:
         self._recorded_arguments = ""  # With job scope, they can be those of another occurrence.
         self._was_settled = False
         self.arguments: object = None  # for the report of a failure
+        self.tool_function: object = None  # the user's function behind a tool without a decorator
         # Returns the digests of the arguments as older releases stored them, for which it may load rows.
         self.digest_loaded_arguments: Callable[[], str] = lambda: call.arguments
 
@@ -97,6 +98,7 @@ class Effect:
             with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
                 is_decorated = bool(call.arguments)  # Only a call of `tenure.effect` has digests of its arguments.
                 self._passage = await Passage(state, call.key, is_decorated=is_decorated).enter(driver)
+                self._passage.arguments = self.arguments
                 try:
                     return await self._passage.run(driver, call, lambda: self._finish(driver, check))
                 except errors.AwaitingApproval:
@@ -145,6 +147,8 @@ class Effect:
 
         self._check_not_stopped()
         await self._check_may_start(driver)
+        if state.facts.is_strict and await state.path.is_new(driver, call):
+            self._transactions.reject_if_open()  # before a person is asked, or a record is begun
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
         may_wait = self._approval is not None or bool(state.requests)
         if may_wait and await state.path.is_new(driver, call):
@@ -204,6 +208,7 @@ class Effect:
             with state.stopping.performing(call, attempt.owner, is_repeatable=self._options.owner_loss == "retry"):
                 return await self._perform(driver, attempt, check, is_after_request)
         finally:
+            self._transactions.stop()
             if attempt.why_not_kept:
                 state.replay.note_unreplayable(f"the result of {call} is not kept ({attempt.why_not_kept})")
 
@@ -226,6 +231,7 @@ class Effect:
             await self._check_approval(driver, is_after_request)
             check()
             self._check_tools_are_running()
+            self._transactions.start()
             state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
         except BaseException:
             # The function has not started, so the record is freed instead of being left in doubt.
@@ -238,30 +244,23 @@ class Effect:
         # Take a snapshot of the arguments, because a replay would lack any change that the function makes to them.
         given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
         changes.arguments = given
-        self._is_in_transaction()  # This starts to count the writes of the sessions that the function can reach.
-        value = await perform(driver, options, attempt, changes.watch(self._function), call)
-        if given is not None:
-            given.warn_if_changed()
-        self._warn_if_in_transaction()
-        return value
 
-    def _is_in_transaction(self) -> bool:
-        return has_open_transaction([self.arguments, *(each.value for each in self._call.loop.roots)])
+        def find_doubt(failure: Failure | None) -> str:
+            # The notices precede the record, so that a crash cannot keep the result and lose them.
+            if failure is None and given is not None:
+                with suppress(Exception):  # The effect has happened, and must be recorded.
+                    given.warn_if_changed()
+            return self._transactions.find_doubt(failure)
 
-    def _warn_if_in_transaction(self) -> None:
-        if self._is_in_transaction():
-            stopping = self._state.stopping
-            call = self._call
-            if not stopping.has_used_transaction:  # Later effects may only have run inside the same transaction.
-                notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
-                self._state.calls.show_notice(notice, call.name, call.detail, call.key, is_spared=True)
-            stopping.has_used_transaction = True
-            warn_once(
-                "the effect %s has ended inside an open database transaction. A deploy, an approval or a crash can "
-                "roll that back, and no replay repeats what the effect has written. Begin and commit the transaction "
-                "inside one effect",
-                self._call.name,
-            )
+        return await perform(driver, options, attempt, changes.watch(self._function), call, find_doubt)
+
+    @functools.cached_property
+    def _transactions(self) -> TransactionCheck:
+        is_repeatable = self._options.owner_loss == "retry"
+        functions = (
+            [self.arguments, self._lookup, self.tool_function] if self._state.facts.is_strict else [self.arguments]
+        )
+        return TransactionCheck(self._state, self._call, functions, is_repeatable=is_repeatable)
 
     def _note_found_by_lookup(self) -> None:
         changes = self._passage.changes
@@ -429,6 +428,11 @@ class Effect:
         """Return the result of an earlier try, or None if the effect has not happened."""
         if self._lookup is None or not attempt.may_repeat:
             return None
+        try:
+            self._transactions.start()  # The lookup could otherwise find a row that is not committed.
+        except errors.InvalidArgument:
+            self._state.connection.io_thread.post(attempt.give_up)
+            raise
         # Run the lookup inside a call with a new key. Otherwise its steps would replay the previous lookup's answers.
         token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
         found, self._call.own_error, cancelled = await driver.call(self._passage.changes.watch(self._lookup))
@@ -440,20 +444,23 @@ class Effect:
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
             raise failure
 
+        if why := self._transactions.find_doubt(None):
+            raise await self._hold_lookup(driver, attempt, why)
         answer = _classify_lookup(found, self._call)
         action = decisions.decide_lookup(self._state.facts, self._call, answer, attempt.number).action
         if action is Action.HOLD:
-            raise await self._hold_unclear_lookup(driver, attempt, found)
+            why = (
+                f"{self._call} has returned {found!r}, which does not say whether the effect has happened. Return its "
+                "result, or None if it has not happened"
+            )
+            raise await self._hold_lookup(driver, attempt, why)
         # The earlier tries are now accounted for, so a rejection of this one proves that nothing has happened.
         attempt.may_repeat = False
         return found if action is Action.REPLAY else None
 
-    async def _hold_unclear_lookup(self, driver: Driver, attempt: AttemptState, found: object) -> errors.RecordUnknown:
-        """Hold the occurrence, and return the error for the handler."""
-        why = (
-            f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
-            "happened. Return its result, or None if it has not happened"
-        )
+    async def _hold_lookup(self, driver: Driver, attempt: AttemptState, why: str) -> errors.RecordUnknown:
+        """Hold the occurrence, and return the error for the handler. ``why`` starts with the effect's name."""
+        why = f"the lookup of {why}"
         await driver.finish(self._state.connection.io_thread, lambda: attempt.hold(why))
         self._state.stop_effects(why)
         return errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
@@ -503,6 +510,7 @@ class Effect:
             raise await hold_path(state, driver, call, decision.why, Question.MERGE)
         # This attempt has called a decorated effect twice with one identity, and it has happened only once.
         if call.arguments and is_repeat:
+            state.calls.current().mark_keyed(bool(call.key_definition))
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
 
     def _explain_doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:

@@ -126,8 +126,12 @@ async def perform(
     attempt: AttemptState,
     function: Callable[[], Any],
     call: Call | None = None,
+    find_doubt: Callable[[Failure | None], str] = lambda _: "",
 ) -> Any:
-    """Call the function of an attempt, and record its outcome. Return or raise what the function did."""
+    """Call the function of an attempt, and record its outcome. Return or raise what the function did.
+
+    ``find_doubt`` gets the failure, if any, before the outcome is recorded. It can return a reason to put it in doubt.
+    """
     tracker = SpawnTracker()  # finds the threads that outlive the function
     # An exception that the caller is already handling says nothing about the function, so the policy must ignore it.
     handled = sys.exception()
@@ -153,7 +157,14 @@ async def perform(
             "retries inside the effect, or send an Idempotency-Key header",
             call,
         )
-    if judged_error is None:
+    if judged_error is not None:
+        failure = options.failure(judged_error, handled, call)
+        if why := find_doubt(failure):
+            failure = Failure(f"{why}. It has raised {failure.text}", in_doubt=True, remedy=why)
+    elif why := find_doubt(None):
+        error = judged_error = errors.Indefinite(why)
+        failure = Failure(why, in_doubt=True)
+    else:
         return await keep(driver, options, attempt, value, cancelled)
 
     if options.policy.raises_returned_errors:
@@ -163,8 +174,6 @@ async def perform(
         entry = current_entry.get()
         if error is None and entry is not None:  # The caller gets the failed response as a value.
             entry.fail(judged_error)
-    failure = options.failure(judged_error, handled, call)
-    if call is not None:
         _note_failure(call, failure, judged_error)
 
     # This raises ``error``. Without one, the caller gets the failed response as a value.

@@ -37,7 +37,7 @@ try:
     from tenure.frameworks._langchain.events import Answer, Chain, Watch, find_graph, is_delegated, let_stop_pass
     from tenure.frameworks._langchain.messages import list_user_contents, restore, store
     from tenure.frameworks._langchain.prompts import describe_prompt
-    from tenure.frameworks._langchain.tools import find_kind, is_delegation
+    from tenure.frameworks._langchain.tools import find_function, find_kind, is_delegation
 except ImportError as error:
     raise ImportError(f"{__name__} cannot load ({error}): pip install 'langchain>=1.0.3'") from error
 
@@ -226,6 +226,7 @@ async def _call_tool(
     call = request.tool_call
     messages = request.state["messages"]
     kind = find_kind(request.tool, call["args"], driver, one_write=call["name"] in one_write)
+    function = find_function(request.tool, driver)
     watch = Watch(loop, call["id"], kind, is_delegation=is_delegation(request.tool))
     index = _find_index(call, messages)
     channels = Channels(request)
@@ -256,7 +257,9 @@ async def _call_tool(
     graph.raised[index] = call  # It stays there only if the block below raises.
     with channels.recording():
         work = bind_work(driver, invoke)
-        value = await loop.tool(driver, index, call["name"], call["args"], kind, work, tell, state=channels.state)
+        value = await loop.tool(
+            driver, index, call["name"], call["args"], kind, work, tell, state=channels.state, function=function
+        )
     graph.raised.pop(index, None)
     return _restore_reply(call, value, messages)
 

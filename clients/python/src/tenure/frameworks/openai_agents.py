@@ -386,11 +386,17 @@ def _record(config: _Config, tool: Any) -> Any:
             arguments = json.loads(text)
         index = config.positions[context.tool_call_id]
         tell = functools.partial(_tell, tool, context)
-        result = await config.loop.tool(IN_LOOP, index, tool.qualified_name, arguments, kind, invoke, tell)
+        result = await config.loop.tool(
+            IN_LOOP, index, tool.qualified_name, arguments, kind, invoke, tell, function=_find_function(tool)
+        )
         return result.value if isinstance(result, Told) else result
 
     # `_invoke` applies the tool's timeout inside the recorded call.
     return _copy_as_raising(tool, on_invoke_tool=call, timeout_seconds=None)
+
+
+def _find_function(tool: Any) -> object:
+    return getattr(tool, "__wrapped__", tool.on_invoke_tool)
 
 
 def _choose_kind(config: _Config, tool: Any, *, has_inner_agent: bool) -> Kind:
@@ -400,7 +406,7 @@ def _choose_kind(config: _Config, tool: Any, *, has_inner_agent: bool) -> Kind:
     # An agent behind a tool records its own effects, so the call around it is only a step.
     read_only = has_inner_agent or hints.get("readOnlyHint") is True
     one_write = tool.qualified_name in config.one_write
-    kind = kind_of(getattr(tool, "__wrapped__", tool.on_invoke_tool), read_only=read_only, one_write=one_write)
+    kind = kind_of(_find_function(tool), read_only=read_only, one_write=one_write)
     servers = internals.list_mcp_servers(tool, config.agent)
     if kind.is_effect and any(getattr(each, "max_retry_attempts", 0) for each in servers):
         raise errors.InvalidArgument(f"the tool {tool.name!r} could act twice. Remove its server's max_retry_attempts")

@@ -458,7 +458,9 @@ class _Tools(ai.WrapperToolset):
         index = f"{ctx.run_step} {position} {ctx.tool_call_approved}"
         state = find_capability_state(ctx)
         kind = _kind(tool, one_write=name in self.one_write)
-        result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), kind, invoke, tell, state=state)
+        result = await self.loop.tool(
+            IN_LOOP, index, name, call.args_as_dict(), kind, invoke, tell, state=state, function=_find_function(tool)
+        )
         value = result.value if isinstance(result, Told) else result
         if isinstance(value, dict) and NOTES in value:
             if not noting.notes:  # The result is replayed, so the tool has not emitted or enqueued anything yet.
@@ -514,11 +516,15 @@ def _kind(tool: ai.ToolsetTool, *, one_write: bool) -> Kind:
     definition = tool.tool_def
     if getattr(definition, "durable", None) is False:
         return Kind.DECORATED  # Like a decorated tool, it runs in every attempt, and its result is not stored.
+    return kind_of(_find_function(tool), read_only=_is_read_only(definition), one_write=one_write)
+
+
+def _find_function(tool: ai.ToolsetTool) -> object:
     while hasattr(tool, "source_tool"):  # A combined toolset hides the tool that knows the user's function.
         tool = tool.source_tool
     # ``call_func`` is a bound method of the tool's schema, which has the user's function.
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    return kind_of(getattr(schema, "function", None), read_only=_is_read_only(definition), one_write=one_write)
+    return getattr(schema, "function", None)
 
 
 def _manage_connections(tool: Any) -> Any:

@@ -1,1 +1,1 @@
-"""Inspects the rows and transactions of database libraries, without sending a query."""
+"""Inspects the rows and transactions of database libraries. Only implicit_transactions.py sends a query."""

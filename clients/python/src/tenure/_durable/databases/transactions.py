@@ -18,7 +18,7 @@ from tenure._base.runtime.host_process.inspection import list_referents
 from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.databases.uncommitted_writes import count_uncommitted
 
-__all__ = ["has_open_transaction"]
+__all__ = ["find_connections", "has_open_transaction", "is_open"]
 
 # Every effect pays for this check, so it covers only the outer parts of large arguments.
 OBJECTS_MAX = 100
@@ -32,39 +32,47 @@ _TESTS: dict[tuple[str, str], Callable[[Any], object]] = {
     ("sqlalchemy.engine.base", "Connection"): lambda each: (
         count_uncommitted(each) or each._trans_context_manager.is_active
     ),
-    ("sqlalchemy.ext.asyncio.session", "AsyncSession"): lambda each: _is_open(each.sync_session),
-    ("sqlalchemy.ext.asyncio.engine", "AsyncConnection"): lambda each: _is_open(each.sync_connection),
-    # Calling the registry would create a session if the present scope has none.
-    ("sqlalchemy.orm.scoping", "scoped_session"): lambda each: each.registry.has() and _is_open(each.registry()),
-    ("sqlalchemy.ext.asyncio.scoping", "async_scoped_session"): lambda each: (
-        each.registry.has() and _is_open(each.registry())
-    ),
     ("psycopg", "BaseConnection"): lambda each: each._num_transactions,
     ("asyncpg.connection", "Connection"): lambda each: each.is_in_transaction(),
+    # Django's TestCase encloses each test in a block of its own.
+    ("django.db.backends.base.base", "BaseDatabaseWrapper"): lambda each: any(
+        not block._from_testcase for block in each.atomic_blocks
+    ),
+}
+# The classes that stand for a session or a connection, each with the attribute that has it.
+_WRAPPERS = {
+    ("sqlalchemy.ext.asyncio.session", "AsyncSession"): "sync_session",
+    ("sqlalchemy.ext.asyncio.engine", "AsyncConnection"): "sync_connection",
+    ("sqlalchemy.orm.scoping", "scoped_session"): "registry",
+    ("sqlalchemy.ext.asyncio.scoping", "async_scoped_session"): "registry",
 }
 
 
 def has_open_transaction(given: Iterable[object]) -> bool:
-    """Check Django's connections, the ``given`` objects and partial functions, and their direct parts."""
-    if _is_in_atomic_block():
-        return True
+    return sum(map(is_open, find_connections(given).values())) > 0  # `any` would leave later sessions uncounted.
+
+
+def find_connections(given: Iterable[object], *, of_this_thread: bool = True) -> dict[int, object]:
+    """Return by ID the connections and sessions among the ``given`` objects, partial functions and their direct parts.
+
+    ``of_this_thread`` includes those that depend on who asks: Django's connections, and scoped sessions.
+    """
     if not any(module in sys.modules for module, _ in _TESTS):
-        return False
-    with suppress(RuntimeError):  # Another thread has changed a container.
-        outer = [value for each in given for value in _list_inputs(each)]
-        parts = (part for each in outer for part in itertools.islice(_list_parts(each), OBJECTS_MAX))
-        return sum(map(_is_open, itertools.chain(outer, parts))) > 0  # `any` would leave later sessions uncounted.
-    return False
+        return {}
+    found = _list_django_connections() if of_this_thread else []
+    for value in (value for each in given for value in _list_inputs(each)):
+        found.append(_unwrap(value, of_this_thread))
+        with suppress(RuntimeError):  # Another thread has changed a container.
+            found += (_unwrap(each, of_this_thread) for each in itertools.islice(_list_parts(value), OBJECTS_MAX))
+    return {id(each): each for each in found if each is not None}
 
 
-def _is_in_atomic_block() -> bool:
+def _list_django_connections() -> list[object]:
     django = sys.modules.get("django.db")
     with suppress(Exception):  # The check must never fail an effect.
         if django is not None and sys.modules["django.conf"].settings.configured:
-            connections = django.connections.all(initialized_only=True)
-            # Django's TestCase encloses each test in a block of its own.
-            return any(not block._from_testcase for each in connections for block in each.atomic_blocks)
-    return False
+            return list(django.connections.all(initialized_only=True))
+    return []
 
 
 def _list_inputs(value: Any) -> list[object]:
@@ -88,15 +96,31 @@ def _list_parts(value: Any) -> Iterator[object]:
             yield from each.values() if type(each) is dict else (each,)
 
 
-def _is_open(value: object) -> bool:
+def _unwrap(value: Any, of_this_thread: bool) -> object:
+    """Return the connection or session that a value is or stands for, or None."""
     cls: type = type(value)
     try:
-        test = _find_test(cls)
-        return test is not None and bool(test(value))
+        kind = _find_kind(cls)
+        if kind not in _WRAPPERS:
+            return None if kind is None else value
+        inner = getattr(value, _WRAPPERS[kind])
+        if _WRAPPERS[kind] != "registry":
+            return inner
+        # Calling the registry would create a session if the present scope has none.
+        return _unwrap(inner(), of_this_thread) if of_this_thread and inner.has() else None
+    except Exception:  # noqa: BLE001  there is no present scope
+        return None
+
+
+def is_open(connection: object) -> bool:
+    cls: type = type(connection)
+    try:
+        kind = _find_kind(cls)
+        return kind is not None and bool(_TESTS[kind](connection))
     except Exception:  # noqa: BLE001  it is closed, or has no transaction
         return False
 
 
 @functools.lru_cache(maxsize=1_024)
-def _find_test(cls: type) -> Callable[[Any], object] | None:
-    return next((test for (module, name), test in _TESTS.items() if derives(cls, module, name)), None)
+def _find_kind(cls: type) -> tuple[str, str] | None:
+    return next((each for each in (*_TESTS, *_WRAPPERS) if derives(cls, *each)), None)

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from tenure._base.runtime.host_process.techniques import enabled
 from tenure._durable.codec.loaded_classes import derives, require_loaded
 
-__all__ = ["count_uncommitted"]
+__all__ = ["count_uncommitted", "list_connections"]
 
 _WRITE = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(?:insert|update|delete|merge|replace)\b"
@@ -52,6 +52,12 @@ def count_uncommitted(owner: Any) -> int:
     return writes.count + (_count_unflushed(owner) if is_session else 0)
 
 
+def list_connections(session: Any) -> set[Any]:
+    """Return the connections of a session's transaction. The public ``session.connection()`` would open one."""
+    transaction = session.get_transaction()
+    return set() if transaction is None else {each for each, *_ in list(transaction._connections.values())}
+
+
 class _Writes:
     """Keeps no session, connection or row alive. The methods with the names of events are their listeners."""
 
@@ -64,10 +70,8 @@ class _Writes:
     def follow_session(self, session: Any) -> None:
         for name in _SESSION_EVENTS:
             _listen(session, name, getattr(self, name))
-        if (transaction := session.get_transaction()) is not None:
-            # The public ``session.connection()`` would open one.
-            for connection, *_ in list(transaction._connections.values()):
-                self.after_begin(session, transaction, connection)
+        for connection in list_connections(session):
+            self.after_begin(session, None, connection)
 
     def follow_connection(self, connection: Any) -> None:
         _listen(connection, "commit", self._reset)

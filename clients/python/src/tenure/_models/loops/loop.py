@@ -347,12 +347,14 @@ class Loop:
         tell: Callable[[Exception], Any],
         *,
         state: Mapping[str, object] | None = None,
+        function: object = None,
     ) -> Any:
         """Return the result of a tool call of the last turn, or a `Told`.
 
         ``arguments`` are the model's, as JSON data. ``invoke`` runs the tool, and raises the tool's own exceptions. It
         can also return a `Told`. ``tell`` gets an exception, and returns what the framework tells the model. It raises
         if the framework would. Both return values that a step can store. ``state`` adds to the loop's, for this call.
+        ``function`` is the user's own, whose database connections are checked for open transactions.
         """
         done = Future[None]()
         self._tools.add(done)
@@ -361,6 +363,7 @@ class Loop:
             with self._inside(self._call):
                 which = digest([self._call.key, self._turn, index, name, arguments])
                 call = ToolCall(self._run, which, name, arguments, invoke, tell, self._with_roots(state))
+                call.function = function
                 return await call.run(driver, kind, self.fail, self._started_at)
         except (Exception, Suspension):
             # On this error, the framework would cancel the other tools and leave them in doubt. Let them finish first.

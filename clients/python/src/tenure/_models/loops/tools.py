@@ -150,6 +150,7 @@ class ToolCall:
         self._arguments = arguments
         self._call.loop = self._call.loop._replace(roots=roots)
         self._has_only_read = False
+        self.function: object = None
 
     async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None], since: float) -> Any:
         """Make the call inside a step, whatever its kind. ``since`` is when the call's loop has started."""
@@ -231,7 +232,9 @@ class ToolCall:
                 return await self._explain(error)
 
         options = _choose_options(run, kind)
-        return await Effect(run, effect, Caller(None), options, bind_work(driver, act), lookup=None).run(driver)
+        this_effect = Effect(run, effect, Caller(None), options, bind_work(driver, act), lookup=None)
+        this_effect.tool_function = self.function
+        return await this_effect.run(driver)
 
     async def _explain(self, error: Exception) -> Any:
         """Return the reply that the model gets for a tool's error, in stored form. Raise if the loop must stop."""

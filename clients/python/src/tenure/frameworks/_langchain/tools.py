@@ -12,19 +12,19 @@ from tenure._durable.codec.loaded_classes import find_loaded
 from tenure._durable.identity.arguments import captured_by
 from tenure._models.loops.tools import Kind, kind_of
 
-__all__ = ["find_kind", "is_delegation"]
+__all__ = ["find_function", "find_kind", "is_delegation"]
 
 FILE_READERS = ("ls", "read_file", "glob", "grep")
 FILE_WRITERS = ("write_file", "edit_file", "delete")
 
 
 def find_kind(tool: Any, arguments: dict[str, Any], driver: Driver, *, one_write: bool) -> Kind:
-    function = _find_function(tool, driver)
+    function = find_function(tool, driver)
     read_only = _is_declared_safe(tool) or _is_known_safe(tool, function, arguments)
     return kind_of(function, read_only=read_only, one_write=one_write)
 
 
-def _find_function(tool: Any, driver: Driver) -> Any:
+def find_function(tool: Any, driver: Driver) -> Any:
     """Return the function that does a tool's work, skipping the defaults that it inherits from `BaseTool`."""
     names = ("coroutine", "func", "_arun", "_run") if driver is IN_LOOP else ("func", "_run")
     for name in names:

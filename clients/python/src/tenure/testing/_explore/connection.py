@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from tenure import clock
 from tenure._base.runtime import forks
 from tenure._durable.calls import current_call
+from tenure._durable.databases.transaction_check import COMMIT_INSIDE, ROLL_BACK_INSIDE
 from tenure._durable.explanations import KEEP_PATH, advise
 from tenure._durable.facts import Question, question_of
 from tenure._session.connection.session import Kind
@@ -333,7 +334,11 @@ class MemoryConnection:
         effect.running = False
         was_clearly_rejected = effect.rejected and not effect.events and not self._scenario.stopped_by
         is_in_doubt = record.state == dedup_pb2.RECORD_STATE_UNKNOWN
-        if was_clearly_rejected and is_in_doubt and record.placement.decorated:
+        avoidable = (COMMIT_INSIDE, ROLL_BACK_INSIDE) if was_clearly_rejected else (COMMIT_INSIDE,)
+        if is_in_doubt and any(each in request.error for each in avoidable):
+            summary = f"{effect.label} is in doubt, because its writes to the database are not committed."
+            self._scenario.report(Finding("held", effect.name, summary, hint=f"{COMMIT_INSIDE}. {ROLL_BACK_INSIDE}."))
+        elif was_clearly_rejected and is_in_doubt and record.placement.decorated:
             summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
             hint = f"{SAY_ONE_WRITE} {LET_REJECTIONS_PASS}" if self.options.strict else LET_REJECTIONS_PASS
             self._scenario.report(Finding("held", effect.name, summary, hint=hint))
