@@ -114,7 +114,8 @@ class _Checker:
             case "effect", "path":
                 return is_about_same_path
             case "path", "path" | "effect":
-                between = self._events[self._events.index(first) : self._events.index(second)]
+                # An accepted path clears only the attempts before the held one, so that one's work counts as news.
+                between = (each for each in self._events[: self._events.index(second)] if each.attempt >= first.attempt)
                 has_news = any(each.kind in NEWS or "lookup" in each.function for each in between)
                 return first.attempt < second.attempt and (is_about_same_path or not has_news)
             case _:
