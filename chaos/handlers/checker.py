@@ -46,9 +46,6 @@ class Verdict(NamedTuple):
         return self.kind in ("needless hold", "no recovery", "violation")
 
 
-UNRESTORED = Verdict("limit", "the changes of a settled tool are missing, named")
-
-
 def judge(case: Case, events: list[Event]) -> Verdict:
     events = list(_name_doubts_of_tools(case, events))
     verdict = _Checker(case, events).judge()
@@ -140,7 +137,7 @@ class _Checker:
         if not self._is_explained(self._received, exactly=has_succeeded):
             return self._judge_difference()
         if self._unrestored and not is_explained(self._case, self._events, self._received, exactly=has_succeeded):
-            return UNRESTORED
+            return Verdict("limit", "the changes of a settled tool are missing, named")
         if not all(map(self._was_unknown, self._select("settled"))):
             return Verdict("needless hold", "an effect with a known outcome was in doubt")
         if self._last.kind == "withheld" and not self._has_unknown_changes():

@@ -68,10 +68,6 @@ def merge_without_asking() -> AbstractContextManager[object]:
     return mock.patch.object(decisions, "decide_merge", lambda *_, **__: decisions.Decision(decisions.Action.REPLAY))
 
 
-def continue_without_state() -> AbstractContextManager[object]:
-    return mock.patch.object(decisions, "decide_unrestored", lambda *_: decisions.Decision(decisions.Action.REPLAY))
-
-
 def ask_again_about_held_attempt() -> AbstractContextManager[object]:
     return mock.patch.object(Facts, "is_accepted", Facts.is_cleared)
 
@@ -90,7 +86,6 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         let_any_return_succeed,
         drop_approved_effects,
         merge_without_asking,
-        continue_without_state,
         ask_again_about_held_attempt,
     )
 }

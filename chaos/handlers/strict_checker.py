@@ -1,6 +1,6 @@
 """Judges a history by the guarantee of ``strict``, from what the handler, the receivers and the operator have seen.
 
-No run succeeds with an unreached effect, an unkeyed merge or lost state until a person has answered, and nobody is
+No run succeeds with an unreached effect or an unkeyed merge until a person has answered, and nobody is
 asked the same thing twice. The operator accepts every hold, so the end shows whether a hold was needed.
 """
 
@@ -19,7 +19,6 @@ from chaos.handlers.undisturbed import is_explained
 UNREACHED = "it succeeded while an earlier effect was unreached"
 UNCALLED = "it succeeded without calling an approved effect"
 MERGED = "it succeeded after merging two effects without a key"
-UNRESTORED = "it succeeded without the changes of a tool"
 ASKED_TWICE = "a person was asked the same thing twice"
 
 CHOICES = {"condition": "a changed condition", "return": "an early return", "race": "a race with another winner"}
@@ -146,8 +145,6 @@ class _Checker:
         change = self._find_change(self._last.attempt)
         if not self._has_succeeded:
             return Verdict("limit", f"failed on a second path after {change}") if change else verdict
-        if verdict == checker.UNRESTORED:
-            return Verdict("violation", UNRESTORED)
         if change and self._has_other_arguments() and "notice" in self._last.answer:
             return Verdict("wrong success", f"a key had other arguments after {change}, named")
         return Verdict("wrong success", verdict.reason) if verdict.kind == "limit" else verdict

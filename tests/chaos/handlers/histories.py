@@ -6,7 +6,9 @@ import itertools
 import json
 import logging
 import sys
+from concurrent.futures import Future
 from random import Random
+from unittest import mock
 
 import tenure.clock
 
@@ -22,7 +24,8 @@ def main(form: str, seeds: int) -> None:
     logging.disable()
     tenure.clock.now = lambda: 1.0  # Replay would take a pause of a busy machine for a handler's timer.
     print(tenure.__file__)
-    with FORMS[form].start() as play:
+    # A loop keeps its running tools in a set, whose order would depend on their addresses.
+    with mock.patch.object(Future, "__hash__", lambda _: 0), FORMS[form].start() as play:
         for seed, loops, hand_overs in itertools.product(range(seeds), (False, True), (False, True)):
             case = generate(Random(seed), with_loops=loops, with_hand_overs=hand_overs)
             if form == "sync" and has_tasks(case):  # Threads do not repeat their history.

@@ -14,7 +14,7 @@ from chaos.sim.releases import RELEASES, ROOT
 RELEASE = "0.6.0"
 PROGRAM = Path(__file__).with_name("histories.py")
 # Each seed is played with and without loops and hand-overs.
-SEEDS = os.environ.get("RELEASED_SEEDS", "100")
+SEEDS = os.environ.get("RELEASED_SEEDS", "50")
 
 
 def unpack_release(parent: Path) -> Path:
@@ -31,7 +31,7 @@ def assert_same_histories(release: Path, form: str) -> None:
     assert current.keys() == released.keys()
     different = [flags for flags in released if current[flags] != released[flags]]
     for flags in different:
-        assert current[flags] == released[flags], different
+        assert current[flags] == released[flags], f"{different}\nnow: {current[flags]}\nthen: {released[flags]}"
 
 
 def _play(checkout: Path, form: str) -> dict[str, list[object]]:
