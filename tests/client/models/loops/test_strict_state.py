@@ -119,7 +119,7 @@ async def test_objects_that_have_the_change_are_not_held(caplog):
     assert not await play(twice(lambda _: prices.look("tea")))
     items = []
     add = tenure.effect(lambda items: items.append(1), name="add", key=lambda _: 1)
-    assert not await play(lambda run: (add(items), fail_first(run)) and None)
+    assert not await play(lambda run: add(items) or fail_first(run))
     assert not await play(twice(lambda _: run_agent(cart, adding("tea"), adding("jam"), key=1)))
     assert "Create that object inside the handler" in caplog.text
 

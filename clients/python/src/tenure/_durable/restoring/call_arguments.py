@@ -110,7 +110,7 @@ class CallArguments:
         index, *keys = edit.field
         label, argument = self._given[index]
         holder = follow(argument, edit.path[1:])[-1]
-        *_, parts = self._before.get(id(holder), [None])
+        parts: Any = self._before[id(holder)][-1] if id(holder) in self._before else None
         is_assigned = edit.operation in ("set", "put", "grow") and type(parts) is dict
         is_column = is_assigned and _is_model(type(holder)) and has(type(holder), edit.key)
         if is_column and edit.operation == "put":  # Django has loaded a deferred field.
@@ -159,7 +159,7 @@ def list_omitted_arguments(
     if edits and isinstance(function, functools.partial):
         watched = _list_watched_arguments(function, is_effect=is_effect)
         given = {_name_argument(function, label): each for label, each in watched}
-    omissions = []
+    omissions: list[Omission] = []
     for edit in edits:
         if edit.key is None:  # A replica without ``strict`` has stored it.
             unnamed = given.items() or [("its arguments", None)]
