@@ -12,7 +12,7 @@ import sys
 import tenure
 
 # Customers in one time zone are due together. With the default of one slot, they would wait for each other.
-agent = tenure.Agent("digests", slots=32)
+agent = tenure.Agent("digests", strict=True, slots=32)
 
 
 @tenure.step  # a retry reuses the text
@@ -20,7 +20,7 @@ async def write_digest(customer: str, day: str) -> str:
     return f"News for {customer} on {day}"  # a real agent calls a model here
 
 
-@tenure.effect(key="customer")  # a retry sends no second email
+@tenure.effect(key="customer", one_write=True)  # a retry sends no second email
 async def send_email(customer: str, text: str) -> None:
     print(f"email to {customer}: {text}", flush=True)
 

@@ -29,7 +29,7 @@ class InboxAgent:
         self.options = options
         self.history = history
         self.name = f"{options.name}/{os.getpid()}"
-        self.agent = tenure.Agent(options.name, ttl_ms=options.ttl_ms, disconnect_grace_ms=options.grace_ms)
+        self.agent = tenure.Agent(options.name, strict=True, ttl_ms=options.ttl_ms, disconnect_grace_ms=options.grace_ms)
         self.ledger = Ledger(options.ledger)
         self.documents = sorted(options.inbox.glob("*.txt"))
         self.stopping = asyncio.Event()
@@ -59,8 +59,9 @@ class InboxAgent:
     async def work(self, lease: tenure.Lease) -> None:
         """Process the documents in order. After the last one, start a new round with the first."""
 
-        # 2. The result is stored under the key, so every replica skips a document that is done.
-        @self.agent.idempotent(key=lambda key, text: key, wait=30)
+        # 2. The result is stored under the key, so every replica skips a document that is done. The ledger accepts
+        #    one posting for each key, so an interrupted call may run again.
+        @self.agent.idempotent(key=lambda key, text: key, on_owner_loss="retry", wait=30)
         async def process(key: str, text: str) -> dict[str, object]:
             await asyncio.sleep(self.options.every_ms / 1000)
             return asdict(await self.post(lease, key, text))

@@ -65,7 +65,7 @@ class Researcher:
         sent = map(json.loads, self.outbox.read_text().splitlines() if self.outbox.exists() else ())
         return next((each["text"] for each in sent if each["due_ms"] == run.due_wall_ms), None)
 
-    @tenure.effect(key="to", in_doubt=find)
+    @tenure.effect(key="to", one_write=True, in_doubt=find)
     async def send(self, run: tenure.Run, to: str, text: str) -> str:
         """Simulate an email server that cannot detect duplicates."""
         mail = {"job": run.job, "due_ms": run.due_wall_ms, "token": run.token, "to": to, "text": text}
@@ -81,7 +81,7 @@ async def main() -> None:
     parser.add_argument("--outbox", type=Path, default=Path("outbox.jsonl"))
     options = parser.parse_args()
     headers = {"Authorization": f"Bearer {key}"} if (key := os.environ.get("OPENAI_API_KEY")) else {}
-    agent = tenure.Agent("researcher", slots=2)
+    agent = tenure.Agent("researcher", strict=True, slots=2)
     async with aiohttp.ClientSession(headers=headers) as http:
         researcher = Researcher(agent, http, options.url, options.model, options.outbox)
         agent.job("research")(researcher.research)

@@ -27,7 +27,7 @@ async def look_up(order: int) -> str:
     return f"order {order} cost $240, and was damaged in transit"
 
 
-@tenure.effect(approval=lambda order, usd: usd > 100)
+@tenure.effect(key=("order", "usd"), one_write=True, approval=lambda order, usd: usd > 100)
 async def refund(order: int, usd: int) -> str:
     """Refund an order."""
     print(f"refunded ${usd} for order {order}", flush=True)  # call the bank here
@@ -60,9 +60,9 @@ support = Agent(
     instructions="Resolve the customer's ticket, and then reply to the customer.",
     model_settings={"max_tokens": 2_000},
     tools=[look_up, refund, reply],
-    capabilities=[TenureDurability()],  # the one line
+    capabilities=[TenureDurability(one_write=["reply"])],  # the one line
 )
-agent = tenure.Agent("support", slots=8)
+agent = tenure.Agent("support", strict=True, slots=8)
 
 
 @agent.job(

@@ -19,7 +19,7 @@ const tracer = trace.getTracer("billing");
 
 const Invoice = z.object({ invoice: z.string().min(1), cents: z.int().positive() });
 
-const agent = new Agent("billing", { slots: 4 });
+const agent = new Agent("billing", { strict: true, slots: 4 });
 
 // The scope is the job, not the occurrence, so a second trigger for the same invoice gets the stored receipt.
 const charge = effect(
@@ -35,7 +35,7 @@ const charge = effect(
     if (!response.ok) throw Object.assign(new Error(`charge failed: ${response.status}`), { status: response.status });
     return { receipt: await response.text() };
   },
-  { key: "invoice", scope: "job" },
+  { key: "invoice", scope: "job", oneWrite: true },
 );
 
 // A payload that does not match the schema fails the run, without a retry.

@@ -10,12 +10,12 @@ import express from "express";
 import { Agent, effect, step, TenureError } from "tenure";
 import { z } from "zod";
 
-const agent = new Agent("shop", { slots: 4 });
+const agent = new Agent("shop", { strict: true, slots: 4 });
 
 const schema = z.object({ customer: z.string() });
 
 const collect = step("collect", async (customer: string) => `${customer}.csv`);
-const notify = effect("notify", async (file: string) => console.log(`${file} is ready`));
+const notify = effect("notify", async (file: string) => console.log(`${file} is ready`), { oneWrite: true });
 
 agent.job("export", { owner: "shop", runbookUrl: "https://wiki.example/export", schema }, async (run) => {
   const file = await collect(run.payload.customer);

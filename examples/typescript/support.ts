@@ -21,7 +21,7 @@ const ORDERS = new Map([["7", "shipped on Monday"]]);
 const model = createOpenAI({ fetch: meteredFetch() }).chat(process.env.MODEL ?? "gpt-4o-mini");
 
 // In a run, each model call is a step and each tool call is an effect, unless the tool is wrapped in `step`.
-const generate = durable(generateText);
+const generate = durable(generateText, { oneWrite: ["reply"] });
 
 const findOrder = tool({
   description: "Returns the state of an order.",
@@ -51,7 +51,7 @@ async function answer(run: Run<Ticket>): Promise<string> {
   return text;
 }
 
-const agent = new Agent("support", { slots: 8 });
+const agent = new Agent("support", { strict: true, slots: 8 });
 
 // `patient` defers the run while the provider throttles, which uses up no attempt.
 agent.job("support", { owner: "support", runbookUrl: "https://wiki.example/support", schema: Ticket }, patient(answer));

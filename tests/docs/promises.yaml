@@ -241,10 +241,12 @@ README.md:
 
   - quotes:
       - "the client observes its requests"
-      - "a later rejection in the same effect repeats such a write"
+      - "an untrue `one_write` can repeat such a write"
+      - "`strict` is off by default"
     reading: An HTTP write before a rejection happens once, and a write to a file in every attempt.
     tests:
       - tests/client/durable/test_observed_requests.py::test_success_before_a_rejection_is_never_repeated
+      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
       - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
 
   - quotes:
@@ -392,9 +394,33 @@ docs/start/guarantees.md:
       - tests/typescript/test_emails.py::test_every_customer_gets_exactly_one_email
 
   - quotes:
-      - "Changed code does not silently repeat an effect"
-    reading: A deploy changes the effect's arguments or name halfway through an occurrence.
+      - "These guarantees need `Agent(..., strict=True)` on every replica"
+      - "An effect is repeated only on its author's word"
+    reading: A write before a rejection happens once, unless an option allows more. With `one_write`, a 429 needs nobody.
     tests:
+      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
+      - tests/docs/test_strict_programs.py::test_strict_program_needs_no_further_review
+      - tests/recipes/test_strict_programs.py::test_tutorial_needs_no_further_review
+      - tests/typescript/test_package.py::test_an_invoice_is_validated_traced_and_charged_once
+
+  - quotes:
+      - "Nor does a run that would continue on state that it knows to be incomplete"
+    reading: No later effect acts on the missing value.
+    tests:
+      - tests/docs/test_strict_guarantees.py::test_replay_without_its_receipt_is_held
+
+  - quotes:
+      - "leave only a notice in `tenure explain`"
+    reading: These runs succeed, also under `strict`, and repeat nothing.
+    tests:
+      - tests/docs/test_strict_guarantees.py::test_key_merges_calls_and_excuses_other_arguments
+
+  - quotes:
+      - "A run that has left an earlier attempt's path does not succeed until a person has answered, once"
+    reading: A deploy or live data removes, inserts or changes an effect, with or without a key. One answer ends the hold.
+    tests:
+      - tests/end_to_end/test_guarantees.py::test_strict_run_that_skips_ann_asks_once
+      - tests/docs/test_strict_guarantees.py::test_changed_path_is_held_despite_keys
       - tests/client/durable/test_path.py::test_code_change_between_attempts_holds_occurrence_until_resolved
       - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
 
@@ -408,11 +434,13 @@ docs/start/guarantees.md:
       - tests/client/durable/test_path.py::test_lost_step_result_holds_occurrence_instead_of_repeating_effect
 
   - quotes:
-      - "each retry writes the file again"
-      - "Its protection also ends when its record expires"
-    reading: The write repeats with default options, and a key is free again once its record expires.
+      - "No mode detects an action outside an effect"
+      - "Protection also ends when a record expires"
+    reading: These runs succeed with repeated or lost work, and a key is free again once its record expires.
     tests:
-      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
+      - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
+      - tests/docs/test_strict_guarantees.py::test_variable_left_empty_goes_unnoticed
+      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
       - tests/core/coordination/test_records.py::test_all_records_expire_at_exact_retention_time
       - tests/client/durable/test_operations.py::test_new_occurrence_repeats_effect_lost_in_restore
 

@@ -8,7 +8,7 @@ import tenure
 from tenure import testing
 
 from tests.docs.page import block
-from tests.docs.snippet import execute
+from tests.docs.snippet import as_strict_job, execute
 
 
 async def test_second_attempt_prints_the_shown_lines(capsys):
@@ -21,7 +21,7 @@ async def test_declined_charge_is_tried_again():
     answers = [{"status": "declined", "reason": "no funds"}, {"status": "paid", "id": "receipt"}]
     bank = Mock(**{"charge.side_effect": answers})
     program = await execute(block("guide/steps-and-effects.md", "declined"), tenure=tenure, bank=bank)
-    ended = await asyncio.to_thread(testing.run, lambda run: program.charge(7), attempts=2)
+    ended = await asyncio.to_thread(testing.run, as_strict_job(lambda run: program.charge(7)), attempts=2)
     assert (ended.result, ended.attempts) == (b"receipt", 2)
 
 
@@ -32,10 +32,10 @@ async def test_no_email_follows_letter_after_crash():
         block("guide/steps-and-effects.md", "post_letter"),
         overdue=lambda: [7, 8],
         draft=tenure.step(name="draft")(lambda invoice: "text"),
-        send=tenure.effect(name="send", key="invoice")(lambda invoice, text: mail(invoice)),
+        send=tenure.effect(name="send", key="invoice", one_write=True)(lambda invoice, text: mail(invoice)),
         post_letter=tenure.effect(name="post")(lambda invoice: letters.append(f"letter {invoice}")),
     )
-    ended = await asyncio.to_thread(testing.run, program.remind, crash_after=2, attempts=2)
+    ended = await asyncio.to_thread(testing.run, as_strict_job(program.remind), crash_after=2, attempts=2)
     assert (ended.state, letters) == ("succeeded", ["letter 7"])
     assert [call.args for call in mail.call_args_list] == [(7,), (8,)]
 
@@ -44,7 +44,7 @@ async def test_idempotent_charge_is_never_repeated():
     bank = Mock(charge=AsyncMock(side_effect=["receipt", KeyError("id")]))
     with testing.cluster():
         source = block("guide/steps-and-effects.md", "agent.idempotent")
-        program = await execute(source, agent=tenure.Agent("billing"), bank=bank)
+        program = await execute(source, agent=tenure.Agent("billing", strict=True), bank=bank)
         for error in (KeyError, tenure.RecordUnknown):
             with pytest.raises(error):
                 await program.charge(8)
@@ -55,8 +55,8 @@ async def test_idempotent_charge_is_never_repeated():
     ("removed", "printed"),
     [
         ("", ["8 Please pay", "succeeded"]),
-        ('key="invoice"', ["held"]),
-        ('name="send", ', ["7 Please pay", "8 Please pay", "succeeded"]),
+        ('key="invoice", ', ["held"]),
+        ('name="send", ', ["held"]),
     ],
 )
 def test_renamed_effect_needs_name_and_key(removed, printed, capsys):

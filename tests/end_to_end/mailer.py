@@ -11,8 +11,8 @@ import aiohttp
 import tenure
 
 OPTIONS = json.loads(sys.argv[1])
-CUSTOMERS = ("ann", "bob", "eve")
-agent = tenure.Agent("shop", OPTIONS["address"], ttl_ms=OPTIONS["ttl_ms"])
+CUSTOMERS = OPTIONS.get("customers", ("ann", "bob", "eve"))
+agent = tenure.Agent("shop", OPTIONS["address"], ttl_ms=OPTIONS["ttl_ms"], strict=OPTIONS.get("strict", False))
 
 
 def request(path):

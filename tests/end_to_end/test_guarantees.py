@@ -61,9 +61,9 @@ class Shop:
     async def until(self, path):
         await eventually(lambda: path in self.paths, WAIT_S, path)
 
-    def start(self, form, ttl_ms=15_000):
+    def start(self, form, ttl_ms=15_000, **variant):
         given = {"address": self.address, "url": self.url, "name": self.name, "form": form, "ttl_ms": ttl_ms}
-        command = [sys.executable, "-m", "tests.end_to_end.mailer", json.dumps(given)]
+        command = [sys.executable, "-m", "tests.end_to_end.mailer", json.dumps(given | variant)]
         self.replicas.append(subprocess.Popen(command, cwd=ROOT))
         return self.replicas[-1]
 
@@ -78,7 +78,10 @@ class Shop:
         return await until_ended(self.client, self.name, state=state)
 
     async def cli(self, verb, *flags):
-        command = [sys.executable, "-m", "sidecar", verb, self.name, "--reason", "a test", *flags]
+        return await self.tenure(verb, self.name, *flags)
+
+    async def tenure(self, *arguments):
+        command = [sys.executable, "-m", "sidecar", *arguments, "--reason", "a test"]
         environment = {**base_environment(), "TENURE_ADDRESS": self.address}
         return await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
 
@@ -128,6 +131,20 @@ async def test_crash_inside_an_email_waits_for_review(shop, client, form):
     await client.settle_effect(doubt, happened=True, reason="checked")
     await shop.reaches("succeeded")
     assert shop.received("email") == EVERYONE
+
+
+@pytest.mark.parametrize("form", ["async", "plain"])
+async def test_strict_run_that_skips_ann_asks_once(shop, client, form):
+    first = shop.start(form, strict=True)
+    await shop.run_until("track/bob")
+    first.kill()
+    shop.start(form, strict=True, customers=[])
+    assert (await shop.reaches("unknown")).held
+    (hold,) = await client.effects_in_doubt(shop.name)
+    answered = await shop.tenure("dedup", "resolve", hold.key, "--attempt", "1", "--as", "new-path")
+    assert answered.returncode == 0, answered
+    await shop.reaches("succeeded")
+    assert shop.received("email") == ["ann"]
 
 
 async def test_crashed_at_most_once_run_stays_partial(shop, client):

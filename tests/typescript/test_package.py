@@ -281,8 +281,11 @@ async def test_an_invoice_is_validated_traced_and_charged_once(
     examples: Path, sidecar: sidecars.Process, stubs: Stubs
 ) -> None:
     charges = []
+    rejections = [429]
 
     async def charge(request: web.Request) -> web.Response:
+        if rejections:
+            return web.Response(status=rejections.pop())
         charges.append(await request.json())
         return web.Response(text="R-1")
 

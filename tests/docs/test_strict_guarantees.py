@@ -1,0 +1,102 @@
+"""The guarantees of a strict agent and their limits, each beside what the guide says happens without `strict`."""
+
+import sqlite3
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from tenure import testing
+
+pytestmark = pytest.mark.parametrize("strict", [True, False])
+
+
+def run_attempts(strict, *attempts):
+    """Run one function in each attempt, as if a deploy came between them, and return the occurrence's state."""
+
+    @tenure.Agent("shop", strict=strict).job("parcels")
+    def parcels(run):
+        attempts[run.attempt - 1]()
+        if run.attempt < len(attempts):
+            raise tenure.Retry
+
+    return testing.run(parcels, attempts=len(attempts)).state
+
+
+def create_sender(**options):
+    sent = []
+
+    @tenure.effect(**options)
+    def send(to, text="Hello"):
+        sent.append(to)
+
+    return send, sent
+
+
+@pytest.mark.parametrize("later", ["", "bob", "bob eve", "eve ann bob", "bob eve ann", "Ann Bob"])
+def test_changed_path_is_held_despite_keys(strict, later):
+    send, sent = create_sender(key="to")
+    state = run_attempts(strict, lambda: [send("ann"), send("bob")], lambda: list(map(send, later.split())))
+    if strict:
+        assert (state, sent) == ("held", ["ann", "bob"])
+    else:
+        assert (state, set(sent)) == ("succeeded", {"ann", "bob", *later.split()})
+
+
+def test_finished_effects_may_swap_places(strict):
+    send, sent = create_sender(key="to")
+    state = run_attempts(strict, lambda: [send("ann"), send("bob")], lambda: [send("bob"), send("ann"), send("eve")])
+    assert (state, sent) == ("succeeded", ["ann", "bob", "eve"])
+
+
+def test_replay_without_its_receipt_is_held(strict):
+    send, sent = create_sender(key="to")
+
+    @tenure.effect
+    def charge(order):
+        order["receipt"] = "R-1"
+
+    state = run_attempts(strict, lambda: charge({"to": "ann"}), lambda: [charge({"to": "ann"}), send("ann")])
+    assert (state, sent) == (("held", []) if strict else ("succeeded", ["ann"]))
+
+
+def test_identical_call_without_key_is_held(strict):
+    send, sent = create_sender()
+    assert (run_attempts(strict, lambda: [send("ann"), send("ann")]), sent) == (
+        "held" if strict else "succeeded",
+        ["ann"],
+    )
+
+
+def test_key_merges_calls_and_excuses_other_arguments(strict):
+    send, sent = create_sender(key="to")
+    state = run_attempts(strict, lambda: [send("ann"), send("ann", "Hi")], lambda: send("ann", "Dear Ann"))
+    assert (state, sent) == ("succeeded", ["ann"])
+
+
+@pytest.mark.parametrize("word", [{}, {"one_write": True}, {"in_doubt": "repeat"}, {"in_doubt": lambda: None}])
+def test_unseen_write_repeats_only_on_authors_word(strict, word):
+    rows = []
+    post = Mock(side_effect=[ConnectionRefusedError(), None])
+
+    @tenure.effect(**word)
+    def save_and_send():
+        rows.append("bob")
+        post()
+
+    state = run_attempts(strict, save_and_send, save_and_send)
+    assert (state, len(rows)) == (("held", 1) if strict and not word else ("succeeded", 2))
+
+
+def test_variable_left_empty_goes_unnoticed(strict):
+    receipts = []
+    charge = tenure.effect(name="charge")(lambda: receipts.append("R-1"))
+    assert (run_attempts(strict, charge, lambda: [receipts.clear(), charge()]), receipts) == ("succeeded", [])
+
+
+def test_effect_raises_inside_a_transaction(strict):
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+        database.executescript("create table orders (id); begin")
+        insert = tenure.effect(name="insert")(lambda: database.execute("insert into orders values (7)").rowcount)
+        has_succeeded = run_attempts(strict, insert) == "succeeded"
+        assert (has_succeeded, database.total_changes) == ((False, 0) if strict else (True, 1))

@@ -1,0 +1,44 @@
+"""The manual's programs are strict, and no 429, crash or deploy makes them need a person more often for that."""
+
+import re
+from unittest.mock import Mock
+
+import pytest
+from tenure import testing
+
+from tests.docs.page import block, parts
+from tests.docs.reviews import assert_strict_adds_no_review
+from tests.docs.test_pages import PAGES, ROOT, has_blocks
+
+CREATES_AGENT = re.compile(r"(tenure\.|new )Agent\(")
+HAS_EFFECTS = re.compile(r"tenure\.effect|\beffect\(|\.idempotent\(|tenure\.frameworks|tenure/ai")
+# Each handler's source, its payload, and the start of the lines that its effect prints.
+PROGRAMS = {
+    "parcels": (block("../README.md", "def parcels"), None, "emailed"),
+    "report": (block("../clients/python/README.md", "def report"), None, "email"),
+    "remind": (block("guide/steps-and-effects.md", "something broke"), None, "send"),
+    "refunds": (block("guide/approvals.md", "def refunds").replace("# call the bank here", "and print(1)"), None, "1"),
+    "digest": ((ROOT / "examples/customer_agent.py").read_text(), {"customer": "ann"}, "email"),
+}
+
+
+def test_every_program_with_effects_is_strict():
+    pages = [name for name in PAGES if has_blocks(name) and not name.startswith("chaos/")]
+    sources = {f"{name}:{part.line}": part.text for name in pages for part in parts(ROOT / name)}
+    examples = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/typescript/*.ts")]
+    sources |= {path.name: path.read_text() for path in examples}
+    acting = {name: text for name, text in sources.items() if CREATES_AGENT.search(text) and HAS_EFFECTS.search(text)}
+    assert {"support_agent.py", "support.ts"} < acting.keys()
+    assert [name for name, text in acting.items() if not re.search("strict=True|strict: true", text)] == []
+
+
+@pytest.mark.parametrize("handler", PROGRAMS)
+def test_strict_program_needs_no_further_review(handler):
+    source, payload, start = PROGRAMS[handler]
+
+    def explore(load):
+        act = Mock(return_value=None)
+        program = load(source, print=lambda *words, **_: act(*words) if str(words[0]).startswith(start) else None)
+        return testing.explore(getattr(program, handler), payload=payload, effects={"action": act})
+
+    assert_strict_adds_no_review(explore)

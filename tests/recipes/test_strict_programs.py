@@ -1,0 +1,82 @@
+"""The manual's agent loops need a person no more often under `strict`, except the graph that the guide exempts."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import tenure
+from tenure import testing
+
+from tests.docs.page import block
+from tests.docs.reader import ROOT
+from tests.docs.reviews import assert_strict_adds_no_review
+
+
+def scripted_model(*calls):
+    pytest.importorskip("pydantic_ai", reason="make test-frameworks")
+    from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+    from pydantic_ai.models.function import FunctionModel
+
+    async def respond(messages, _):
+        turn = len(messages) // 2
+        return ModelResponse([ToolCallPart(*calls[turn]) if turn < len(calls) else TextPart("done")])
+
+    return FunctionModel(respond)
+
+
+@pytest.fixture
+def model():
+    """A model that asks for its refund twice."""
+    refund = ("refund", {"order": 7, "usd": 240})
+    return scripted_model(("look_up", {"order": 7}), ("reply", {"text": "Sorry"}), refund, refund)
+
+
+def test_tutorial_needs_no_further_review(model, monkeypatch):
+    for name in ("SHOP_URL", "CHAT_URL", "OPENAI_BASE_URL"):
+        monkeypatch.setenv(name, "http://127.0.0.1:8025")
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
+
+    def explore(load):
+        response = Mock(**{"raise_for_status.return_value.text": "ok"})
+        shop = Mock(get=AsyncMock(return_value=response), post=AsyncMock(return_value=response))
+        load(block("start/tutorial.md", "def look_up"), "triage", shop=shop).assistant.model = model
+        service = load(block("start/tutorial.md", "def answer"))
+        return testing.explore(service.answer, payload={"id": "1", "text": "Refund 7"}, effects={"post": shop.post})
+
+    assert_strict_adds_no_review(explore)
+
+
+def test_support_example_needs_no_further_review(model):
+    def explore(load):
+        program = load((ROOT / "examples/support_agent.py").read_text(), print=Mock())
+        program.support.model = model
+        return testing.explore(program.resolve, payload="Refund 7", effects={"action": program.print})
+
+    assert_strict_adds_no_review(explore)
+
+
+@pytest.mark.parametrize(
+    ("strict", "has_checkpointer", "state", "actions"),
+    [
+        (True, True, "held", ["charge"]),
+        (False, True, "succeeded", ["charge", "ship"]),
+        (True, False, "succeeded", ["charge", "ship"]),
+    ],
+)
+def test_strict_holds_graph_resumed_from_its_checkpointer(strict, has_checkpointer, state, actions):
+    pytest.importorskip("langgraph", reason="make test-frameworks")
+    from langgraph.checkpoint.memory import InMemorySaver
+    from langgraph.graph import START, StateGraph
+
+    done = []
+    act = tenure.effect(name="act", key="action", one_write=True)(lambda action: done.append(str(action)))
+    pack = Mock(side_effect=[tenure.Retry(), None])
+    nodes = {"charge": lambda _: act("charge"), "pack": lambda _: pack(), "ship": lambda _: act("ship")}
+    builder = StateGraph(dict).add_sequence(list(nodes.items())).add_edge(START, "charge")
+    graph = builder.compile(checkpointer=InMemorySaver() if has_checkpointer else None)
+
+    @tenure.Agent("shop", strict=strict).job("order")
+    def order(run):
+        resumes = has_checkpointer and run.attempt > 1
+        graph.invoke(None if resumes else {"order": 7}, {"configurable": {"thread_id": run.idempotency_key}})
+
+    assert (testing.run(order, attempts=2).state, done) == (state, actions)
