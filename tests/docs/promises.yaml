@@ -414,6 +414,7 @@ docs/start/guarantees.md:
     reading: These runs succeed, also under `strict`, and repeat nothing.
     tests:
       - tests/docs/test_strict_guarantees.py::test_key_merges_calls_and_excuses_other_arguments
+      - tests/recipes/test_strict_programs.py::test_strict_loop_continues_on_another_date
 
   - quotes:
       - "A run that has left an earlier attempt's path does not succeed until a person has answered, once"

@@ -45,16 +45,17 @@ async def address(tmp_path: Path) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def program(module: str, folder: Path, address: str, *arguments: str) -> AsyncIterator[None]:
+async def program(module: str, folder: Path, address: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
     with (folder / f"{module}.log").open("wb") as log:
         command = tie_to_parent([sys.executable, "-m", module, *arguments])
         process = await asyncio.create_subprocess_exec(
             *command, cwd=ROOT, env={"TENURE_ADDRESS": address}, stdout=log, stderr=log
         )
         try:
-            yield
+            yield process
         finally:
-            process.terminate()
+            if process.returncode is None:
+                process.terminate()
             await process.wait()
 
 
@@ -106,13 +107,19 @@ async def test_model_hang_is_aborted_and_429_is_waited_out(address: str, tmp_pat
 async def test_inbox_is_processed_once_under_lease(address: str, tmp_path: Path) -> None:
     documents = len(list((ROOT / "examples" / "inbox").glob("*.txt")))
 
-    def posted() -> list[str]:
+    def posted(query: str = "SELECT key FROM postings ORDER BY number") -> list[str]:
         try:
             with closing(sqlite3.connect(f"file:{tmp_path / 'ledger.db'}?mode=ro", uri=True)) as ledger:
-                return [key for (key,) in ledger.execute("SELECT key FROM postings ORDER BY number")]
+                return [key for (key,) in ledger.execute(query)]
         except sqlite3.OperationalError:
             return []
 
+    # The first agent dies inside a document, which the next one must finish without a person.
+    stalling = [*agent(tmp_path), "--every-ms", "5", "--step-ms", "600000"]
+    async with program("examples.inbox_agent", tmp_path, address, *stalling) as first:
+        await eventually(lambda: posted("SELECT key FROM documents"), 60, "a document is started")
+        first.kill()
+        await first.wait()
     async with program("examples.inbox_agent", tmp_path, address, *agent(tmp_path), "--every-ms", "5"):
         await eventually(lambda: len(posted()) > documents, 60, "a second round")
     assert len(set(posted())) == len(posted())

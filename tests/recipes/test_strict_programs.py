@@ -80,3 +80,23 @@ def test_strict_holds_graph_resumed_from_its_checkpointer(strict, has_checkpoint
         graph.invoke(None if resumes else {"order": 7}, {"configurable": {"thread_id": run.idempotency_key}})
 
     assert (testing.run(order, attempts=2).state, done) == (state, actions)
+
+
+async def test_strict_loop_continues_on_another_date():
+    model = scripted_model(("refund", {"order": 7}))
+    from pydantic_ai import Agent
+    from tenure.frameworks.pydantic_ai import TenureDurability
+
+    refunds = []
+
+    async def refund(order: int) -> None:
+        refunds.append(order)
+
+    @tenure.Agent("shop", strict=True).job("tickets")
+    async def answer(run):
+        today = f"Today is 2030-01-0{run.attempt}."
+        await Agent(model, instructions=today, tools=[refund], capabilities=[TenureDurability()]).run("Refund 7")
+        if run.attempt == 1:
+            raise tenure.Retry
+
+    assert ((await testing.run(answer, attempts=2)).state, refunds) == ("succeeded", [7])
