@@ -78,7 +78,7 @@ def project(tmp_path: Path) -> Path:
 
 def test_guide_program_survives_a_busy_day(project: Path) -> None:
     definition, _, start = block("guide/typescript.md", 'new Agent("digests"').rpartition("\n")
-    loop = block("guide/typescript.md", "durable(generateText)")
+    loop = block("guide/typescript.md", "durable(generateText")
     customers = block("guide/typescript.md", "agent.applyJob")
     route = block("guide/typescript.md", "function POST")
     calls = [block("guide/typescript.md", "agent.idempotent"), block("guide/typescript.md", "await using")]
