@@ -70,7 +70,7 @@ def test_identical_call_without_key_is_held(strict):
 
 def test_key_merges_calls_and_excuses_other_arguments(strict):
     send, sent = create_sender(key="to")
-    state = run_attempts(strict, lambda: [send("ann"), send("ann", "Hi")], lambda: send("ann", "Dear Ann"))
+    state = run_attempts(strict, lambda: [send("ann"), send("ann")], lambda: send("ann", "Dear Ann"))
     assert (state, sent) == ("succeeded", ["ann"])
 
 

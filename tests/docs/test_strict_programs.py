@@ -32,6 +32,7 @@ def test_every_program_with_effects_is_strict():
     assert [name for name, text in acting.items() if not re.search("strict=True|strict: true", text)] == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("handler", PROGRAMS)
 def test_strict_program_needs_no_further_review(handler):
     source, payload, start = PROGRAMS[handler]
