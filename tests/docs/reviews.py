@@ -10,10 +10,12 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from tenure.testing import Exploration
+from tenure import testing
 from tenure.testing._explore.occurrence import Occurrence
 
-Load = Callable[..., Any]
+# Takes a function that loads a program's source, and returns the handler, its payload and the mock on which it acts.
+Build = Callable[[Callable[..., Any]], tuple[Any, object, Any]]
+FAULTS = ("rejection", "crash", "hand_over", "shutdown")
 
 
 def without_one_write(source: str) -> str:
@@ -24,7 +26,7 @@ def without_options(source: str) -> str:
     return without_one_write(source).replace("strict=True", "strict=False")
 
 
-def count_reviews(explore: Callable[[Load], Exploration], edit: Callable[[str], str]) -> tuple[Exploration, int]:
+def count_reviews(build: Build, edit: Callable[[str], str], faults: Any = FAULTS) -> tuple[testing.Exploration, int]:
     """Explore the edited program, and count the doubts that the simulated operator settles, which no report lists."""
     settling = patch.object(Occurrence, "_resolve_doubt", autospec=True, side_effect=Occurrence._resolve_doubt)
     with settling as settle, pytest.MonkeyPatch.context() as monkeypatch:
@@ -36,15 +38,15 @@ def count_reviews(explore: Callable[[Load], Exploration], edit: Callable[[str], 
             vars(module).update(fakes)
             return module
 
-        return explore(load), settle.call_count
+        handler, payload, action = build(load)
+        return testing.explore(handler, payload=payload, effects={"action": action}, faults=faults), settle.call_count
 
 
-def assert_strict_adds_no_review(explore: Callable[[Load], Exploration]) -> None:
-    """``explore`` loads its program with the function that it is given, and explores the handler."""
-    found, reviews = count_reviews(explore, str)
+def assert_strict_adds_no_review(build: Build) -> None:
+    found, reviews = count_reviews(build, str)
     found.assert_ok()
-    lenient, lenient_reviews = count_reviews(explore, without_options)
+    lenient, lenient_reviews = count_reviews(build, without_options)
     lenient.assert_ok()
     assert reviews <= lenient_reviews
-    careless, _ = count_reviews(explore, without_one_write)
+    careless, _ = count_reviews(build, without_one_write, ["rejection"])
     assert careless.held, "the program is not strict, or has met no 429"

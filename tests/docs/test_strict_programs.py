@@ -4,7 +4,6 @@ import re
 from unittest.mock import Mock
 
 import pytest
-from tenure import testing
 
 from tests.docs.page import block, parts
 from tests.docs.reviews import assert_strict_adds_no_review
@@ -37,9 +36,9 @@ def test_every_program_with_effects_is_strict():
 def test_strict_program_needs_no_further_review(handler):
     source, payload, start = PROGRAMS[handler]
 
-    def explore(load):
+    def build(load):
         act = Mock(return_value=None)
         program = load(source, print=lambda *words, **_: act(*words) if str(words[0]).startswith(start) else None)
-        return testing.explore(getattr(program, handler), payload=payload, effects={"action": act})
+        return getattr(program, handler), payload, act
 
-    assert_strict_adds_no_review(explore)
+    assert_strict_adds_no_review(build)

@@ -30,28 +30,30 @@ def model():
     return scripted_model(("look_up", {"order": 7}), ("reply", {"text": "Sorry"}), refund, refund)
 
 
+@pytest.mark.slow
 def test_tutorial_needs_no_further_review(model, monkeypatch):
     for name in ("SHOP_URL", "CHAT_URL", "OPENAI_BASE_URL"):
         monkeypatch.setenv(name, "http://127.0.0.1:8025")
     monkeypatch.setenv("OPENAI_API_KEY", "none")
 
-    def explore(load):
+    def build(load):
         response = Mock(**{"raise_for_status.return_value.text": "ok"})
         shop = Mock(get=AsyncMock(return_value=response), post=AsyncMock(return_value=response))
         load(block("start/tutorial.md", "def look_up"), "triage", shop=shop).assistant.model = model
         service = load(block("start/tutorial.md", "def answer"))
-        return testing.explore(service.answer, payload={"id": "1", "text": "Refund 7"}, effects={"post": shop.post})
+        return service.answer, {"id": "1", "text": "Refund 7"}, shop.post
 
-    assert_strict_adds_no_review(explore)
+    assert_strict_adds_no_review(build)
 
 
+@pytest.mark.slow
 def test_support_example_needs_no_further_review(model):
-    def explore(load):
+    def build(load):
         program = load((ROOT / "examples/support_agent.py").read_text(), print=Mock())
         program.support.model = model
-        return testing.explore(program.resolve, payload="Refund 7", effects={"action": program.print})
+        return program.resolve, "Refund 7", program.print
 
-    assert_strict_adds_no_review(explore)
+    assert_strict_adds_no_review(build)
 
 
 @pytest.mark.parametrize(
