@@ -45,7 +45,9 @@ async def address(tmp_path: Path) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def program(module: str, folder: Path, address: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def program(
+    module: str, folder: Path, address: str, *arguments: str
+) -> AsyncIterator[asyncio.subprocess.Process]:
     with (folder / f"{module}.log").open("wb") as log:
         command = tie_to_parent([sys.executable, "-m", module, *arguments])
         process = await asyncio.create_subprocess_exec(
