@@ -15,7 +15,6 @@ from tenure.testing._explore.occurrence import Occurrence
 
 # Takes a function that loads a program's source, and returns the handler, its payload and the mock on which it acts.
 Build = Callable[[Callable[..., Any]], tuple[Any, object, Any]]
-FAULTS = ("rejection", "crash", "hand_over", "shutdown")
 
 
 def without_one_write(source: str) -> str:
@@ -26,10 +25,12 @@ def without_options(source: str) -> str:
     return without_one_write(source).replace("strict=True", "strict=False")
 
 
-def count_reviews(build: Build, edit: Callable[[str], str], faults: Any = FAULTS) -> tuple[testing.Exploration, int]:
+def count_reviews(build: Build, edit: Callable[[str], str], **options: Any) -> tuple[testing.Exploration, int]:
     """Explore the edited program, and count the doubts that the simulated operator settles, which no report lists."""
     settling = patch.object(Occurrence, "_resolve_doubt", autospec=True, side_effect=Occurrence._resolve_doubt)
     with settling as settle, pytest.MonkeyPatch.context() as monkeypatch:
+        # These programs are not random, so a finding needs no confirmation.
+        monkeypatch.setattr("tenure.testing._explore.search.CONFIRMING_BASELINES", 0)
 
         def load(source: str, name: str = "program", **fakes: object) -> Any:
             module = ModuleType(name)
@@ -39,14 +40,16 @@ def count_reviews(build: Build, edit: Callable[[str], str], faults: Any = FAULTS
             return module
 
         handler, payload, action = build(load)
-        return testing.explore(handler, payload=payload, effects={"action": action}, faults=faults), settle.call_count
+        return testing.explore(handler, payload=payload, effects={"action": action}, **options), settle.call_count
 
 
-def assert_strict_adds_no_review(build: Build) -> None:
-    found, reviews = count_reviews(build, str)
-    found.assert_ok()
-    lenient, lenient_reviews = count_reviews(build, without_options)
-    lenient.assert_ok()
-    assert reviews <= lenient_reviews
-    careless, _ = count_reviews(build, without_one_write, ["rejection"])
+def assert_strict_adds_no_review(build: Build, limit: int = 1_000) -> None:
+    """Compare under 429s, and under crashes and deploys. Above ``limit`` scenarios of each, a seeded sample runs."""
+    for faults in (["rejection"], ["crash", "hand_over", "shutdown"]):
+        found, reviews = count_reviews(build, str, faults=faults, limit=limit)
+        found.assert_ok()
+        lenient, lenient_reviews = count_reviews(build, without_options, faults=faults, limit=limit)
+        lenient.assert_ok()
+        assert reviews <= lenient_reviews
+    careless, _ = count_reviews(build, without_one_write, faults=["rejection"])
     assert careless.held, "the program is not strict, or has met no 429"

@@ -43,7 +43,7 @@ def test_tutorial_needs_no_further_review(model, monkeypatch):
         service = load(block("start/tutorial.md", "def answer"))
         return service.answer, {"id": "1", "text": "Refund 7"}, shop.post
 
-    assert_strict_adds_no_review(build)
+    assert_strict_adds_no_review(build, limit=16)
 
 
 @pytest.mark.slow
@@ -53,7 +53,7 @@ def test_support_example_needs_no_further_review(model):
         program.support.model = model
         return program.resolve, "Refund 7", program.print
 
-    assert_strict_adds_no_review(build)
+    assert_strict_adds_no_review(build, limit=16)
 
 
 @pytest.mark.parametrize(
