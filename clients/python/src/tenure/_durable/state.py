@@ -29,10 +29,10 @@ from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
 from tenure._durable.identity.hashing import Conversations
 from tenure._durable.journal.journal_pages import JournalPages
+from tenure._durable.omissions import Omissions
 from tenure._durable.path import Path
 from tenure._durable.read_ahead import EffectScan, StepScan
 from tenure._durable.replay import Replay
-from tenure._durable.restoring.omissions import Omissions
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import persist

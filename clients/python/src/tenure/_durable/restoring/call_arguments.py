@@ -29,7 +29,7 @@ from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.codec.object_state import declares_fields, has
 from tenure._durable.identity.graph_arguments import is_injected
 from tenure._durable.identity.tool_contexts import data_of, is_context
-from tenure._durable.restoring.omissions import ARGUMENT, Omission
+from tenure._durable.omissions import ARGUMENT, Omission
 from tenure._durable.state import RunState
 from tenure.v1 import job_pb2
 
@@ -198,7 +198,8 @@ def _name_argument(function: functools.partial[Any], label: Path) -> str:
     """Return the name for a label, which starts with an argument's keyword or position."""
     name, *attributes = label
     if type(name) is int:
-        position, name = name, f"argument {name + 1}"
+        position = name
+        name = f"argument {position + 1}"
         with suppress(TypeError, ValueError, IndexError):
             parameters = inspect.signature(function.func).parameters.values()
             name = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][position]

@@ -21,6 +21,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
+from tenure._durable import omissions
 from tenure._durable.calls import Call
 from tenure._durable.changes.edits import Edit, Footprint, apply, is_present
 from tenure._durable.changes.objects import SCALARS, Path, follow, is_private_place
@@ -32,7 +33,6 @@ from tenure._durable.changes.values import HAS_SECRET, decode_values
 from tenure._durable.codec.credentials import has_secret
 from tenure._durable.databases.lazy_values import own_dict
 from tenure._durable.records import hold_path
-from tenure._durable.restoring import omissions
 from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments
 from tenure._durable.restoring.overlaps import Overlaps, describe_place
 from tenure._durable.restoring.strict_changes import StrictChanges

@@ -1,6 +1,6 @@
 """Warns of one call's omitted changes when it ends, and holds its replay for them. Only ``strict`` uses this.
 
-omissions.py has the rules.
+_durable/omissions.py has the rules.
 """
 
 from __future__ import annotations
@@ -16,9 +16,7 @@ from tenure._durable.changes.objects import find_private_field, follow
 from tenure._durable.changes.stored import StoredChange
 from tenure._durable.decisions import Action
 from tenure._durable.facts import Question, enclosing_ids
-from tenure._durable.records import hold_path
-from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
-from tenure._durable.restoring.omissions import (
+from tenure._durable.omissions import (
     ACCEPTING,
     GONE,
     HIDDEN,
@@ -29,6 +27,8 @@ from tenure._durable.restoring.omissions import (
     explain,
     name_fields,
 )
+from tenure._durable.records import hold_path
+from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
 from tenure._durable.restoring.overlaps import load_changes
 from tenure._durable.state import RunState
 
