@@ -23,13 +23,13 @@ from tenure._durable.changes.objects import (
     read_parts,
     walk,
 )
+from tenure._durable.changes.omissions import ARGUMENT, Omission
 from tenure._durable.changes.rows import find_session
 from tenure._durable.changes.unrestored import Unrestored
 from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.codec.object_state import declares_fields, has
 from tenure._durable.identity.graph_arguments import is_injected
 from tenure._durable.identity.tool_contexts import data_of, is_context
-from tenure._durable.omissions import ARGUMENT, Omission
 from tenure._durable.state import RunState
 from tenure.v1 import job_pb2
 

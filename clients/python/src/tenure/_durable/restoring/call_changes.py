@@ -21,8 +21,8 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
-from tenure._durable import omissions
 from tenure._durable.calls import Call
+from tenure._durable.changes import omissions
 from tenure._durable.changes.edits import Edit, Footprint, apply, is_present
 from tenure._durable.changes.objects import SCALARS, Path, follow, is_private_place
 from tenure._durable.changes.rows import list_states

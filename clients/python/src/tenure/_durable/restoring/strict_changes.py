@@ -1,6 +1,6 @@
 """Warns of one call's omitted changes when it ends, and holds its replay for them. Only ``strict`` uses this.
 
-_durable/omissions.py has the rules.
+changes/omissions.py has the rules.
 """
 
 from __future__ import annotations
@@ -13,10 +13,7 @@ from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
 from tenure._durable.changes.edits import Edit
 from tenure._durable.changes.objects import find_private_field, follow
-from tenure._durable.changes.stored import StoredChange
-from tenure._durable.decisions import Action
-from tenure._durable.facts import Question, enclosing_ids
-from tenure._durable.omissions import (
+from tenure._durable.changes.omissions import (
     ACCEPTING,
     GONE,
     HIDDEN,
@@ -27,6 +24,9 @@ from tenure._durable.omissions import (
     explain,
     name_fields,
 )
+from tenure._durable.changes.stored import StoredChange
+from tenure._durable.decisions import Action
+from tenure._durable.facts import Question, enclosing_ids
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
 from tenure._durable.restoring.overlaps import load_changes

@@ -11,9 +11,8 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-from tenure._durable.calls import Call
 from tenure._durable.changes.edits import Edit
 from tenure._durable.changes.handles import Handle
 from tenure._durable.changes.objects import Path, follow
@@ -40,6 +39,16 @@ ACCEPTING = "Accepting continues without that change: the old value stays, even 
 NAMES_MAX = 5
 NAME_LENGTH_MAX = 60
 REMEDIES_MAX = 2
+
+
+class _Call(Protocol):
+    key: str
+
+    @property
+    def inside(self) -> str: ...
+
+    @property
+    def parent(self) -> object: ...
 
 
 class Omission(NamedTuple):
@@ -79,7 +88,7 @@ class Omissions:
         # By a tool's key, the edits to the arguments of its decorated function, which has failed. The tool stores them
         # with the error that the model is told, because its replay skips that function.
         self.of_told_errors: dict[str, list[Edit]] = {}
-        self._callers: dict[str, tuple[str, weakref.ref[Call] | None]] = {}
+        self._callers: dict[str, tuple[str, weakref.ref[object] | None]] = {}
 
     def clear(self) -> None:
         self._made.clear()
@@ -90,20 +99,20 @@ class Omissions:
         with self._tracker.lock:
             return self._tracker.handles.find(route[-1]), omission.place[len(route) - 1 :]
 
-    def note_caller(self, call: Call) -> None:
+    def note_caller(self, call: _Call) -> None:
         self._callers[call.key] = (call.inside, None if call.parent is None else weakref.ref(call.parent))
 
-    def is_merged(self, call: Call) -> bool:
+    def is_merged(self, call: _Call) -> bool:
         """Return whether this attempt has had the call's result, other than in an earlier try of the enclosing call."""
         if call.key not in self._callers:
             return False
         inside, parent = self._callers[call.key]
         return parent is None or parent() is call.parent or inside != call.inside
 
-    def note_made(self, call: Call, omissions: Iterable[Omission]) -> None:
+    def note_made(self, call: _Call, omissions: Iterable[Omission]) -> None:
         self._made.update([(call.key, *self._find_field(each)) for each in omissions])
 
-    def was_made(self, call: Call, omission: Omission) -> bool:
+    def was_made(self, call: _Call, omission: Omission) -> bool:
         return (call.key, *self._find_field(omission)) in self._made
 
     def note_accepted(self, omissions: Iterable[Omission]) -> None:
