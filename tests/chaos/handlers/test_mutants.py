@@ -8,6 +8,7 @@ from chaos.handlers.command import check, main
 from chaos.handlers.generator import generate
 from chaos.handlers.in_memory import play_async
 from chaos.handlers.mutants import MUTANTS
+from tests.chaos.handlers.test_strict import CAUGHT
 
 pytestmark = pytest.mark.gate
 
@@ -37,7 +38,7 @@ def find_seed(mutant: str) -> int | None:
     return None
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.parametrize("mutant", [each for each in MUTANTS if each not in CAUGHT])
 def test_removed_rule_causes_a_violation(mutant: str) -> None:
     assert find_seed(mutant) is not None
 
