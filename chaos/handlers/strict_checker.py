@@ -110,8 +110,8 @@ class _Checker:
         match first.function, second.function:
             case "effect", "effect":  # "New work" answers only for the held effect.
                 return first.value == second.value and is_about_same_path
-            case "effect", "path":
-                return is_about_same_path
+            case "effect", "path":  # Before the return, the question is about changed arguments.
+                return is_about_same_path and Event(second.attempt, "ended") in self._events
             case "path", "path" | "effect":
                 # An accepted path clears only the attempts before the held one, so that one's work counts as news.
                 between = (each for each in self._events[: self._events.index(second)] if each.attempt >= first.attempt)
