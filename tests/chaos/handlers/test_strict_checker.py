@@ -32,7 +32,11 @@ HISTORIES = {
     "both sides, accepted": (SIDES, f"{FLIPPED}; accepted path a | {SECOND}; succeeded", "right"),
     "only a merge accepted": (SIDES, f"{FLIPPED}; accepted merge a | {SECOND}; succeeded", UNREACHED),
     "skipped after the answer": (SIDES, f"{FLIPPED}; accepted path a | {SECOND} | succeeded", UNREACHED),
-    "same question": (SIDES, f"{FLIPPED}; accepted effect a | {SECOND}; accepted path a | succeeded", ASKED_TWICE),
+    "same question": (
+        SIDES,
+        f"{FLIPPED}; accepted effect a | {SECOND}; ended; accepted path a | succeeded",
+        ASKED_TWICE,
+    ),
     "nothing new": (SIDES, f"{FLIPPED}; accepted path a | accepted path b | succeeded", ASKED_TWICE),
     "held too late": (RACE, f"chose race 1 =yes; received pay 2 | chose race 1 =no; {SECOND}; held", "limit"),
     "early return": (GUARD, f"{PAID} | {LEFT}; succeeded", UNREACHED),
