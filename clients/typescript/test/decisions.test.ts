@@ -37,6 +37,7 @@ interface Known {
   journal?: Record<string, Partial<Entry>>;
   concurrent?: boolean;
   strict?: boolean;
+  bypassed?: Record<string, string[]>;
   answers?: Facts["answers"];
 }
 
@@ -94,6 +95,7 @@ function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
   facts.isStrict = known.strict ?? false;
   facts.loadEffects(records);
   if (facts.isStrict) facts.loadAnswers(known.answers ?? []);
+  facts.loadCovers(known.bypassed ?? {});
   const entries = Object.entries(known.journal ?? {}).map(([call, own]) => ({ ...newEntry(call, call), call, ...own }));
   facts.loadCalls(entries, { isConcurrent: known.concurrent ?? false });
   for (const [key, name] of Object.entries(known.owed ?? {})) facts.owed.set(key, Owed[name]);

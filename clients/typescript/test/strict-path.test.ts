@@ -57,6 +57,18 @@ function failFirst(run: Run): void {
 }
 
 type Body = (run: Run, shop: Awaited<ReturnType<typeof openShop>>) => Promise<unknown>;
+
+/** The second attempt stores `enclose` without its effect, and the third replays it. */
+function returnEarlyIn(
+  enclose: (run: Run, work: () => Promise<unknown>) => Promise<unknown>,
+): [Body, RegExp[], string] {
+  const body: Body = async (run, { charge }) => {
+    await enclose(run, async () => run.attempt === 1 && charge(7).then(() => failFirst(run)));
+    if (run.attempt === 2) throw new Error("a later failure");
+  };
+  return [body, [/without reaching the earlier effect charge/], "charge7"];
+}
+
 /** Each case has its handler, the text of each hold, and the requests at the end. Order 9 is rejected once. */
 const CASES: Record<string, [Body, RegExp[], string]> = {
   "another branch": [
@@ -100,6 +112,10 @@ const CASES: Record<string, [Body, RegExp[], string]> = {
     [],
     "",
   ],
+  "a rejected fallback": [(_, { ship, refund }) => ship(9).catch(() => refund(9)), [], "ship9"],
+  "an early return of a step": returnEarlyIn((_, work) => step("fulfil", work)()),
+  "an early return of an effect": returnEarlyIn((_, work) => effect("fulfil", work, { inDoubt: "repeat" })()),
+  "an early checkpoint": returnEarlyIn(async (run, work) => run.lastCheckpoint || work().then(() => run.checkpoint(1))),
   "a retried rejection": [(_, { ship }) => ship(8).then(() => ship(9)), [], "ship8 ship9"],
   "two merges": [
     async (_, { charge }) => {
@@ -132,7 +148,7 @@ const CASES: Record<string, [Body, RegExp[], string]> = {
 
 for (const [name, [body, holds, requests]] of Object.entries(CASES)) {
   test(`${name} is ${holds.length ? "held" : "not held"}`, async (t) => {
-    const shop = await openShop(t, { ship9: [429] });
+    const shop = await openShop(t, { ship9: [429], refund9: [429] });
     const { name, ended } = await startStrict(t, (run) => body(run, shop));
     for (const why of holds) {
       assert.ok((await ended()).held);

@@ -78,7 +78,9 @@ test("files and directories form no import cycle", () => {
 });
 
 test("the decisions of replay are pure", () => {
-  const pure = ["decisions", "facts", "journal/entries", "journal/requests"].map((name) => `durable/${name}.ts`);
+  const pure = ["decisions", "explanations", "facts", "journal/entries", "journal/requests"].map(
+    (name) => `durable/${name}.ts`,
+  );
   const impure =
     /(from|import) "[^.]|\b(async|await|Promise|Date|performance|process|globalThis|console|fetch|random|require|set(Timeout|Interval|Immediate))\b/;
   for (const file of pure) {

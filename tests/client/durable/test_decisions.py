@@ -76,6 +76,7 @@ def build_facts(record: Fields, known: Fields) -> Facts:
     facts.load_effects(records)
     if facts.is_strict:
         facts.load_answers(Answer(**each) for each in known.get("answers", ()))
+    facts.load_covers(known.get("bypassed", {}))
     entries = [Entry(key, key, call=key, **fields) for key, fields in known.get("journal", {}).items()]
     facts.load_calls(entries, is_concurrent=known.get("concurrent", False))
     facts.owed = {key: Owed[name] for key, name in known.get("owed", {}).items()}

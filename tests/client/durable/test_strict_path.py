@@ -347,3 +347,50 @@ async def test_keyed_repeat_and_retry_loop_succeed(strict, effect, mail):
     async with strict(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["charge5", "ship7"]
+
+
+@pytest.mark.parametrize("returns_early", [False, True])
+@pytest.mark.parametrize("cover", ["step", "effect", "checkpoint"])
+async def test_stored_result_hides_no_skipped_effect(strict, style, effect, mail, cover, returns_early):
+    charge = effect("charge")
+    ship = effect("ship")
+
+    async def fulfil():
+        if not (mail.received and returns_early):
+            await charge(7)
+            fail_first(tenure.effects.current.get())
+            await ship(7)
+
+    enclosing = style.step(fulfil) if cover == "step" else style.effect(fulfil, in_doubt="repeat")
+
+    async def handler(run):
+        if cover != "checkpoint":
+            await enclosing()
+        elif run.last_checkpoint != "done":
+            await style.done(run.checkpoint(run.attempt))
+            await fulfil()
+            await style.done(run.checkpoint("done"))
+        if run.attempt == 2:
+            raise ValueError("a later failure")
+
+    async with strict(handler) as job:
+        await (accept(job, "the earlier effect charge") if returns_early else job.reaches("SUCCEEDED"))
+    assert mail.received == (["charge7"] if returns_early else ["charge7", "ship7"])
+
+
+async def test_rejected_fallback_is_not_due_after_recovery(strict, effect, mail):
+    mail.faults = {"text7": [429], "write7": [429]}
+    text = effect("text")
+    write = effect("write")
+
+    async def handler(run):
+        try:
+            await text(7)
+        except tenure.NotDone:
+            await write(7)
+        if run.attempt == 2:
+            raise ValueError("a later failure")
+
+    async with strict(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["text7"]

@@ -3,7 +3,9 @@
 import type { RunContext } from "../jobs/context.js";
 import { type CurrentRun, currentRun } from "../jobs/current.js";
 import type { Durable, Suspension } from "../jobs/extensions.js";
+import { saveBypassed } from "./bypasses.js";
 import { checkSuccess, closeJournal } from "./endings.js";
+import { CHECKPOINT } from "./facts.js";
 import { chooseRequests, explainWithheld } from "./rehearsals.js";
 import { RunState } from "./state.js";
 
@@ -56,8 +58,9 @@ class Attachment implements Durable {
     this.state.throwIfStopped(what);
   }
 
-  beforeCheckpoint(): Promise<void> {
-    return this.state.handOver.beforeSaving();
+  async beforeCheckpoint(): Promise<void> {
+    await this.state.handOver.beforeSaving();
+    await saveBypassed(this.state, CHECKPOINT);
   }
 
   reject(error: unknown): void {

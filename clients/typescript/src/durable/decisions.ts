@@ -59,9 +59,11 @@
  * - Unrestored state. A replayed call is held if one of its recorded changes is missing, with the same narrow excuse.
  * - Same path. No key excuses an unreached effect at the return. Before a new effect it does only if calls have
  *   overlapped or were cancelled, because items may then come in any order, and never for a new effect with the same
- *   value, which may be the other branch. So no success depends on a wait.
+ *   value, which may be the other branch. So no success depends on a wait. A call or a checkpoint that was stored
+ *   without having reached an effect does not reach it later.
  * - Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
- *   error the handler is not known to have caught. Another occurrence may take over an effect with job scope.
+ *   error the handler is not known to have caught. Another occurrence may take over an effect with job scope, and a
+ *   fallback is not needed once the call that failed before it has succeeded.
  * - One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
  * A merge by key stays a notice: the key is its author's word. So do other arguments, which any reloaded row has.
  *
@@ -72,6 +74,7 @@ import { type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.j
 import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
 import * as explanations from "./explanations.js";
 import {
+  CHECKPOINT,
   type EffectCall,
   enclosingIds,
   type Facts,
@@ -260,8 +263,8 @@ export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: 
   // A key is its author's word that the calls are one. So is the name of an older form.
   if (!facts.isStrict || call.keyDefinition || !call.isWrapped) return REPLAY;
   const record = facts.effects.get(call.key);
-  const isInsideReplayedCall = record && enclosingIds(record).some((id) => facts.replayed.has(id));
-  if (!(given.wasCalled || isInsideReplayedCall) || facts.accepted.has(`merge ${call.key}`)) return REPLAY;
+  const isRepeat = given.wasCalled || (record && isInsideReplayedCall(facts, record));
+  if (!isRepeat || facts.accepted.has(`merge ${call.key}`)) return REPLAY;
   return { action: "hold", why: explanations.explainMerge(call) };
 }
 
@@ -290,7 +293,9 @@ export function decideLostTurn(facts: Facts, turn: Named, loopId: string, lostMs
 
 /** Returns the holds for a handler that has returned. Without any, the attempt may succeed. */
 export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
-  const skipped = listSkipped(facts);
+  const unreached = listSkipped(facts);
+  // A person may have let the attempt make another effect in place of one of them. See One answer.
+  const skipped = unreached.filter((record) => !facts.listAnsweredHolds(record).some((each) => isReached(facts, each)));
   // The rules Owed effects and Loss.
   for (const record of skipped) {
     if (facts.owes(record) >= Owed.CALL) return [holdMissing(record, explanations.AFTER_RETRY)];
@@ -304,7 +309,7 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   }
 
   // The rule Abandoned try. A record with a fingerprint belongs to an idempotent function, and is left alone.
-  const abandoned = skipped.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
+  const abandoned = unreached.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
   const holds = abandoned.map((about): Hold => ({ action: "hold", why: explanations.explainAbandoned(about), about }));
   // Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
   return facts.isStrict ? [...holds, ...listDepartures(facts, skipped).slice(0, 1)] : holds;
@@ -312,8 +317,7 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
 
 /** Returns a hold for each effect that a strict agent's return lacks. See Same path, Dropped effect and One answer. */
 function listDepartures(facts: Facts, skipped: Record[]): Hold[] {
-  const isReplaced = (record: Record) => facts.listAnsweredHolds(record).some((each) => isReached(facts, each));
-  const missing = skipped.filter((each) => !facts.isAccepted(each.runToken) && !isReplaced(each));
+  const missing = skipped.filter((each) => !facts.isAccepted(each.runToken));
   return [
     ...missing.map((each) => holdPath(each, explanations.explainOtherPath(each))),
     ...listDropped(facts).map((each) => holdPath(each, explanations.explainDropped(each))),
@@ -324,8 +328,17 @@ function listDepartures(facts: Facts, skipped: Record[]): Hold[] {
 export function listDropped(facts: Facts): Record[] {
   const notDone = [...facts.effects.values()].filter((each) => isLeftUndone(facts, each));
   const due = [...notDone, ...facts.listApproved()].filter((each) => !facts.isAccepted(each.runToken));
+  return due.filter((each) => !wasCalled(facts, each));
+}
+
+/** Returns the ids of the effects that a call or the checkpoint would hide if it were stored now. See Same path. */
+export function listBypassed(facts: Facts, cover: string): string[] {
+  return (facts.covered.get(cover) ?? []).filter((each) => !wasCalled(facts, each)).map((each) => facts.idOf(each.key));
+}
+
+function wasCalled(facts: Facts, record: Record): boolean {
   // A call that another occurrence's record has answered is replayed, although it has reached no record of its own.
-  return due.filter((each) => !isReached(facts, each) && !facts.replayed.has(facts.idOf(each.key)));
+  return isReached(facts, record) || facts.replayed.has(facts.idOf(record.key));
 }
 
 function isLeftUndone(facts: Facts, record: Record): boolean {
@@ -392,10 +405,14 @@ function isReached(facts: Facts, record: Record): boolean {
   if (facts.reached.has(record.key)) return true;
   // Its enclosing call has since succeeded without it, so replaying that call does not cover it.
   if (facts.leftOut.size && facts.leftOut.has(facts.idOf(record.key))) return false;
-  if (enclosingIds(record).some((id) => facts.replayed.has(id))) return true;
-  if (!facts.hasLoadedCheckpoint) return false;
+  if (isInsideReplayedCall(facts, record)) return true;
+  if (!facts.hasLoadedCheckpoint || facts.hasBypassed(CHECKPOINT, record)) return false;
   const hasEnded = ![RecordState.UNSPECIFIED, RecordState.IN_PROGRESS].includes(record.state);
   return hasEnded && record.endedRevision <= facts.run.checkpointRevision;
+}
+
+function isInsideReplayedCall(facts: Facts, record: Record): boolean {
+  return enclosingIds(record).some((id) => facts.replayed.has(id) && !facts.hasBypassed(id, record));
 }
 
 /** Returns whether `call` need not wait for the record, by the rules Owed effects and Keys. */

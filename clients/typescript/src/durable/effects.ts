@@ -22,6 +22,7 @@ import { mayAwaitApproval } from "../session/records/evidence.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
+import { saveBypassed } from "./bypasses.js";
 import type { Call, RunUserCode } from "./calls.js";
 import {
   decideLookup,
@@ -394,7 +395,10 @@ class Effect<T> {
   /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
   async #perform(attempt: Attempt): Promise<T> {
     const { state, call, key, passage } = this;
-    const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => passage.invoke(call.work));
+    const invoke = () => state.approvals.enclose(this.#effect, attempt.requests, () => passage.invoke(call.work));
+    // The effect has happened, so its result is kept even if the journal cannot be saved.
+    const noteBypassed = () => saveBypassed(state, callId(key)).catch(() => {});
+    const work = state.facts.covered.has(callId(key)) ? () => invoke().finally(noteBypassed) : invoke;
     try {
       const value = await this.runUserCode(() => attempt.perform(work, this.rules.policy));
       if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);

@@ -12,6 +12,7 @@ import { decideReturn, listDropped, listSkipped } from "./decisions.js";
 import { holdPath, putInDoubt } from "./holds.js";
 import { type Entry, hasFailed, isNewWork } from "./journal/entries.js";
 import { type AttemptFacts, decideEnding, type FailureFacts } from "./journal/releases.js";
+import { findNeedlessFallbacks, noteUnfinished } from "./journal/unfinished.js";
 import { needsRehearsal } from "./rehearsals.js";
 import type { Replay } from "./replay.js";
 import type { RunState } from "./state.js";
@@ -21,7 +22,10 @@ export async function checkSuccess(state: RunState): Promise<void> {
   const { context, facts, replay } = state;
   if (!context.message.hasPath || state.approvals.requests.size) return;
   await replay.load();
-  if (facts.isStrict) await reachTakenOver(state);
+  if (facts.isStrict) {
+    for (const id of findNeedlessFallbacks(replay.journal)) facts.caught.add(id);
+    await reachTakenOver(state);
+  }
   const holds = replay.isOn || facts.isStrict ? decideReturn(facts, replay.journal.stops.values()) : [];
   for (const { about, why, holdsPath } of holds) {
     if (holdsPath) throw await holdPath(state, about, why);
@@ -64,7 +68,12 @@ export async function closeJournal(
 
   const described = failure && describeFailure(state, failure.error, providers);
   const ending = decideEnding(describeAttempt(state), described);
-  if (state.facts.isStrict) noteUnfinished(state, new Set(described && [...described.ending, ...described.uncaught]));
+  if (state.facts.isStrict) {
+    const asked = new Map(
+      [...state.approvals.requests.values()].map((each) => [callId(each.effect ?? ""), each.jobScope]),
+    );
+    noteUnfinished(journal, new Set(described && [...described.ending, ...described.uncaught]), asked);
+  }
   for (const [owed, released] of ending.releases) {
     if (released.length) journal.release(released, owed, state.path.withOtherArguments);
   }
@@ -78,18 +87,6 @@ export async function closeJournal(
   // If this fails, the saved pages still cover every effect, as they do after a crash.
   const isSaved = await replay.save().catch(() => false);
   return isSaved && journal.isUncounted;
-}
-
-/** Has the journal keep the failed and the waiting calls, for the rule Dropped effect. */
-function noteUnfinished({ approvals, replay: { journal } }: RunState, uncaught: Set<Entry>): void {
-  const asked = new Map([...approvals.requests.values()].map((each) => [callId(each.effect ?? ""), each.jobScope]));
-  for (const entry of journal.listOwn()) {
-    // An inner call whose error has ended its enclosing call is already marked for a retry.
-    if (!hasFailed(entry) && entry.outcome !== "retry" && !asked.has(entry.call)) continue;
-    entry.uncaught = uncaught.has(entry);
-    entry.job_scope = asked.get(entry.call) ?? false;
-    journal.amend(entry);
-  }
 }
 
 function describeAttempt(state: RunState): AttemptFacts<Entry> {

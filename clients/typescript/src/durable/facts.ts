@@ -7,12 +7,14 @@
  * - A *token* is the fencing token of one attempt's run. A later attempt has a higher one.
  */
 
-import { isDeepStrictEqual } from "node:util";
 import { create } from "@bufbuild/protobuf";
 import { OwnerLossPolicy, type Record, RecordSchema, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../base/generated/tenure/v1/job_pb.js";
 import { type Answer, type Entry, Owed } from "./journal/entries.js";
 import { UnreachedRequests } from "./journal/requests.js";
+
+/** Stands for the checkpoint among the ids of the calls whose replay reaches effects. */
+export const CHECKPOINT = "checkpoint";
 
 /** A call or a record. */
 export type Named = Pick<Record, "key" | "name" | "detail">;
@@ -79,7 +81,11 @@ export class Facts {
   mayChangeOrder = false;
   /** The ids of the calls that have ended without ending an attempt. */
   readonly caught = new Set<string>();
-  readonly #lastCalls = new Map<string, { token: number; jobScope: boolean }>();
+  /** By an enclosing call's id or `CHECKPOINT`: the effects that storing it would cover. */
+  readonly covered = new Map<string, Record[]>();
+  /** Likewise, the ids of those that it was stored without. */
+  readonly #bypassed = new Map<string, Set<string>>();
+  readonly #requests = new Map<string, { token: number; jobScope: boolean }>();
   readonly #effectsById = new Map<string, Record>();
   #clearedToken = 0n;
   #acceptedToken = 0n;
@@ -153,7 +159,10 @@ export class Facts {
         cleared,
       };
       if (!placement.wholePath) {
-        if (!answers.some((each) => isDeepStrictEqual(each, answer))) answers.push(answer);
+        if (
+          !answers.some((each) => each.call === answer.call && each.token === answer.token && each.cleared === cleared)
+        )
+          answers.push(answer);
       } else if ([RecordState.COMPLETED, RecordState.RETRYABLE].includes(record.state)) {
         this.accepted.add(`${questionOf(record)} ${placement.standsFor}`);
       }
@@ -169,10 +178,23 @@ export class Facts {
     if (this.#clearedToken > this.#acceptedToken) this.#clearedToken = this.#acceptedToken;
   }
 
+  loadCovers(bypassed: { [cover: string]: string[] }): void {
+    for (const [cover, ids] of Object.entries(bypassed)) this.#bypassed.set(cover, new Set(ids));
+    for (const record of this.effects.values()) {
+      const covers = enclosingIds(record).filter(Boolean);
+      const isBeforeCheckpoint = record.endedRevision > 0n && record.endedRevision <= this.run.checkpointRevision;
+      if (!isBeforeCheckpoint || this.hasBypassed(CHECKPOINT, record)) covers.push(CHECKPOINT);
+      for (const cover of covers) {
+        if (!this.covered.has(cover)) this.covered.set(cover, []);
+        this.covered.get(cover)?.push(record);
+      }
+    }
+  }
+
   /** Keeps what the journal has recorded, because this attempt will overwrite its entries. */
   loadCalls(entries: Entry[], journal: { isConcurrent: boolean }): void {
-    for (const { call, token, job_scope, owed } of entries.toSorted((a, b) => a.token - b.token)) {
-      this.#lastCalls.set(call, { token, jobScope: job_scope });
+    for (const { call, asked_token, job_scope, owed } of entries.toSorted((a, b) => a.asked_token - b.asked_token)) {
+      if (asked_token) this.#requests.set(call, { token: asked_token, jobScope: job_scope });
       this.caught.add(call);
       // Several tries of a call share its id, and the highest `Owed` applies.
       if (owed) this.owed.set(call, Math.max(owed, this.owed.get(call) ?? Owed.NO));
@@ -284,6 +306,10 @@ export class Facts {
     return token < this.#clearedToken;
   }
 
+  hasBypassed(cover: string, record: Record): boolean {
+    return this.#bypassed.get(cover)?.has(this.idOf(record.key)) ?? false;
+  }
+
   /** Like `isCleared`, but including the attempt that was held. */
   isAccepted(token: bigint): boolean {
     return token < this.#acceptedToken;
@@ -295,15 +321,15 @@ export class Facts {
     return answers.flatMap((each) => this.#effectsById.get(each.call) ?? []);
   }
 
-  /** Returns a record without a state for each effect that people have only approved, and that has never begun. */
+  /** Returns a record without a state for each effect that has not begun since its last verdict, an approval. */
   listApproved(): Record[] {
-    const keys = new Set(this.run.decisions.map((each) => each.effect));
-    for (const each of this.run.decisions) if (!each.approved) keys.delete(each.effect);
-    return [...keys].filter((key) => key && !this.effects.has(key)).map((key) => this.#describe(key));
+    const lastVerdicts = new Map(this.run.decisions.map((each) => [each.effect, each.approved]));
+    const approved = [...lastVerdicts].flatMap(([key, isApproved]) => (key && isApproved ? this.#describe(key) : []));
+    return approved.filter((each) => (this.effects.get(each.key) ?? each).runToken <= each.runToken);
   }
 
   #describe(key: string): Record {
-    const { token = 0, jobScope = false } = this.#lastCalls.get(this.idOf(key)) ?? {};
+    const { token = 0, jobScope = false } = this.#requests.get(this.idOf(key)) ?? {};
     // A verdict names only the key, which has the function's name and the value of `{ key }` before its hashes.
     const name = key.slice(this.run.idempotencyKey.length).replace(/^[-/]|(-[0-9a-f]{16,})+$/g, "");
     return create(RecordSchema, { key, name, runToken: BigInt(token), placement: { jobScope } });

@@ -82,6 +82,8 @@ export class Replay {
     facts.loadCalls([...journal.recorded.keys()], journal);
     if (facts.isStrict) {
       facts.loadAnswers(journal.lastPage?.answers ?? []);
+      journal.bypassed = { ...journal.lastPage?.bypassed };
+      facts.loadCovers(journal.bypassed);
       journal.answers = facts.answers;
       journal.needsSaving ||= facts.answers.length > 0;
     }

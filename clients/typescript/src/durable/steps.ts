@@ -5,7 +5,7 @@
  * A `Passage` takes the call through the journal (passages.ts). Identical calls are numbered.
  */
 
-import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
+import { callId, numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
@@ -15,6 +15,7 @@ import { persistInRun } from "../jobs/context.js";
 import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
+import { saveBypassed } from "./bypasses.js";
 import type { Call, Callee, RunUserCode } from "./calls.js";
 import { OMITTED, watchArguments } from "./changes/arguments.js";
 import { decideStep } from "./decisions.js";
@@ -162,6 +163,7 @@ class Step<T> {
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (call.keeps?.(value) === false) return value;
+    if (state.facts.covered.has(callId(key))) await saveBypassed(state, callId(key));
     return this.#store(value, performance.now() - started, isNew, change === "omitted" ? OMITTED : "");
   }
 

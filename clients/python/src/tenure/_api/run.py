@@ -329,7 +329,7 @@ class Run:
         connection.owner.check()
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
-        self._state.durable.check_checkpoint()
+        await self._state.durable.prepare_checkpoint(driver)
 
         data = encode_value(state, "state")
         if len(data) > CHECKPOINT_BYTES_MAX:

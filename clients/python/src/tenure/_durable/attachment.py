@@ -5,9 +5,11 @@ from __future__ import annotations
 from weakref import WeakValueDictionary
 
 from tenure._base.marks import HandedOver
-from tenure._base.runtime.drivers import IN_LOOP
+from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._durable import endings, rehearsals
+from tenure._durable.bypasses import save_bypassed
 from tenure._durable.calls import Call, current_call
+from tenure._durable.facts import CHECKPOINT
 from tenure._durable.identity.arguments import describe_arguments
 from tenure._durable.journal.trails import find_trail
 from tenure._durable.state import RunState
@@ -73,13 +75,14 @@ class _Attached(DurableCalls):
     def note_checkpoint_loaded(self) -> None:
         self._state.facts.note_checkpoint_loaded()
 
-    def check_checkpoint(self) -> None:
+    async def prepare_checkpoint(self, driver: Driver) -> None:
         # A handler may have caught the error of a stop, a hand-over or a wait for approval, and continued.
         self._state.check_not_stopped(Call("", "the checkpoint"))
         if self._state.stopping.stopped_before:
             raise HandedOver("the checkpoint was not saved, because another replica continues the run")
         if self._state.has_raised_wait:
             self._state.check_not_waiting(Call("", "run.checkpoint"))
+        await save_bypassed(self._state, driver, CHECKPOINT)
 
     def commands_of_call(self) -> set[object]:
         return set() if (call := current_call.get()) is None else call.commands

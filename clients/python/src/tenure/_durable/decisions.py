@@ -59,9 +59,11 @@ Strict. These rules apply only to a strict agent, because each also stops a corr
   * Unrestored state. A replayed call is held if one of its recorded changes is missing, with the same narrow excuse.
   * Same path. No key excuses an unreached effect at the return. Before a new effect it does only if calls have
     overlapped or were cancelled, because items may then come in any order, and never for a new effect with the same
-    value, which may be the other branch. So no success depends on a wait.
+    value, which may be the other branch. So no success depends on a wait. A call or a checkpoint that was stored
+    without having reached an effect does not reach it later.
   * Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
-    error the handler is not known to have caught. Another occurrence may take over an effect with job scope.
+    error the handler is not known to have caught. Another occurrence may take over an effect with job scope, and a
+    fallback is not needed once the call that failed before it has succeeded.
   * One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
 A merge by key stays a notice, because the key is its author's word. So do other arguments, which any reloaded row has.
 """
@@ -76,6 +78,7 @@ from itertools import chain
 
 from tenure._durable import explanations
 from tenure._durable.facts import (
+    CHECKPOINT,
     EffectCall,
     Facts,
     FailedCall,
@@ -306,7 +309,7 @@ def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decisio
     if not facts.is_strict or call.key_definition or not call.arguments:
         return _REPLAY
     record = facts.effects.get(call.key)
-    is_inside_replayed_call = record is not None and not facts.replayed.isdisjoint(enclosing_ids(record))
+    is_inside_replayed_call = record is not None and _is_inside_replayed_call(facts, record)
     if not (was_called or is_inside_replayed_call) or (Question.MERGE, call.key) in facts.accepted:
         return _REPLAY
     return Decision(Action.HOLD, explanations.explain_merge(call))
@@ -344,7 +347,8 @@ def decide_lost_turn(facts: Facts, turn: Named, loop_id: str, lost_ms: int) -> D
 
 def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decision]:
     """Return the holds for a handler that has returned. Without any, the attempt may succeed."""
-    skipped = list_skipped(facts)
+    unreached = list_skipped(facts)
+    skipped = [each for each in unreached if not _is_replaced(facts, each)]
 
     # The rules Owed effects and Loss.
     for record in skipped:
@@ -360,7 +364,7 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
             return [_hold_path(before[-1], explanations.explain_half_done(before[-1], hand_over))]
 
     # The rule Abandoned try. A record with a fingerprint cannot be held, because the hold's request has no fingerprint.
-    abandoned = [each for each in skipped if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
+    abandoned = [each for each in unreached if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
     holds = [Decision(Action.HOLD, explanations.explain_abandoned(each), each) for each in abandoned]
     # Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
     return holds + _list_departures(facts, skipped)[:1] if facts.is_strict else holds
@@ -368,12 +372,13 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
 
 def _list_departures(facts: Facts, skipped: list[Record]) -> list[Decision]:
     """Return a hold for each effect that a strict agent's return lacks (Same path, Dropped effect, One answer)."""
-    missing = [each for each in skipped if not facts.is_accepted(each.run_token) and not _is_replaced(facts, each)]
+    missing = [each for each in skipped if not facts.is_accepted(each.run_token)]
     holds = [_hold_path(each, explanations.explain_other_path(each)) for each in missing]
     return holds + [_hold_path(each, explanations.explain_dropped(each)) for each in list_dropped(facts)]
 
 
 def _is_replaced(facts: Facts, record: Record) -> bool:
+    """Return whether the attempt has reached an effect that a person has let it make in place of this one."""
     return any(_is_reached(facts, each) for each in facts.list_answered_holds(record))
 
 
@@ -381,8 +386,17 @@ def list_dropped(facts: Facts) -> list[Record]:
     """Return the effects that an earlier attempt meant to make, and that this one has not called (Dropped effect)."""
     not_done = [each for each in facts.effects.values() if _is_left_undone(facts, each)]
     due = [each for each in not_done + facts.list_approved() if not facts.is_accepted(each.run_token)]
+    return [each for each in due if not _was_called(facts, each)]
+
+
+def list_bypassed(facts: Facts, cover: str) -> list[str]:
+    """Return the ids of the effects that a call or the checkpoint would hide if it were stored now (Same path)."""
+    return [facts.id_of(each.key) for each in facts.covered.get(cover, ()) if not _was_called(facts, each)]
+
+
+def _was_called(facts: Facts, record: Record) -> bool:
     # A call that another occurrence's record has answered is replayed, although it has reached no record of its own.
-    return [each for each in due if not _is_reached(facts, each) and facts.id_of(each.key) not in facts.replayed]
+    return _is_reached(facts, record) or facts.id_of(record.key) in facts.replayed
 
 
 def _is_left_undone(facts: Facts, record: Record) -> bool:
@@ -446,11 +460,16 @@ def _is_reached(facts: Facts, record: Record) -> bool:
     # The enclosing call has since succeeded without this effect, so replaying that call does not reach it.
     if facts.left_out and facts.id_of(record.key) in facts.left_out:
         return False
-    is_inside_replayed_call = not facts.replayed.isdisjoint(enclosing_ids(record))
-    if is_inside_replayed_call:
+    if _is_inside_replayed_call(facts, record):
         return True
+    if facts.has_bypassed(CHECKPOINT, record):
+        return False
     has_ended = record.state not in (RECORD_STATE_UNSPECIFIED, RECORD_STATE_IN_PROGRESS)
     return facts.has_loaded_checkpoint and has_ended and record.ended_revision <= facts.run.checkpoint_revision
+
+
+def _is_inside_replayed_call(facts: Facts, record: Record) -> bool:
+    return any(each in facts.replayed and not facts.has_bypassed(each, record) for each in enclosing_ids(record))
 
 
 def _is_excused(facts: Facts, record: Record, call: EffectCall) -> bool:

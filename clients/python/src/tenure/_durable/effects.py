@@ -29,10 +29,11 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._base.raised import first_error
-from tenure._base.runtime.drivers import Driver
+from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._base.text import shorten
 from tenure._durable import decisions
 from tenure._durable.approvals import Approval
+from tenure._durable.bypasses import save_bypassed
 from tenure._durable.calls import Call, call_id, current_call
 from tenure._durable.changes.stored import detach
 from tenure._durable.databases.transaction_check import TransactionCheck
@@ -221,6 +222,8 @@ class Effect:
         changes = self._passage.changes
         may_attach = call.watch is not None or call.decorated
         options = replace(self._options, attach_changes=changes.attach_to) if may_attach else self._options
+        if call_id(call.key) in state.facts.covered:
+            options = replace(options, before_keep=lambda: save_bypassed(state, IN_LOOP, call_id(call.key)))
 
         found = await self._look_up(driver, attempt)
         if found is not None:

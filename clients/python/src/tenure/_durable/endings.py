@@ -9,8 +9,9 @@ from tenure._base.runtime.drivers import IN_LOOP
 from tenure._base.tracebacks import identify_error
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
-from tenure._durable.journal.entries import Entry, Outcome
+from tenure._durable.journal.entries import Entry
 from tenure._durable.journal.releases import AttemptFacts, FailureFacts, decide_ending
+from tenure._durable.journal.unfinished import find_needless_fallbacks, note_unfinished
 from tenure._durable.records import hold_path
 from tenure._durable.rehearsals import needs_rehearsal
 from tenure._durable.replay import Replay
@@ -31,6 +32,8 @@ async def check_success(run: RunState) -> BaseException | None:
     try:
         await run.replay.load(IN_LOOP)
         if run.facts.is_strict:
+            with run.replay.lock:
+                run.facts.caught |= find_needless_fallbacks(run.replay.journal)
             await _reach_taken_over(run)
         if run.replay.is_on or run.facts.is_strict:
             await _hold_unfinished(run)
@@ -86,7 +89,8 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         failure = None if error is None else _describe_failure(run, error)
         ending = decide_ending(_describe_attempt(run), failure)
         if run.facts.is_strict:
-            _note_unfinished(run, frozenset() if failure is None else failure.ending | failure.uncaught)
+            asked = {call_id(each.effect): each.job_scope for each in list(run.requests.values())}
+            note_unfinished(replay.journal, () if failure is None else failure.ending | failure.uncaught, asked)
         for owed, released in ending.releases.items():
             if released:
                 replay.journal.release(released, owed, run.path.with_other_arguments)
@@ -103,18 +107,6 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         return False  # The saved pages still cover every effect, as they do after a crash.
     # Without the saved journal, the next attempt would do the same again, so this one has to count.
     return is_saved and not ending.counts
-
-
-def _note_unfinished(run: RunState, uncaught: frozenset[Entry]) -> None:
-    """Have the journal keep the failed and the waiting calls, for the rule Dropped effect."""
-    journal = run.replay.journal
-    asked = {call_id(each.effect): each.job_scope for each in list(run.requests.values())}
-    for entry in journal.list_own():
-        # An inner call whose error has ended its enclosing call is already marked for a retry.
-        if entry.has_failed or entry.outcome == Outcome.RETRY or entry.call in asked:
-            entry.uncaught = entry in uncaught
-            entry.job_scope = asked.get(entry.call, False)
-            journal.amend(entry)
 
 
 def _describe_attempt(run: RunState) -> AttemptFacts[Entry]:

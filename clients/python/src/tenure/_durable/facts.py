@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import re
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
@@ -22,6 +22,7 @@ from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
 
 __all__ = [
+    "CHECKPOINT",
     "EffectCall",
     "Facts",
     "FailedCall",
@@ -33,6 +34,9 @@ __all__ = [
     "question_of",
     "show",
 ]
+
+# Stands for the checkpoint among the ids of the calls whose replay reaches effects.
+CHECKPOINT = "checkpoint"
 
 
 class Named(Protocol):
@@ -96,7 +100,11 @@ class Facts:
         self.keyed_names: list[str] = []  # of the functions that have made an effect with a key
         self.may_change_order = False  # True if calls have overlapped, or the handler has cancelled one
         self.caught: set[str] = set()  # the ids of the calls that have ended without ending an attempt
-        self._last_calls: dict[str, tuple[int, bool]] = {}  # by id: the last run's token, and `Entry.job_scope`
+        # By an enclosing call's id or CHECKPOINT: the effects that storing it would cover, and the ids of those that it
+        # was stored without.
+        self.covered: dict[str, list[Record]] = {}
+        self.bypassed: dict[str, set[str]] = {}
+        self._requests: dict[str, tuple[int, bool]] = {}  # by id: `Entry.asked_token` and `Entry.job_scope`
         self._keys: dict[str, str] = {}  # by id
         self._cleared_token = 0
         self._accepted_token = 0
@@ -155,16 +163,26 @@ class Facts:
         self._accepted_token = max(held.values(), default=-1) + 1
         self._cleared_token = min(self._cleared_token, self._accepted_token)
 
+    def load_covers(self, bypassed: Mapping[str, Iterable[str]]) -> None:
+        self.bypassed = {cover: set(ids) for cover, ids in bypassed.items()}
+        for record in self.effects.values():
+            is_before_checkpoint = 0 < record.ended_revision <= self.run.checkpoint_revision
+            if not is_before_checkpoint or self.has_bypassed(CHECKPOINT, record):
+                self.covered.setdefault(CHECKPOINT, []).append(record)
+            for cover in filter(None, enclosing_ids(record)):
+                self.covered.setdefault(cover, []).append(record)
+
     def load_calls(self, entries: Collection[Entry], *, is_concurrent: bool) -> None:
         """Keep what the journal has recorded, because this attempt will overwrite its entries."""
-        for entry in sorted(entries, key=lambda each: each.token):
-            self._last_calls[entry.call] = entry.token, entry.job_scope
+        for entry in sorted(entries, key=lambda each: each.asked_token):
+            if entry.asked_token:
+                self._requests[entry.call] = entry.asked_token, entry.job_scope
             # Several tries of one call have an entry each, and the strongest level counts.
             if entry.owed > self.owed.get(entry.call, Owed.NO):
                 self.owed[entry.call] = entry.owed
         self.may_change_order = is_concurrent or any(each.outcome == Outcome.CANCELLED for each in entries)
         unfinished = {each.call for each in entries if each.uncaught or each.outcome == Outcome.OPEN}
-        self.caught = self._last_calls.keys() - unfinished
+        self.caught = {each.call for each in entries} - unfinished
 
     def note_call(self, call: EffectCall) -> None:
         """Record that this attempt has called an effect, and so has reached it."""
@@ -253,6 +271,9 @@ class Facts:
         """Return whether an operator has accepted a new path since the run with this token."""
         return token < self._cleared_token
 
+    def has_bypassed(self, cover: str, record: Record) -> bool:
+        return cover in self.bypassed and self.id_of(record.key) in self.bypassed[cover]
+
     def is_accepted(self, token: int) -> bool:
         """Like `is_cleared`, but including the attempt that was held."""
         return token < self._accepted_token
@@ -263,13 +284,13 @@ class Facts:
         return [self.effects[self._keys[each]] for each in held if each in self._keys]
 
     def list_approved(self) -> list[Record]:
-        """Return a record without a state for each effect that people have only approved, and that has never begun."""
-        declined = {each.effect for each in self.run.decisions if not each.approved}
-        keys = dict.fromkeys(each.effect for each in self.run.decisions)
-        return [self._describe(key) for key in keys if key and key not in declined and key not in self.effects]
+        """Return a record without a state for each effect that has not begun since its last verdict, an approval."""
+        last_verdicts = {each.effect: each.approved for each in self.run.decisions if each.effect}
+        approved = (self._describe(key) for key, is_approved in last_verdicts.items() if is_approved)
+        return [each for each in approved if self.effects.get(each.key, each).run_token <= each.run_token]
 
     def _describe(self, key: str) -> Record:
-        token, has_job_scope = self._last_calls.get(self.id_of(key), (0, False))
+        token, has_job_scope = self._requests.get(self.id_of(key), (0, False))
         # A verdict names only the key, which has the function's name and the value of ``key=`` before its hashes.
         name = re.sub(r"^[-/]|(-[0-9a-f]{16,})+$", "", key.removeprefix(self.run.idempotency_key))
         return Record(key=key, name=name, run_token=token, placement=dedup_pb2.Placement(job_scope=has_job_scope))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -46,6 +46,7 @@ class EffectOptions:
     policy: ErrorPolicy
     # Adds what one call has changed in its loop's state to its stored result.
     attach_changes: Callable[[bytes], bytes] | None = None
+    before_keep: Callable[[], Coroutine[Any, Any, None]] | None = None  # runs once the function has succeeded
 
     def replay(self, begun: Known) -> Any:
         """Return the stored result of an earlier attempt, or raise the error that explains why there is none."""
@@ -165,6 +166,10 @@ async def perform(
         error = judged_error = errors.Indefinite(why)
         failure = Failure(why, in_doubt=True)
     else:
+        if options.before_keep is not None:
+            # The effect has happened, so its result is kept even if this fails.
+            *_, cancelled_later = await driver.finish(attempt.connection.io_thread, options.before_keep)
+            cancelled = cancelled or cancelled_later
         return await keep(driver, options, attempt, value, cancelled)
 
     if options.policy.raises_returned_errors:

@@ -103,6 +103,8 @@ class Replay:
         facts.load_calls(journal.positions, is_concurrent=journal.is_concurrent)
         if facts.is_strict:
             facts.load_answers(journal.last_page.answers)
+            journal.bypassed = dict(journal.last_page.bypassed)
+            facts.load_covers(journal.bypassed)
             journal.answers = facts.answers
             journal.needs_saving |= bool(facts.answers)
         facts.left_out = {each.call for each in journal.left_out}

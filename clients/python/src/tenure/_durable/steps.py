@@ -21,11 +21,12 @@ from typing import Any, TypeVar
 
 from tenure._base import errors
 from tenure._base.raised import first_error
-from tenure._base.runtime.drivers import Driver
+from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._base.serialization import return_hint
 from tenure._base.text import shorten
 from tenure._durable import decisions
-from tenure._durable.calls import Call
+from tenure._durable.bypasses import save_bypassed
+from tenure._durable.calls import Call, call_id
 from tenure._durable.changes.stored import detach
 from tenure._durable.codec import codec
 from tenure._durable.decisions import Action
@@ -274,6 +275,7 @@ class Step:
         return await self._persist(GET_STEP, request, load_from_record)
 
     async def _save(self, request: job_pb2.SaveStepRequest) -> None:
+        await save_bypassed(self._state, IN_LOOP, call_id(self._key))
         try:
             await self._persist(SAVE_STEP, request, save_as_record)
         except (errors.RunEnded, *UNANSWERED):

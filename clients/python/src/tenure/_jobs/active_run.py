@@ -11,6 +11,7 @@ from typing import Any
 from weakref import ref
 
 from tenure._base.names import file_name
+from tenure._base.runtime.drivers import Driver
 from tenure._jobs.account import Account
 from tenure._jobs.call_log import CallLog
 from tenure._jobs.deferrals.wrapped_errors import unwrap
@@ -56,7 +57,7 @@ class DurableCalls:
 
     def note_checkpoint_loaded(self) -> None: ...
 
-    def check_checkpoint(self) -> None:
+    async def prepare_checkpoint(self, driver: Driver) -> None:
         """Raise if a checkpoint would make the next attempt skip work that was never done."""
 
     def commands_of_call(self) -> set[object]:

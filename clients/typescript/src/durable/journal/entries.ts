@@ -32,6 +32,7 @@ export interface Page {
   stopped_before?: Record<string, Stop>;
   /** Only a strict agent keeps these, and only the last page counts. */
   answers?: Answer[];
+  bypassed?: Record<string, string[]>;
 }
 
 /** A person's answer about a held effect. The effect's record forgets these facts when it starts. */
@@ -91,9 +92,12 @@ export function newEntry(label: string, group: string) {
     doubt: false,
     bound: false,
     owed: Owed.NO,
-    /** True if its error has ended an attempt. Only a strict agent records this and the next field. */
+    /** True if its error has ended an attempt. Only a strict agent records this and the following fields. */
     uncaught: false,
-    /** True if it has asked for the approval of an effect with job scope. */
+    /** If so: the groups of the calls that had failed just before it, separated by "/". */
+    after_errors: "",
+    /** The last run in which it has asked for an approval, and whether that effect has job scope. */
+    asked_token: 0,
     job_scope: false,
   };
 }

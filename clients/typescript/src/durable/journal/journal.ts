@@ -40,6 +40,7 @@ export class Journal {
   lastPage: Page | undefined;
   isConcurrent = false;
   answers: Answer[] = [];
+  bypassed: Record<string, string[]> = {};
   isUncounted = false;
   withheld: string[] = [];
   /** As `Page.stopped_before`. */
@@ -424,6 +425,7 @@ export class Journal {
       token: this.token,
       concurrent: this.isConcurrent,
       answers: this.answers,
+      bypassed: { ...this.bypassed },
       uncounted: this.isUncounted,
       effects: this.#unsavedEffects,
       entries: [...this.#unsaved],

@@ -59,7 +59,9 @@ class Entry:
     owed: Owed = Owed.NO
     # Only a strict agent records these, at the end of an attempt.
     uncaught: bool = False  # True if its error has ended that attempt
-    job_scope: bool = False  # True if it has asked for the approval of an effect with job scope
+    after_errors: str = ""  # if so: the groups of the calls that had failed just before it, separated by "/"
+    asked_token: int = 0  # the last run in which it has asked for an approval
+    job_scope: bool = False  # True if that effect has job scope
 
     @property
     def has_failed(self) -> bool:
@@ -115,3 +117,4 @@ class Page:
     stopped_before: dict[str, StoppedCall] = field(default_factory=dict)
     # Only a strict agent keeps these, and only the last page counts.
     answers: list[Answer] = field(default_factory=list)
+    bypassed: dict[str, list[str]] = field(default_factory=dict)  # as in `Facts`

@@ -62,6 +62,7 @@ class Journal:
         self.is_uncounted = False
         self.withheld: list[str] = []
         self.answers: list[Answer] = []
+        self.bypassed: dict[str, list[str]] = {}
         self.stopped_before: dict[str, StoppedCall] = {}
         # True if a replay would need one of the unsaved changes. Most sequential handlers never write a page.
         self.needs_saving = False
@@ -477,6 +478,7 @@ class Journal:
         page = Page(self.token, self.is_concurrent, self.is_uncounted, self._unsaved_effects, list(self._unsaved))
         page.withheld = self.withheld
         page.answers = self.answers
+        page.bypassed = dict(self.bypassed)
         page.stopped_before = dict(self.stopped_before)
         self._unsaved = {}
         self._unsaved_effects = {}

@@ -104,6 +104,7 @@ def _decode(data: bytes) -> Page:
     fields = json.loads(zlib.decompress(data))
     page = Page(fields["token"], fields["concurrent"], fields["uncounted"], fields["effects"])
     page.withheld = fields.get("withheld", [])
+    page.bypassed = fields.get("bypassed", {})
     for each in fields.get("answers", []):
         page.answers.append(Answer(each["call"], each["stands_for"], each["token"], each["cleared"]))
     for group, stopped in fields.get("stopped_before", {}).items():
