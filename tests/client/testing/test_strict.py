@@ -18,7 +18,7 @@ def define(name, **options):
     return tenure.effect(lambda order: sent.append((name, order)), name=name, **{"one_write": True} | options)
 
 
-ship = define("ship", key="order")
+ship = define("ship", key="order", scope="job")
 refund = define("refund", key="order")
 charge = define("charge")
 approved = define("approved", key="order", approval=True)
@@ -68,5 +68,6 @@ def test_explore_finds_a_missing_one_write():
         explore(lambda run: unmarked(7)).assert_ok()
 
 
+@pytest.mark.gate
 def test_explore_passes_after_the_advised_change():
     explore(lambda run: [ship(7) if in_stock() else refund(7), approved(7)]).assert_ok()

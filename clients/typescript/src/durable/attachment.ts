@@ -3,7 +3,6 @@
 import type { RunContext } from "../jobs/context.js";
 import { type CurrentRun, currentRun } from "../jobs/current.js";
 import type { Durable, Suspension } from "../jobs/extensions.js";
-import { saveBypassed } from "./bypasses.js";
 import { checkSuccess, closeJournal } from "./endings.js";
 import { CHECKPOINT } from "./facts.js";
 import { chooseRequests, explainWithheld } from "./rehearsals.js";
@@ -60,7 +59,7 @@ class Attachment implements Durable {
 
   async beforeCheckpoint(): Promise<void> {
     await this.state.handOver.beforeSaving();
-    await saveBypassed(this.state, CHECKPOINT);
+    await this.state.replay.saveBypassed(CHECKPOINT);
   }
 
   reject(error: unknown): void {

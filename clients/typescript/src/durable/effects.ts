@@ -22,7 +22,6 @@ import { mayAwaitApproval } from "../session/records/evidence.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
-import { saveBypassed } from "./bypasses.js";
 import type { Call, RunUserCode } from "./calls.js";
 import {
   decideLookup,
@@ -397,7 +396,7 @@ class Effect<T> {
     const { state, call, key, passage } = this;
     const invoke = () => state.approvals.enclose(this.#effect, attempt.requests, () => passage.invoke(call.work));
     // The effect has happened, so its result is kept even if the journal cannot be saved.
-    const noteBypassed = () => saveBypassed(state, callId(key)).catch(() => {});
+    const noteBypassed = () => state.replay.saveBypassed(callId(key)).catch(() => {});
     const work = state.facts.covered.has(callId(key)) ? () => invoke().finally(noteBypassed) : invoke;
     try {
       const value = await this.runUserCode(() => attempt.perform(work, this.rules.policy));

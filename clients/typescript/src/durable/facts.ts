@@ -7,8 +7,7 @@
  * - A *token* is the fencing token of one attempt's run. A later attempt has a higher one.
  */
 
-import { create } from "@bufbuild/protobuf";
-import { OwnerLossPolicy, type Record, RecordSchema, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
+import { OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../base/generated/tenure/v1/job_pb.js";
 import { type Answer, type Entry, Owed } from "./journal/entries.js";
 import { UnreachedRequests } from "./journal/requests.js";
@@ -332,7 +331,8 @@ export class Facts {
     const { token = 0, jobScope = false } = this.#requests.get(this.idOf(key)) ?? {};
     // A verdict names only the key, which has the function's name and the value of `{ key }` before its hashes.
     const name = key.slice(this.run.idempotencyKey.length).replace(/^[-/]|(-[0-9a-f]{16,})+$/g, "");
-    return create(RecordSchema, { key, name, runToken: BigInt(token), placement: { jobScope } });
+    const placement = { inside: "", jobScope };
+    return { key, name, detail: "", state: RecordState.UNSPECIFIED, runToken: BigInt(token), placement } as Record;
   }
 
   /** Returns the effects that may have happened, and that no operator has cleared. */

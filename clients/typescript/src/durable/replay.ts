@@ -3,6 +3,7 @@
 import { InvalidArgument, LimitReached } from "../base/errors.js";
 import type { RunContext } from "../jobs/context.js";
 import { supports } from "../session/older-sidecars.js";
+import { listBypassed } from "./decisions.js";
 import type { Entry } from "./journal/entries.js";
 import { Journal } from "./journal/journal.js";
 import { JournalPages } from "./journal/journal-pages.js";
@@ -67,6 +68,21 @@ export class Replay {
       await this.#saving;
     }
     return !this.#isFull;
+  }
+
+  /**
+   * Records the unreached effects that a result or the checkpoint would hide from a replay, before it is stored.
+   * `cover` is the id of the call that encloses them, or `CHECKPOINT`.
+   */
+  async saveBypassed(cover: string): Promise<void> {
+    const { journal, path } = this;
+    if (!path.facts.isStrict || !this.context.message.hasPath) return;
+    await this.load();
+    const ids = listBypassed(path.facts, cover);
+    if (ids.join() === (journal.bypassed[cover] ?? []).join()) return;
+    journal.bypassed[cover] = ids;
+    journal.needsSaving = true;
+    await this.save();
   }
 
   /** Restores the journal, and copies into the facts what this attempt will overwrite in its entries. */

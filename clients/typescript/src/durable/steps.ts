@@ -15,7 +15,6 @@ import { persistInRun } from "../jobs/context.js";
 import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
-import { saveBypassed } from "./bypasses.js";
 import type { Call, Callee, RunUserCode } from "./calls.js";
 import { OMITTED, watchArguments } from "./changes/arguments.js";
 import { decideStep } from "./decisions.js";
@@ -163,7 +162,7 @@ class Step<T> {
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (call.keeps?.(value) === false) return value;
-    if (state.facts.covered.has(callId(key))) await saveBypassed(state, callId(key));
+    if (state.facts.covered.has(callId(key))) await state.replay.saveBypassed(callId(key));
     return this.#store(value, performance.now() - started, isNew, change === "omitted" ? OMITTED : "");
   }
 

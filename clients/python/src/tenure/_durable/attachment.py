@@ -7,7 +7,6 @@ from weakref import WeakValueDictionary
 from tenure._base.marks import HandedOver
 from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._durable import endings, rehearsals
-from tenure._durable.bypasses import save_bypassed
 from tenure._durable.calls import Call, current_call
 from tenure._durable.facts import CHECKPOINT
 from tenure._durable.identity.arguments import describe_arguments
@@ -82,7 +81,8 @@ class _Attached(DurableCalls):
             raise HandedOver("the checkpoint was not saved, because another replica continues the run")
         if self._state.has_raised_wait:
             self._state.check_not_waiting(Call("", "run.checkpoint"))
-        await save_bypassed(self._state, driver, CHECKPOINT)
+        if self._state.message.has_path:
+            await self._state.replay.save_bypassed(driver, CHECKPOINT)
 
     def commands_of_call(self) -> set[object]:
         return set() if (call := current_call.get()) is None else call.commands

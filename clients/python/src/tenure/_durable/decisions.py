@@ -76,7 +76,18 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import chain
 
-from tenure._durable import explanations
+from tenure._durable.explanations import (
+    AFTER_RETRY,
+    AFTER_SWAP,
+    explain_abandoned,
+    explain_dropped,
+    explain_half_done,
+    explain_loss,
+    explain_merge,
+    explain_missing,
+    explain_new_effect,
+    explain_other_path,
+)
 from tenure._durable.facts import (
     CHECKPOINT,
     EffectCall,
@@ -200,11 +211,11 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
     if has_accepted_new_path:
         return _REPLAY
     if _follows_loss(facts, record):
-        cause = explanations.explain_loss(facts, record)
+        cause = explain_loss(facts, record)
     elif has_swapped_steps:
-        cause = explanations.AFTER_SWAP
+        cause = AFTER_SWAP
     elif facts.owes(record) == Owed.ARGUMENTS:
-        cause = explanations.AFTER_RETRY
+        cause = AFTER_RETRY
     else:
         return _REPLAY
     why = f"{cause}, and the effect {show(call)} is now called with other arguments than when it happened"
@@ -312,7 +323,7 @@ def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decisio
     is_inside_replayed_call = record is not None and _is_inside_replayed_call(facts, record)
     if not (was_called or is_inside_replayed_call) or (Question.MERGE, call.key) in facts.accepted:
         return _REPLAY
-    return Decision(Action.HOLD, explanations.explain_merge(call))
+    return Decision(Action.HOLD, explain_merge(call))
 
 
 def decide_unrestored(facts: Facts, key: str) -> Decision:
@@ -353,19 +364,19 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
     # The rules Owed effects and Loss.
     for record in skipped:
         if facts.owes(record) >= Owed.CALL:
-            return [_hold_path(record, explanations.explain_missing(record, explanations.AFTER_RETRY))]
+            return [_hold_path(record, explain_missing(record, AFTER_RETRY))]
         if _follows_loss(facts, record):
-            return [_hold_path(record, explanations.explain_missing(record, explanations.explain_loss(facts, record)))]
+            return [_hold_path(record, explain_missing(record, explain_loss(facts, record)))]
 
     # The rule Half-done item. The last effect before the hand-over is the likeliest to belong to that item.
     for hand_over in hand_overs:
         before = [each for each in skipped if each.run_token <= hand_over.token]
         if before:
-            return [_hold_path(before[-1], explanations.explain_half_done(before[-1], hand_over))]
+            return [_hold_path(before[-1], explain_half_done(before[-1], hand_over))]
 
     # The rule Abandoned try. A record with a fingerprint cannot be held, because the hold's request has no fingerprint.
     abandoned = [each for each in unreached if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
-    holds = [Decision(Action.HOLD, explanations.explain_abandoned(each), each) for each in abandoned]
+    holds = [Decision(Action.HOLD, explain_abandoned(each), each) for each in abandoned]
     # Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
     return holds + _list_departures(facts, skipped)[:1] if facts.is_strict else holds
 
@@ -373,8 +384,8 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
 def _list_departures(facts: Facts, skipped: list[Record]) -> list[Decision]:
     """Return a hold for each effect that a strict agent's return lacks (Same path, Dropped effect, One answer)."""
     missing = [each for each in skipped if not facts.is_accepted(each.run_token)]
-    holds = [_hold_path(each, explanations.explain_other_path(each)) for each in missing]
-    return holds + [_hold_path(each, explanations.explain_dropped(each)) for each in list_dropped(facts)]
+    holds = [_hold_path(each, explain_other_path(each)) for each in missing]
+    return holds + [_hold_path(each, explain_dropped(each)) for each in list_dropped(facts)]
 
 
 def _is_replaced(facts: Facts, record: Record) -> bool:
@@ -539,7 +550,7 @@ def _follows_loss(facts: Facts, record: Record) -> bool:
 
 def _hold_new_effect(facts: Facts, call: EffectCall, unreached: list[Record]) -> Decision:
     closest = max(unreached, key=lambda each: _likeness(call, each))
-    return Decision(Action.HOLD, explanations.explain_new_effect(facts, call, closest, len(unreached)), closest)
+    return Decision(Action.HOLD, explain_new_effect(facts, call, closest, len(unreached)), closest)
 
 
 def _likeness(call: EffectCall, record: Record) -> tuple[bool, int]:

@@ -33,10 +33,8 @@ from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._base.text import shorten
 from tenure._durable import decisions
 from tenure._durable.approvals import Approval
-from tenure._durable.bypasses import save_bypassed
 from tenure._durable.calls import Call, call_id, current_call
 from tenure._durable.changes.stored import detach
-from tenure._durable.databases.transaction_check import TransactionCheck
 from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
 from tenure._durable.error_policy import may_await_approval
@@ -46,6 +44,7 @@ from tenure._durable.idempotency import EffectOptions, keep, perform
 from tenure._durable.passages import Passage
 from tenure._durable.records import hold_path, report_never_started
 from tenure._durable.restoring.call_arguments import CallArguments
+from tenure._durable.restoring.transaction_check import TransactionCheck
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._session.older_sidecars import Feature
@@ -223,7 +222,7 @@ class Effect:
         may_attach = call.watch is not None or call.decorated
         options = replace(self._options, attach_changes=changes.attach_to) if may_attach else self._options
         if call_id(call.key) in state.facts.covered:
-            options = replace(options, before_keep=lambda: save_bypassed(state, IN_LOOP, call_id(call.key)))
+            options = replace(options, before_keep=lambda: state.replay.save_bypassed(IN_LOOP, call_id(call.key)))
 
         found = await self._look_up(driver, attempt)
         if found is not None:

@@ -9,7 +9,6 @@ Like the decisions, this module has no lock, clock or I/O. Three kinds of name a
 from __future__ import annotations
 
 import math
-import re
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -37,6 +36,7 @@ __all__ = [
 
 # Stands for the checkpoint among the ids of the calls whose replay reaches effects.
 CHECKPOINT = "checkpoint"
+HASH_DIGITS_MIN = 16
 
 
 class Named(Protocol):
@@ -292,7 +292,8 @@ class Facts:
     def _describe(self, key: str) -> Record:
         token, has_job_scope = self._requests.get(self.id_of(key), (0, False))
         # A verdict names only the key, which has the function's name and the value of ``key=`` before its hashes.
-        name = re.sub(r"^[-/]|(-[0-9a-f]{16,})+$", "", key.removeprefix(self.run.idempotency_key))
+        words = key.removeprefix(self.run.idempotency_key).lstrip("-/").split("-")
+        name = "-".join(each for each in words if len(each) < HASH_DIGITS_MIN or each.strip("0123456789abcdef"))
         return Record(key=key, name=name, run_token=token, placement=dedup_pb2.Placement(job_scope=has_job_scope))
 
     def list_possible(self) -> list[Record]:
@@ -326,8 +327,8 @@ class Facts:
 
 
 def question_of(record: Record) -> Question:
-    found = record.placement.whole_path and re.search(r"[-/](merge|state)-\d+$", record.key)
-    return Question(found[1]) if found else Question.PATH
+    before_token = record.key.rpartition("-")[0] if record.placement.whole_path else ""
+    return next((each for each in Question if before_token.endswith(each)), Question.PATH)
 
 
 def _clears_path(record: Record) -> bool:

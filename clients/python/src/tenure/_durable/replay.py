@@ -15,6 +15,7 @@ from contextlib import nullcontext
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.runtime.loop import IOThread
+from tenure._durable.decisions import list_bypassed
 from tenure._durable.journal.entries import Entry
 from tenure._durable.journal.journal import Journal
 from tenure._durable.journal.journal_pages import JournalPages
@@ -117,6 +118,23 @@ class Replay:
         if is_due and not self._is_full:
             await self._run_alone(driver, self._save)
         return not self._is_full
+
+    async def save_bypassed(self, driver: Driver, cover: str) -> None:
+        """Record the unreached effects that a result or the checkpoint would hide from a replay, before it is stored.
+
+        ``cover`` is the id of the call that encloses them, or `CHECKPOINT`.
+        """
+        facts = self._path.facts
+        if not (facts.is_strict and self._has_path):
+            return
+        await self.load(driver)
+        with self.lock:
+            ids = list_bypassed(facts, cover)
+            if ids == self.journal.bypassed.get(cover, []):
+                return
+            self.journal.bypassed[cover] = ids
+            self.journal.needs_saving = True
+        await self.save(driver)
 
     async def _save(self) -> None:
         if self._is_full:

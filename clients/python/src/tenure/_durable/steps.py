@@ -25,7 +25,6 @@ from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._base.serialization import return_hint
 from tenure._base.text import shorten
 from tenure._durable import decisions
-from tenure._durable.bypasses import save_bypassed
 from tenure._durable.calls import Call, call_id
 from tenure._durable.changes.stored import detach
 from tenure._durable.codec import codec
@@ -275,7 +274,7 @@ class Step:
         return await self._persist(GET_STEP, request, load_from_record)
 
     async def _save(self, request: job_pb2.SaveStepRequest) -> None:
-        await save_bypassed(self._state, IN_LOOP, call_id(self._key))
+        await self._state.replay.save_bypassed(IN_LOOP, call_id(self._key))
         try:
             await self._persist(SAVE_STEP, request, save_as_record)
         except (errors.RunEnded, *UNANSWERED):

@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 from tenure import clock
 from tenure._base.runtime import forks
 from tenure._durable.calls import current_call
-from tenure._durable.databases.transaction_check import COMMIT_INSIDE, ROLL_BACK_INSIDE
 from tenure._durable.explanations import KEEP_PATH, advise
 from tenure._durable.facts import Question, question_of
+from tenure._durable.restoring.transaction_check import COMMIT_INSIDE, ROLL_BACK_INSIDE
 from tenure._session.connection.session import Kind
 from tenure.testing._explore.scenario import CallId, Crash, Finding, PathHold, Scenario, shorten
 from tenure.testing._fake.checks import Rejected

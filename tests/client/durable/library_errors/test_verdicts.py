@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
-from tenure._durable.verdicts import Evidence, Verdict, decide_verdict
+from tenure._durable.library_errors.verdicts import Evidence, Verdict, decide_verdict
 
-TABLE = json.loads((Path(__file__).parents[3] / "clients/conformance/errors.json").read_text())
+TABLE = json.loads((Path(__file__).parents[4] / "clients/conformance/errors.json").read_text())
 CASES = [case for cases in TABLE["rules"].values() for case in cases if case.get("only", "python") == "python"]
 
 
