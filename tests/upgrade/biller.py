@@ -50,6 +50,11 @@ async def decline() -> None:
     raise tenure.NotDone("declined")
 
 
+@tenure.effect(key="room")
+async def book(room: int, trip: dict[str, str]) -> None:
+    trip["booking"] = "b1"
+
+
 async def unchanged(run: tenure.Run) -> None:
     text = await draft()
     await asyncio.gather(mail("ann", text), post(text))
@@ -89,9 +94,16 @@ async def merged(run: tenure.Run) -> None:
     await post("Reworded")
 
 
+async def booked(run: tenure.Run) -> None:
+    trip: dict[str, str] = {}
+    await book(7, trip)
+    stop_halfway()
+    await post(str(trip.get("booking")))
+
+
 async def main() -> None:
     async with tenure.connect(sys.argv[1], **OPTIONS) as client:
-        for handler in (unchanged, reworded, shrunk, approved, caught, merged):
+        for handler in (unchanged, reworded, shrunk, approved, caught, merged, booked):
             client.job(handler.__name__)(handler)
         await client.work()
 

@@ -56,3 +56,14 @@ async def test_accepted_merge_clears_no_path(sidecar, second, tmp_path):
             await client.settle_effect(hold, happened=True, reason="once is right")
         assert await work(nodes, second, "second") == []
         assert await list_unfinished(nodes) == [("merged", True)]
+
+
+@pytest.mark.parametrize(("second", "sent"), [("old", ["post-None"]), ("strict", [])])
+async def test_recorded_change_holds_only_a_strict_replica(second, sent, tmp_path):
+    async with cluster(tmp_path / "c", ["n1"]) as nodes:
+        await start(nodes, release("old"))
+        await trigger_all(nodes, ("booked",))
+        await work(nodes, "strict", "first")
+        await continue_all(nodes)
+        assert await work(nodes, second, "second") == sent
+        assert await list_unfinished(nodes) == ([] if sent else [("booked", True)])
