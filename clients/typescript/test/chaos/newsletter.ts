@@ -3,13 +3,13 @@
 import { Agent, effect, RecordUnknown, type Run, step, TenureError } from "../../src/index.js";
 import { type Email, Mailer, options } from "./mailer.js";
 
-const agent = new Agent(options.name, { ttl: "2s", strict: true });
+const agent = new Agent(options.name, { ttl: "2s" });
 const mailer = new Mailer(1000);
 const draft = options.without === "step" ? mailer.draft : step("draft", mailer.draft);
 /** The second release rewords the email, and gives the effect another argument. */
 const secondRelease = process.env.EMAILS_RELEASE === "2";
 const deliver = ({ to, text }: Email, signature = "") => mailer.send({ to, text: text + signature });
-const send = options.without === "once" ? deliver : effect("email", deliver, { key: "to", oneWrite: true });
+const send = options.without === "once" ? deliver : effect("email", deliver, { key: "to" });
 
 async function serve(to: string): Promise<void> {
   const text = await draft(to);
