@@ -146,7 +146,7 @@ _DOUBTS = {
         question="Is {} the same work as the earlier call?",
         notes=(
             "The new call has not started, because its attempt did not reach the earlier call.",
-            "Calls of an effect with a key are not held for their wording or their order.",
+            "Calls of an effect with a key are not held for their wording. A call for another item is new work.",
             "If a tool has changed a row that identifies its agent loop, pass the row's ID as key= to the adapter.",
             "An answer covers only these arguments. If they change in every attempt, compute them in a step first.",
         ),

@@ -112,7 +112,24 @@ for (const [name, wrap] of Object.entries({ step, effect: effect as typeof step 
   });
 }
 
-test("only a step is held for its this", async () => {
+test("an effect that fills a field of its this is held", async () => {
+  const pay = effect("pay", function (this: Cart, fields: object) {
+    Object.assign(this, fields);
+  });
+  assert.match(await play(twice(() => pay.call(new Cart(), { receipt: 5 }))), /Cart.receipt/);
+  assert.equal(await play(twice(() => pay.call(new Cart(), { accessToken: "a", _seen: 1 }))), "");
+  const cart = new Cart();
+  assert.equal(await play(twice(() => pay.call(cart, { receipt: 5 }).then(() => pay.call(cart, { receipt: 6 })))), "");
+});
+
+test("without strict, an effect that changes its argument gets a notice", async (t) => {
+  const warn = t.mock.fn();
+  const handler = twice(() => effect("add", push, { key: () => 1 })(new Cart()));
+  assert.equal((await runHandler(handler, { attempts: 2, logger: { ...silent, warn } })).state, "succeeded");
+  assert.match(warn.mock.calls.map((each) => each.arguments).join(), /add.*replay/);
+});
+
+test("only a step is held for other changes to its this", async () => {
   function add(this: Cart) {
     return push(this);
   }
@@ -190,10 +207,10 @@ test("a change from a lenient replica holds", async () => {
   }
 });
 
-const prompting = (first: string, later: string) =>
+const prompting = (first: string, later: string, ask = async () => "answer") =>
   twice((run) => {
     const text = run.attempt === 1 ? first : later;
-    return new Loop(durableRun(), "shop", 1, false).turn({ text, built: text }, async () => "answer");
+    return new Loop(durableRun(), "shop", 1, false).turn({ text, built: text }, ask);
   });
 
 test("another prompt holds, but another date does not", async () => {
@@ -253,5 +270,9 @@ describe("an answer", () => {
     await answer(t, skipsMail(3), [/mail/, /change has/]);
   });
 
-  test("continues a loop under another prompt", (t) => answer(t, prompting("Help Ann.", "Help Bob."), [/prompt/]));
+  test("continues a loop under another prompt", async (t) => {
+    const ask = t.mock.fn(async () => "answer");
+    await answer(t, prompting("Help Ann.", "Help Bob.", ask), [/prompt/]);
+    assert.equal(ask.mock.callCount(), 1);
+  });
 });

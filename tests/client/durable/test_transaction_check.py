@@ -74,7 +74,7 @@ def test_effect_without_a_commit_is_held_although_caught(db, in_doubt):
     assert (result.state, len(result.in_doubt), list_committed(db)) == ("held", 1, [1])
 
 
-@pytest.mark.parametrize(("rolls_back", "state"), [(False, "held"), (True, "retrying")])
+@pytest.mark.parametrize(("rolls_back", "state"), [(False, "held"), (True, "held")])
 def test_failure_is_not_done_only_after_a_rollback(db, rolls_back, state):
     @tenure.effect
     def book():
@@ -115,7 +115,7 @@ def test_replay_inside_a_transaction_is_harmless(db):
     assert testing.run(strict(lambda run: [book(1), db.execute("begin").close(), book(1)])).state == "succeeded"
 
 
-@pytest.mark.parametrize(("commits", "state"), [(True, "succeeded"), (False, "retrying")])
+@pytest.mark.parametrize(("commits", "state"), [(True, "succeeded"), (False, "held")])
 @pytest.mark.parametrize("connects_late", [False, True])
 async def test_concurrent_effect_answers_for_its_transaction(db, commits, state, connects_late):
     has_begun, has_mailed = asyncio.Event(), asyncio.Event()

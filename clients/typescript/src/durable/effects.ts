@@ -23,6 +23,7 @@ import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
+import { watchArguments } from "./changes/arguments.js";
 import {
   decideLookup,
   decideMerge,
@@ -398,8 +399,13 @@ class Effect<T> {
     // The effect has happened, so its result is kept even if the journal cannot be saved.
     const noteBypassed = () => state.replay.saveBypassed(callId(key)).catch(() => {});
     const work = state.facts.covered.has(callId(key)) ? () => invoke().finally(noteBypassed) : invoke;
+    // Under `strict`, the passage watches the arguments.
+    const given = state.facts.isStrict ? [] : (call.given ?? []).filter((each) => each !== call.callee.self);
+    const compareArguments = given.length ? watchArguments(given) : undefined;
     try {
       const value = await this.runUserCode(() => attempt.perform(work, this.rules.policy));
+      const hasChanged = compareArguments?.(value, state.scope.loop?.roots) === "public";
+      if (hasChanged) state.notices.add(CallNotice.STATE_NOT_RESTORED, this.#effect);
       if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);
       else state.replay.hasNewEffect = true;
       return value;

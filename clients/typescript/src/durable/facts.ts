@@ -350,7 +350,9 @@ export class Facts {
 
   /** Returns whether an effect has begun after that time, other than inside the call with this id. */
   hasEffectOutside(id: string, sinceMs: bigint): boolean {
-    return [...this.effects.values()].some((each) => each.begunMs > sinceMs && !each.placement?.inside.includes(id));
+    const later = [...this.effects.values()].filter((each) => each.begunMs > sinceMs);
+    // The hold of one call has no place, and may be about a call inside this one.
+    return later.some((each) => !each.placement?.inside.includes(id) && questionOf(each) === "path");
   }
 
   /**

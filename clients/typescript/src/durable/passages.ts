@@ -7,6 +7,7 @@
 
 import { now } from "../base/clock.js";
 import { decodeError, encodeError, type Rebuilt } from "../base/codec/exceptions.js";
+import { isSubject } from "../base/codec/instances.js";
 import { callId } from "../base/codec/keys.js";
 import { attachChanges } from "../base/codec/results.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../base/errors.js";
@@ -264,10 +265,10 @@ export class Passage implements OpenCall {
     const { state, call, isStep } = this;
     const about = { ...call.description, key };
     if (state.facts.isStrict) {
-      // An effect's `this` is usually a client, which may count what it has sent.
-      const given = (call.given ?? []).filter((each) => isStep || each !== call.callee.self);
+      const { given = [] } = call;
+      const self = !isStep && isSubject(call.callee.self) ? call.callee.self : undefined;
       const caller = { inside: this.entry.inside, started: parent ? parent.#startEvent : 0 };
-      this.#strict = new StrictChanges(state, { about, caller, given, roots: loop?.roots ?? [], isStep });
+      this.#strict = new StrictChanges(state, { about, caller, given, self, roots: loop?.roots ?? [], isStep });
     }
     this.changes = loop && new Recording(state, about, loop, parent?.changes, this.#strict);
   }

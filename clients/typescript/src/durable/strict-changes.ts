@@ -13,11 +13,13 @@ import { ResultNotKept } from "../base/errors.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
-import { OMITTED, watchFields } from "./changes/arguments.js";
+import { OMITTED, watchEmptyFields, watchFields } from "./changes/arguments.js";
+import { readPart } from "./changes/containers.js";
 import { digestField } from "./changes/fields.js";
 import { type Caller, explain, type Field, findField, nameFields } from "./changes/omissions.js";
 import { type Changes, listOmissions, type Omission } from "./changes/patches.js";
 import { Plan } from "./changes/plans.js";
+import { Snapshot } from "./changes/snapshots.js";
 import { decideUnrestored } from "./decisions.js";
 import type { Named } from "./facts.js";
 import { holdPath } from "./holds.js";
@@ -40,6 +42,8 @@ interface Subject {
   about: Named;
   caller: Caller;
   given: readonly unknown[];
+  /** An effect's `this`, which is also the first of `given`. */
+  self: object | undefined;
   roots: readonly object[];
   isStep: boolean;
 }
@@ -60,7 +64,15 @@ export class StrictChanges {
 
   /** Takes a snapshot of the arguments, before the call's function runs. */
   watchArguments(): void {
-    if (this.call.given.length) this.#compareArguments ??= watchFields(this.call.given);
+    const { given, self } = this.call;
+    if (!given.length || this.#compareArguments) return;
+    const compare = watchFields(given.map((each) => (each === self ? undefined : each)));
+    const listFilled = self && watchEmptyFields(self);
+    this.#compareArguments = (roots) => {
+      const filled = listFilled?.() ?? [];
+      const isInContext = filled.length > 0 && new Snapshot(roots).visits.has(self);
+      return isInContext ? compare(roots) : [...compare(roots), ...filled];
+    };
   }
 
   /** Returns the omissions to store: these, and those in the arguments. Warns of them unless the changes are lost. */
@@ -140,7 +152,8 @@ export class StrictChanges {
     return holding;
   }
 
-  #isPresent({ path, digest, edit }: Omission): boolean {
+  #isPresent({ path, digest, edit, wasEmpty }: Omission): boolean {
+    if (wasEmpty) return this.call.self !== undefined && readPart(this.call.self, path[1]) != null;
     if (digest) return digestField(this.call.given, path) === digest;
     return edit !== undefined && new Plan(this.call.roots, () => false).has(...edit);
   }

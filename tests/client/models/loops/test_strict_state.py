@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import sqlite3
 from datetime import UTC, datetime
 
 import pytest
@@ -108,7 +109,53 @@ class Prices:
         self.cache[item] = 1
 
 
-async def test_only_a_step_is_held_for_its_self():
+class Order:
+    def __init__(self):
+        self.receipt = None
+
+    @tenure.effect
+    async def pay(self, **fields):
+        vars(self).update(fields)
+
+
+async def test_effect_that_fills_a_field_of_self_holds():
+    assert "self.receipt, which" in await play(twice(lambda _: Order().pay(receipt=5)))
+    assert not await play(twice(lambda _: Order().pay(access_token="a", _seen=1)))
+    order = Order()
+
+    async def pay_twice(_):
+        await order.pay(receipt=5)
+        await order.pay(receipt=6)
+
+    assert not await play(twice(pay_twice))
+
+
+async def test_function_named_like_a_method_has_no_self():
+    @tenure.effect(key=lambda _: 1)
+    async def send(prices):
+        prices.cache["tea"] = 1
+
+    def create():
+        prices = Prices()
+        del prices.api_key
+        return prices
+
+    assert "prices.cache, which" in await play(twice(lambda _: send(create())))
+
+
+async def test_cursor_is_no_state():
+    @tenure.effect(key=lambda _: 1)
+    async def insert(cursor):
+        cursor.execute("create table orders (id)").execute("insert into orders values (7)").connection.commit()
+
+    async def work(_):
+        with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+            await insert(connection.cursor())
+
+    assert not await play(twice(work))
+
+
+async def test_only_a_step_is_held_for_other_changes_to_self():
     assert "self.cache, which" in await play(twice(lambda _: Prices().look("tea")))
     assert not await play(twice(lambda _: Prices().send("tea")))
 
@@ -259,10 +306,10 @@ async def test_checkpoint_that_skips_a_change_holds(kind, has_changed):
     assert ("deps.other, which" in await play(handler)) is has_changed
 
 
-def prompting(*prompts):
+def prompting(*prompts, ask=str):
     async def work(run):
         prompt = prompts[min(run.attempt, len(prompts)) - 1]
-        await Loop.start(FRAMEWORK, "shop", []).turn(IN_LOOP, str, prompt, built=prompt)
+        await Loop.start(FRAMEWORK, "shop", []).turn(IN_LOOP, ask, prompt, built=prompt)
 
     return twice(work)
 
@@ -406,9 +453,11 @@ async def test_prompt_and_doubt_need_one_answer(address):
     async def order(_):
         raise TimeoutError
 
-    async with triggered(address, prompting("Help Ann.", "Help Bob."), strict=True) as job:
+    turns = []
+    async with triggered(address, prompting("Help Ann.", "Help Bob.", ask=lambda: turns.append(1)), strict=True) as job:
         await accept(job, "prompt")
         await job.reaches("SUCCEEDED")
+    assert turns == [1]
     async with triggered(address, twice(lambda _: run_agent(Cart(), order)), strict=True) as job:
         await job.settle(happened=True, result="ordered")
         await job.reaches("SUCCEEDED")

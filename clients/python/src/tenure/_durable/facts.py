@@ -309,7 +309,9 @@ class Facts:
 
     def has_effect_outside(self, call_id: str, since_ms: int) -> bool:
         """Return whether an effect has begun after that time, other than inside the call with this id."""
-        return any(each.begun_ms > since_ms and call_id not in each.placement.inside for each in self.effects.values())
+        later = (each for each in self.effects.values() if each.begun_ms > since_ms)
+        # The hold of one call has no place, and may be about a call inside this one.
+        return any(call_id not in each.placement.inside and question_of(each) is Question.PATH for each in later)
 
     def is_same_work_confirmed(self, token: int) -> bool:
         """Return whether an operator has confirmed that a held call was the same work as an earlier effect.

@@ -163,7 +163,7 @@ async def perform(
         if why := find_doubt(failure):
             failure = Failure(f"{why}. It has raised {failure.text}", in_doubt=True, remedy=why)
     elif why := find_doubt(None):
-        error = judged_error = errors.Indefinite(why)
+        error = judged_error = errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
         failure = Failure(why, in_doubt=True)
     else:
         if options.before_keep is not None:

@@ -53,6 +53,19 @@ export function watchFields(given: readonly unknown[]): (roots: readonly object[
   };
 }
 
+/**
+ * Lists the public fields of an effect's `this` that were empty, and that it has filled with plain data. Its other
+ * changes do not count, because `this` is usually a client with counters, caches and credentials.
+ */
+export function watchEmptyFields(self: object): () => Omission[] {
+  const read = () => [...publicParts(self, readContent(self), AS_ROOT)].filter(([, value]) => value != null);
+  const before = new Map(read());
+  return () =>
+    read()
+      .filter(([key]) => typeof key === "string" && !before.has(key) && digestField([self], [0, key]))
+      .map(([key]) => ({ cause: "argument", path: [0, key as Key], wasEmpty: true }));
+}
+
 /** The keys of a collection inside an argument are data, so they all count as that collection's field. */
 function listArgumentFields(visit: Visit): Key[][] {
   const fields = listChangedFields(visit);

@@ -53,7 +53,9 @@ export interface Omission {
   path: Key[];
   /** The digest of an argument's new value, to tell whether a replay already has that. */
   digest?: string;
-  /** The edit of a shared object, for the same purpose. */
+  /** True for a field of an effect's `this`, which a replay has unless it is empty. */
+  wasEmpty?: boolean;
+  /** The edit of a shared object, to tell whether a replay already has that. */
   edit?: [target: Key[], edit: Edit];
 }
 

@@ -101,6 +101,7 @@ export class Numbering {
       `the prompt of agent ${agent} has changed in more than a date, so its recorded turns may be about other work`,
       "Accepting continues those turns under the new prompt",
       "Load the prompt's data in a step, or name the work with the adapter's { key }",
+      "Add a key only once no such loop is unfinished, because a new key starts it again",
     ].join(". ");
     const key = runKey(state.context.message, `loop-${seat.key}`);
     const holding = holdUnlessAccepted(state, { key, name: agent, detail: "" }, why);

@@ -211,6 +211,8 @@ def _is_client_class(cls: type) -> bool | None:
         return True
     if derives(cls, "sqlalchemy.engine.base", "Engine") or derives(cls, "sqlalchemy.ext.asyncio.engine", "AsyncEngine"):
         return True
+    if has(cls, "execute") and has(cls, "fetchone"):  # a database cursor
+        return True
     if has(cls, "_sa_class_manager"):  # A row may well have a method ``close``, or a column ``api_key``.
         return False
     if cls in BY_CLASS or declares_fields(cls):

@@ -19,7 +19,9 @@ from tenure._durable.changes.objects import (
     has_property,
     has_same_parts,
     is_client,
+    is_secret,
     layout_of,
+    list_parts,
     read_parts,
     walk,
 )
@@ -49,7 +51,7 @@ class _Field(NamedTuple):
     argument: str
     place: Path
     after: str = ""  # the digest of its new value, if that is plain and public
-    before: str = ""  # the digest of its old value, only for a column of a Django model
+    before: str = ""  # the digest of its old value, only for a Django model's column or an effect's ``self``
 
 
 class CallArguments:
@@ -60,6 +62,9 @@ class CallArguments:
         self._function = function
         self._given = _list_watched_arguments(function, is_effect=call.has_begun)
         given = [each for _, each in self._given]
+        is_strict_effect = run.facts.is_strict and call.has_begun
+        self._self = _find_self(function) if is_strict_effect else None
+        self._self_before = None if self._self is None else self._read(self._self)
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
         # `walk` skips clients unless they are its root, so the method's own object may need a walk of its own.
         if given and id(given[0]) not in self._before and _has_method(given[0], function):
@@ -104,7 +109,21 @@ class CallArguments:
             if len(fields) == FIELDS_MAX:
                 return [*_to_edits(fields), UNNAMED]
             self._add_field(fields, edit)
-        return _to_edits(fields)
+        return _to_edits(fields | self._find_filled())
+
+    def _find_filled(self) -> dict[Path, _Field]:
+        """Return the public fields of an effect's ``self`` that were None, and that it has filled with plain data.
+
+        Its other changes do not count, because ``self`` is usually a client with counters, caches and credentials.
+        """
+        if type(self._self_before) is not dict:
+            return {}
+        filled: dict[Path, _Field] = {}
+        for name, value in list_parts(read_parts(self._self)):
+            is_new = value is not None and self._self_before.get(name) is None
+            if is_new and not is_secret(name, value) and (after := digest_data(value)):
+                filled["self", name] = _Field("self", (name,), after, before=digest_data(None))
+        return filled
 
     def _add_field(self, fields: dict[Path, _Field], edit: Edit) -> None:
         index, *keys = edit.field
@@ -167,6 +186,8 @@ def list_omitted_arguments(
             continue
         field = _Field(*edit.key[: len(_Field._fields)])
         argument = given.get(field.argument)
+        if argument is None and field.argument == "self" and isinstance(function, functools.partial):
+            argument = _find_self(function)
         if not (skips_present and argument is not None and _has_change(argument, field)):
             omissions.append(Omission(field.argument, argument, field.place, ARGUMENT))
     return omissions
@@ -225,9 +246,17 @@ def _list_watched_arguments(function: functools.partial[Any], *, is_effect: bool
     return watched
 
 
+def _find_self(function: functools.partial[Any]) -> object:
+    is_unbound_method = bool(function.args) and _has_method(function.args[0], function)
+    return function.args[0] if is_unbound_method else getattr(function.func, "__self__", None)
+
+
 def _has_method(value: object, function: functools.partial[Any]) -> bool:
     """Return whether ``value`` looks like the ``self`` of an unbound method: its class has that function's name."""
-    return has(type(value), getattr(function.func, "__name__", "")) and not inspect.ismethod(function.func)
+    is_in_class = "." in getattr(function.func, "__qualname__", "").rpartition("<locals>.")[2]
+    return (
+        is_in_class and has(type(value), getattr(function.func, "__name__", "")) and not inspect.ismethod(function.func)
+    )
 
 
 def _list_exposed(value: object) -> Iterator[tuple[str, object]]:

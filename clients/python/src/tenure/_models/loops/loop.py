@@ -462,8 +462,9 @@ class Loop:
     async def _hold_for_prompt(self, driver: Driver, seat: Seat) -> None:
         why = (
             f"the prompt of agent {self._agent} has changed in more than a date, so its recorded turns may be about "
-            "other work. Accepting continues those turns under the new prompt. Load the prompt's data in a step, or "
-            "name the work with the adapter's key="
+            "other work. Accepting continues those turns under the new prompt. Load the prompt's data in a step, and "
+            "create the agent outside the handler. Or name the work with the adapter's key=, but only once no such "
+            "loop is unfinished, because a new key starts it again"
         )
         about = Call(self._run.key(f"loop-{self._call.key}"), self._agent)
         try:

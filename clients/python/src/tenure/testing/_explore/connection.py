@@ -295,7 +295,7 @@ class MemoryConnection:
         """Report a hold of the whole occurrence as a problem, with the hint that fits its cause."""
         earlier = self._store.find(hold.placement.stands_for)  # the effect that has caused the hold
         if question_of(hold) is not Question.PATH or KEEP_PATH in hold.error:
-            hint = ""  # The hold names its own remedy.
+            hint = "Make the change that the hold names above."
         elif earlier is None or earlier.placement.after_loss:  # `after_loss`: a step before it has lost its result
             hint = STORE_ANSWERS
         elif earlier.state == dedup_pb2.RECORD_STATE_COMPLETED:
