@@ -74,7 +74,7 @@ def test_effect_without_a_commit_is_held_although_caught(db, in_doubt):
     assert (result.state, len(result.in_doubt), list_committed(db)) == ("held", 1, [1])
 
 
-@pytest.mark.parametrize(("rolls_back", "state"), [(False, "held"), (True, "held")])
+@pytest.mark.parametrize(("rolls_back", "state"), [(False, "held"), (True, "retrying")])
 def test_failure_is_not_done_only_after_a_rollback(db, rolls_back, state):
     @tenure.effect
     def book():
