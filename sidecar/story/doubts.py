@@ -94,7 +94,7 @@ _WITHOUT_CHANGE = Action(
     name="without_change",
     label="Continue without the change",
     text="Continue WITHOUT the change that the hold names. The call does not run again, so a field that it has set "
-    "keeps its earlier value, which may be None.",
+    "keeps its earlier value, which may be None. If the change is a new prompt, the recorded turns ignore it.",
     resolve_record=ResolveRecordRequest(
         resolution=RESOLUTION_RETRY, new_path=True, reason="checked: the change is not needed"
     ),
