@@ -33,7 +33,12 @@ MAILS = {
     "lazy_token": ["15"],
     "cart": ["tea"],
 }
-LOST = {"uncommitted", "assigned_while_expired", "edited_frame"}
+UNCOMMITTED = {"uncommitted", "assigned_while_expired"}
+IN_TRANSACTION = (
+    "1 effect ended inside an open database transaction, whose writes a replay does not restore",
+    "prepare",
+)
+LOST = {*UNCOMMITTED, "edited_frame"}
 OMITTED = {"cached_frame", "private_connection", "lazy_token"}
 OPTIONS = {"owner": "a", "runbook_url": "https://wiki.example/a", "retry_initial": 0.01}
 TABLES = """
@@ -119,7 +124,7 @@ async def test_disturbed_run_is_right_or_held(event, shop, receiver, address):
             assert outcome == (is_held, not is_held, [] if is_held else MAILS[name]), (name, ended.error)
             is_named = name in LOST or (name in OMITTED and event != "deploy")
             notice = ("1 call changed data that a replay does not restore", "prepare")
-            assert await read_notices(job) == [notice] * is_named, name
+            assert await read_notices(job) == [notice] * is_named + [IN_TRANSACTION] * (name in UNCOMMITTED), name
 
     if event == "approval":
         command = ["tenure", "explain", "approval-lazy_token", "--address", address]
