@@ -219,7 +219,7 @@ class Interpreter:
         try:
             async with timeout:
                 value = await self._run_raced(node, items, value)
-        except Exception:
+        except Exception:  # After the deadline, any error takes the timeout's branch.
             if not timeout.expired():
                 self._choose(node, items, True)
                 raise

@@ -21,7 +21,7 @@ _HAPPENED = Action(
     name="happened",
     label="It happened",
     text="Choose this if the call took effect. It is not repeated. Without a result, the handler receives None, and a "
-    f"model is told that its tool succeeded. {cautions.CHANGES_MISSING}",
+    f"model learns that its tool succeeded. {cautions.CHANGES_MISSING}",
     takes_result=True,
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_COMPLETED, reason="checked: it happened"),
 )

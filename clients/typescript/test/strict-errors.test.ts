@@ -106,7 +106,7 @@ describe("an effect", () => {
 
 describe("a tool", () => {
   for (const [kind, name] of Object.entries({ plain: "email", generator: "note", MCP: "ticket" })) {
-    test(`the model is told of a 429 only with oneWrite: ${kind}`, async (t) => {
+    test(`the model receives a 429 only with oneWrite: ${kind}`, async (t) => {
       const shop = await startShop(t, [[name], [name]], { [name]: [429, 429] });
       const settings = await supportAgent(shop.url);
       const generate = durable(generateText, { oneWrite: ["another"] });

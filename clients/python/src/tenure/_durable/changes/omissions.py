@@ -86,7 +86,7 @@ class Omissions:
         self._made: set[tuple[str, Handle, Path]] = set()  # each with the key of the call
         self._accepted: set[tuple[Handle, Path]] = set()
         # By a tool's key, the edits to the arguments of its decorated function, which has failed. The tool stores them
-        # with the error that the model is told, because its replay skips that function.
+        # with the error that the model receives, because its replay skips that function.
         self.of_told_errors: dict[str, list[Edit]] = {}
         self._callers: dict[str, tuple[str, weakref.ref[object] | None]] = {}
 
