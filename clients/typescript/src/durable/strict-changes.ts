@@ -9,7 +9,6 @@
 
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
-import { ResultNotKept } from "../base/errors.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
@@ -31,11 +30,7 @@ const LENGTH_MAX = 20_000;
 /** Returns a promise that holds the occurrence and rejects, or nothing if the handler may continue. */
 export function holdUnlessAccepted(state: RunState, about: Named, why: string): Promise<never> | undefined {
   if (decideUnrestored(state.facts, about.key).action !== "hold") return undefined;
-  if (state.replay.isOn) return holdPath(state, about, why, "state").then((error) => Promise.reject(error));
-  // A cluster without the journal cannot store this hold.
-  const error = new ResultNotKept(why, { reason: "RESULT_NOT_KEPT" });
-  state.reject(Symbol(), error);
-  return Promise.reject(error);
+  return holdPath(state, about, why, "state").then((error) => Promise.reject(error));
 }
 
 interface Subject {

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
@@ -36,11 +35,8 @@ __all__ = ["StrictChanges", "hold_if_skipped", "hold_unless_accepted"]
 
 
 async def hold_unless_accepted(run: RunState, driver: Driver, call: Call, why: str) -> None:
-    if decisions.decide_unrestored(run.facts, call.key).action is not Action.HOLD:
-        return
-    if not run.replay.is_on:  # A cluster without the journal cannot store this hold.
-        raise run.reject(errors.ResultNotKept(why, reason="RESULT_NOT_KEPT"))
-    raise await hold_path(run, driver, call, why, Question.STATE)
+    if decisions.decide_unrestored(run.facts, call.key).action is Action.HOLD:
+        raise await hold_path(run, driver, call, why, Question.STATE)
 
 
 async def hold_if_skipped(run: RunState, driver: Driver, tool: Call) -> None:
