@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from sidecar.cli.terminal import output
@@ -15,6 +16,7 @@ from sidecar.text.redacted import HIDDEN
 
 # Every other end of a term is shown by its name.
 _ENDS = {"unspecified": "still leads", "stalled": "missed its heartbeat", "operator": "released by an operator"}
+_FAILURES = ("failed", "stalled", "not started", "session expired")
 
 
 def format_problem(lease: lease_pb2.Lease) -> str:
@@ -34,8 +36,7 @@ def describe_problem(target: Target, lease: lease_pb2.Lease) -> Iterator[tuple[s
     # The sidecar's own advice lacks the connection flags, so the command below replaces it.
     yield "cause", display.one_line(election.explanation.removesuffix(f"; {advise_retiring(lease.tenant, lease.name)}"))
     if election.failed_terms and not election.HasField("stall"):
-        failures = (election_pb2.TERM_END_FAILED, election_pb2.TERM_END_STALLED, election_pb2.TERM_END_NOT_STARTED)
-        if failed := next((term for term in election.terms if term.end in failures), None):
+        for failed in _list_failed_terms(election)[:1]:
             yield "failed", display.one_line(format_replica(failed.replica))
             yield from evidence("error", failed.error)
     if election.problem == election_pb2.ELECTION_PROBLEM_STALLED:
@@ -52,10 +53,11 @@ def describe_problem(target: Target, lease: lease_pb2.Lease) -> Iterator[tuple[s
         yield "action", "see whether the current term lasts. If it fails too, fix the cause or roll back the agents"
     elif election.problem == election_pb2.ELECTION_PROBLEM_FAILING:
         yield "action", "fix the cause, or roll back the agents. They keep trying"
-    elif not election.forgotten_wall_ms:
+    elif lease.holder_count or lease.waiter_count or lease.delayed_until_ms:
         yield "action", "restart the replicas that hold the lease or wait for it"
     else:
-        yield "action", "start a replica, or retire the election if it is no longer needed"
+        loss = ", which deletes its checkpoint" if election.HasField("checkpoint_bytes") else ""
+        yield "action", f"start a replica, or retire the election if it is no longer needed{loss}"
         yield "retire", format_command(target, "retire", lease.tenant, lease.name, " --reason 'no longer needed'")
 
 
@@ -67,6 +69,14 @@ def print_election(target: Target, lease: lease_pb2.Lease) -> None:
     if election.problem:
         facts.append(("PROBLEM", f"{format_problem(lease)} since {display.wall(election.problem_since_wall_ms)}"))
         facts += describe_problem(target, lease)
+    if failures := _list_failed_terms(election):
+        ended = sum(bool(term.end) for term in election.terms)
+        counts = ", ".join(f"{count} {end}" for end, count in Counter(map(_format_end, failures)).most_common())
+        facts.append(
+            ("failures", f"{len(failures)} of the last {display.pluralize(ended, 'finished term')} ({counts})")
+        )
+    if election.HasField("checkpoint_bytes"):
+        facts.append(("stored", f"a checkpoint of {display.pluralize(election.checkpoint_bytes, 'byte')}"))
     if election.forgotten_wall_ms:
         facts.append(("kept", f"until {display.wall(election.forgotten_wall_ms)}, unless a replica campaigns"))
     output.lines(f"{label:<9}{text}" for label, text in facts)
@@ -76,8 +86,16 @@ def print_election(target: Target, lease: lease_pb2.Lease) -> None:
         target.print_table(headings, map(_term_row, election.terms), extra=("token",))
 
 
-def _term_row(term: election_pb2.Term) -> tuple[object, ...]:
+def _list_failed_terms(election: election_pb2.Election) -> list[election_pb2.Term]:
+    return [term for term in election.terms if display.enum(term, "end") in _FAILURES]
+
+
+def _format_end(term: election_pb2.Term) -> str:
     name = display.enum(term, "end")
-    end = _ENDS.get(name, name) + ("" if term.error in ("", HIDDEN) else f": {term.error}")
+    return _ENDS.get(name, name)
+
+
+def _term_row(term: election_pb2.Term) -> tuple[object, ...]:
+    end = _format_end(term) + ("" if term.error in ("", HIDDEN) else f": {term.error}")
     lasted = rounded_duration(term.duration_ms)
     return display.wall(term.started_wall_ms), term.token, format_replica(term.replica), lasted, end

@@ -175,11 +175,14 @@ async def _send_transfer(
 
 @calling
 async def retire(target: Target, name: Name, reason: Reason, actor: Actor) -> None:
-    """Forget an election that has no candidates, with its terms and its alert.
+    """Forget an election that has no candidates, and delete its checkpoint, terms and alert.
 
-    Otherwise the cluster reports it for 7 days. A replica that campaigns again starts a new election.
+    Otherwise the cluster reports it for 7 days, or indefinitely if it has a checkpoint. A replica that campaigns again
+    starts a new election, without a checkpoint.
     """
+    found = await calls.send(target, lease_pb2.GetLeaseRequest(tenant=target.tenant, name=name))
+    loss = ", and deleted its checkpoint" if found.lease.election.HasField("checkpoint_bytes") else ""
     request = lease_pb2.RetireElectionRequest(
         tenant=target.tenant, name=name, actor=actor, reason=reason, request_id=calls.new_request_id()
     )
-    calls.print_result(target, await calls.send(target, request), f"retired the election {name}")
+    calls.print_result(target, await calls.send(target, request), f"retired the election {name}{loss}")

@@ -90,6 +90,7 @@ from sidecar.core.legacy.level_2 import accept_queued_work
 from sidecar.core.legacy.level_3 import assume_forgotten
 from sidecar.core.legacy.level_4 import rank_resolved_calls, record_cap_causes
 from sidecar.core.legacy.level_5 import recheck_ready_jobs, recompute_zoned_jobs
+from sidecar.core.legacy.level_6 import recheck_failed_terms
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
 
@@ -443,6 +444,8 @@ class Machine(Reads):
             recheck_ready_jobs(context)
         if before < Feature.ZONE_UPDATES <= context.level:
             recompute_zoned_jobs(context)
+        if before < Feature.EXPIRED_TERMS <= context.level:
+            recheck_failed_terms(context)
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:
@@ -460,7 +463,7 @@ class Machine(Reads):
         row = self._sessions.find(command.tenant, command.session)
         if isinstance(row, Rejected):
             return row
-        self._wiring.end_session(row, Kind.SESSION_CLOSED)
+        self._wiring.end_session(row, Kind.SESSION_CLOSED, abandoned=command.expired)
         return self._done_result()
 
     def _delete_job(self, command: DeleteJob) -> JobDeleted | Done | Rejected:

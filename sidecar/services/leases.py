@@ -51,7 +51,7 @@ from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import Running, WaitingCall, is_from_ended_switch, propose_until_decided
 from sidecar.services.sessions.transfers import TransferCall
-from sidecar.services.translate.election_views import election_message, parse_pid
+from sidecar.services.translate.election_views import checkpoint_message, election_message, parse_pid
 from sidecar.stream_quotas import StreamsFullError
 
 # The maximum length of a lease's ``holders`` and ``waiters`` lists. SHOWN_MAX applies to a response with a single
@@ -61,7 +61,11 @@ SHOWN_IN_LIST_MAX = 20
 OBSERVE_CONFIRM_MS = 2_000
 # An observer checks this often that its node is current. Only a node that has been stale for as long asks the cluster.
 OBSERVE_CHECK_MS = 2_000
-_REPORTED_ENDS = {int(end): name for name, end in election_pb2.TermEnd.items() if end <= commands.TermEnd.SHUTDOWN}
+_REPORTED_ENDS = {
+    int(end): name
+    for name, end in election_pb2.TermEnd.items()
+    if end <= commands.TermEnd.SHUTDOWN or end == commands.TermEnd.SESSION_EXPIRED
+}
 
 
 class Leases(Resource):
@@ -110,6 +114,9 @@ class Leases(Resource):
         )
         end = commands.TermEnd(check.choice(request.end, "end", _REPORTED_ENDS))
         error = check.text(request.error, "error", field_bounds.TERM_ERROR_BYTES_MAX)
+        if end is commands.TermEnd.SESSION_EXPIRED:
+            command = replace(command, expired=self._machine.level >= Feature.EXPIRED_TERMS)
+            end = commands.TermEnd.NONE
         if self._machine.level >= Feature.ELECTIONS:
             command = replace(command, end=end, error=error)
         self._change(command, request, caller, answer, revision_response(lease_pb2.ReleaseLeaseResponse))
@@ -136,6 +143,17 @@ class Leases(Resource):
         call = TransferCall(self._machine, self._notices, command, caller.timeout_ms, answer)
         self._change(command, request, caller, call.on_response, build_response)
         return None if session else call  # A holder's own transfer never waits.
+
+    def checkpoint_lease(self, request: lease_pb2.CheckpointLeaseRequest, caller: Caller, answer: Answer) -> None:
+        command = commands.CheckpointLease(
+            tenant=caller.tenant,
+            session=caller.session_of(request.session_id),
+            name=check.lease_name(request.name),
+            token=check.token(request.token),
+            sequence=check.number(request.sequence, "sequence", 1, field_bounds.SEQUENCE_MAX),
+            state=check.payload(request.state, "state", field_bounds.LEASE_CHECKPOINT_BYTES_MAX),
+        )
+        self._change(command, request, caller, answer, lambda _: lease_pb2.CheckpointLeaseResponse())
 
     def retire_election(self, request: lease_pb2.RetireElectionRequest, caller: Caller, answer: Answer) -> None:
         command = commands.RetireElection(
@@ -301,7 +319,9 @@ class Leases(Resource):
             delayed_until_ms=row.delayed_until_ms,
             holder_count=len(row.holders),
             waiter_count=len(row.waiters),
-            election=election_message(election, now_ms, self._runtime.clock.wall_ms()) if election else None,
+            election=election_message(election, now_ms, self._runtime.clock.wall_ms(), self._machine.level)
+            if election
+            else None,
         )
 
     def _holder_message(self, row: Lease, holder: Holder, now_ms: int) -> lease_pb2.LeaseHolder:
@@ -491,6 +511,8 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._reported_new_grant = not grant.already_held
         session = self._proposer.machine.session(self._command.session)
         left_ms = session.deadline_ms - self._proposer.cluster_now_ms() if session is not None else 0
+        # This node has applied the grant, and therefore every write of the earlier holders.
+        election = self._proposer.machine.election(self._command.tenant, self._command.name)
         self._answer(
             lease_pb2.AcquireLeaseResponse(
                 token=grant.token,
@@ -498,6 +520,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
                 ttl_ms=grant.ttl_ms,
                 revision=grant.revision,
                 remaining_ms=max(0, left_ms),
+                checkpoint=checkpoint_message(election, self._proposer.machine.level),
             )
         )
 

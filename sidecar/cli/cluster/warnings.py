@@ -19,7 +19,13 @@ def list_warnings(status: cluster_pb2.GetStatusResponse, now: overview_pb2.GetOv
     for warning in dict.fromkeys((*of_cluster, *of_nodes)):
         yield f"WARNING   {warning}"
     for limit in now.limits:
-        if limit.used > NEARLY_FULL * limit.of:
+        if limit.limit == "elections":
+            scope = f"tenant {limit.tenant}" if limit.tenant else "the cluster"
+            yield (
+                f"WARNING   {scope} has {limit.used} of at most {limit.of} elections, and further leaders get no "
+                "checkpoint and no alerts. Retire unused elections: see `tenure lease retire --help`"
+            )
+        elif limit.used > NEARLY_FULL * limit.of:
             most = f", most of it by {limit.tenant}" if limit.tenant else ""
             yield f"WARNING   the limit of {limit.limit} is {100 * limit.used // limit.of} % full{most}"
 

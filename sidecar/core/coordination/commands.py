@@ -112,6 +112,11 @@ class DetachSession(Command, frozen=True, tag=13):
 class CloseSession(Command, frozen=True, tag=14):
     tenant: Tenant
     session: SessionId
+    # True if the session has expired by its client's clock. Cluster time stops in an outage, so only the client knows.
+    expired: Annotated[bool, Since(Feature.EXPIRED_TERMS)] = False
+
+    def normalized(self) -> Self:
+        return replace(self, expired=False)
 
 
 class StallCause(IntEnum):
@@ -208,6 +213,18 @@ class RetireElection(Command, frozen=True, tag=116):
     reason: ReasonText
 
 
+class CheckpointLease(Command, frozen=True, tag=119):
+    LEVEL = Feature.LEASE_CHECKPOINTS
+    REQUIRED = ("tenant", "name", "session")
+
+    tenant: Tenant
+    name: Name
+    session: SessionId
+    token: int
+    sequence: Annotated[int, Bound(1, bounds.SEQUENCE_MAX)]
+    state: Annotated[bytes, Bound(0, bounds.LEASE_CHECKPOINT_BYTES_MAX)]
+
+
 class AcquireLease(Command, frozen=True, tag=20):
     REQUIRED = ("tenant", "name")
 
@@ -262,9 +279,11 @@ class ReleaseLease(Command, frozen=True, tag=22):
     reason: ReasonText = ""
     end: Annotated[TermEnd, Since(Feature.ELECTIONS)] = TermEnd.NONE
     error: Annotated[str, Bound(0, bounds.TERM_ERROR_BYTES_MAX), Since(Feature.ELECTIONS)] = ""
+    # True if the holder has stopped because its session was about to expire. Level 6 rejects that as an ``end``.
+    expired: Annotated[bool, Since(Feature.EXPIRED_TERMS)] = False
 
     def normalized(self) -> Self:
-        return replace(self, end=TermEnd.NONE, error="")
+        return replace(self, end=TermEnd.NONE, error="", expired=False)
 
     def problem(self) -> str | None:
         if self.end > TermEnd.SHUTDOWN:

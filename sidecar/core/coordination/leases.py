@@ -169,6 +169,9 @@ class Leases(Part):
             lease = Lease(tenant=command.tenant, name=command.name, capacity=command.capacity)
         if lease.capacity != command.capacity:
             return _capacity_mismatch(lease, command.capacity)
+        if command.capacity != 1 and self._elections.has_checkpoint(key):
+            message = "the lease is an election with a checkpoint, so its capacity is 1; use another name, or retire it"
+            return reject(Reason.LEASE_CAPACITY_MISMATCH, message, capacity=1)
         self._declare(lease, command)
 
         # The session may already hold the lease, or this same call may already be queued.
@@ -308,7 +311,8 @@ class Leases(Part):
         if isinstance(holder, Rejected):
             return holder
         key = (command.tenant, command.name)
-        end = (command.end or TermEnd.RELEASED) if command.session else TermEnd.OPERATOR
+        reported = TermEnd.SESSION_EXPIRED if command.expired else command.end
+        end = (reported or TermEnd.RELEASED) if command.session else TermEnd.OPERATOR
         self._end_term(key, holder, end, command.error)
         self._end_hold(
             key,
@@ -316,7 +320,7 @@ class Leases(Part):
             Kind.LEASE_RELEASED,
             cause="released" if command.session else "operator",
             actor=command.actor,
-            reason=command.reason or (command.end.name.lower() if command.end else ""),
+            reason=command.reason or (reported.name.lower() if reported else ""),
         )
         return Done(revision=self._context.revision)
 
@@ -421,7 +425,9 @@ class Leases(Part):
         held = self.held.get(ended.session, {})
         for key, token in sorted(held.items(), key=lambda item: item[1]):
             holder = _known_holder(self.table[key], token)
-            self._end_term(key, holder, TermEnd.SESSION_EXPIRED if ended.expired else TermEnd.SHUTDOWN)
+            self._end_term(
+                key, holder, TermEnd.SESSION_EXPIRED if ended.expired or ended.abandoned else TermEnd.SHUTDOWN
+            )
             if ended.expired:
                 delay_ends_ms = ended.deadline_ms + holder.lock_delay_ms
                 self._end_hold(key, holder, Kind.LEASE_EXPIRED, cause="session_expired", delay_ends_ms=delay_ends_ms)
@@ -543,6 +549,13 @@ class Leases(Part):
             return False
         holder = _holder(lease, token)
         return holder is not None and not self._killed_by(lease, holder)
+
+    def check_holder(self, key: LeaseKey, token: int, session: str) -> Rejected | None:
+        """Return a rejection unless the session holds the lease with this fencing token, and the token is current."""
+        holder = self._authorized_holder(*key, token, session)
+        if isinstance(holder, Rejected):
+            return holder
+        return self._token_stale(key, token) if self.killed_by(key, holder) else None
 
     def current_facts(self, tenant: str, name: str) -> tuple[tuple[str, str], ...]:
         """Return the lease's current holder and fencing token, to include in the rejection of a wrong token."""

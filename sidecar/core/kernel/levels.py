@@ -128,6 +128,8 @@ class Feature(IntEnum):
     STALLS = 6
     # Release 0.7.0
     DOUBTFUL_SUCCESSES = 7
+    EXPIRED_TERMS = 7
+    LEASE_CHECKPOINTS = 7
     VOTER_ALERTS = 7
 
 

@@ -24,6 +24,7 @@ class EndedSession(NamedTuple):
     deadline_ms: int  # the session's last deadline, in cluster time
     expired: bool  # False if the session was closed
     of_operator: bool = False
+    abandoned: bool = False  # True if it was closed because its client could not renew it in time
 
 
 class Part:

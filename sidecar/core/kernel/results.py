@@ -88,6 +88,7 @@ class Reason(IntEnum):
     APPROVAL_TARGET_MISMATCH = 98
     ELECTION_NOT_FOUND = 99
     ELECTION_IN_USE = 100
+    CHECKPOINT_SUPERSEDED = 101
 
 
 # Rejections with these reasons are not cached, so a retry with the same request key runs the command again. They mean

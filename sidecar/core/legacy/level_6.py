@@ -2,5 +2,24 @@
 
 Features that level 6 lacks
   * DOUBTFUL_SUCCESSES: the notices of a success are only in the call log, and the overview shows none.
+  * EXPIRED_TERMS: an expired term is no failure, and a client cannot report one. After any failure, a term must last
+    twice as long as the failed one to reset the count.
+  * LEASE_CHECKPOINTS: an election has no checkpoint.
   * VOTER_ALERTS: no webhook is notified of a voter that is lost or has stopped making progress.
 """
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.coordination.elections import Elections
+from sidecar.core.kernel.context import Context
+
+
+def recheck_failed_terms(context: Context) -> None:
+    """Apply the rules of EXPIRED_TERMS to the elections that have failed terms."""
+    elections = context.part(Elections)
+    for row in elections.of_tenant(""):
+        if row.failed_terms:
+            elections.put(replace(row, failing_since_ms=context.now_ms))
+            elections.changed[row.key] = None

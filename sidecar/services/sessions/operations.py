@@ -87,7 +87,11 @@ class Sessions(Resource):
         self._proposer.renew(session, on_outcome, timeout_ms=caller.timeout_ms)
 
     def close_session(self, request: session_pb2.CloseSessionRequest, caller: Caller, answer: Answer) -> None:
-        command = commands.CloseSession(tenant=caller.tenant, session=caller.session_of(request.session_id))
+        command = commands.CloseSession(
+            tenant=caller.tenant,
+            session=caller.session_of(request.session_id),
+            expired=request.expired and self._machine.level >= Feature.EXPIRED_TERMS,
+        )
         self._change(command, request, caller, answer, lambda _: session_pb2.CloseSessionResponse())
 
     def report_stalls(self, request: session_pb2.ReportStallsRequest, caller: Caller, answer: Answer) -> None:

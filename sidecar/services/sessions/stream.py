@@ -472,7 +472,9 @@ class AgentStream:
                 granted = session_pb2.LeaseGranted(name=event.subject, token=event.token)
                 self._push(session_pb2.Push(granted=granted))
         elif event.kind is Kind.LEASE_CHANGED and event.cause == "step_down":
-            self._push(session_pb2.Push(step_down=session_pb2.StepDown(name=event.subject, token=event.token)))
+            for push in self._list_step_downs():
+                if push.step_down.token == event.token:
+                    self._push(push)
         elif event.kind in LOSSES:
             self._lease_lost(event)
         elif event.kind is Kind.SESSION_EXPIRED:
@@ -538,9 +540,12 @@ class AgentStream:
 
     def _list_step_downs(self) -> list[session_pb2.Push]:
         return [
-            session_pb2.Push(step_down=session_pb2.StepDown(name=lease.name, token=token))
+            session_pb2.Push(
+                step_down=session_pb2.StepDown(name=lease.name, token=token, deadline_ms=holder.transfer.deadline_ms)
+            )
             for lease, token in self._machine.session_leases(self._session)
-            if any(holder.token == token and holder.transfer for holder in lease.holders)
+            for holder in lease.holders
+            if holder.token == token and holder.transfer
         ]
 
     def _end_session_lost(self, cause: str) -> None:

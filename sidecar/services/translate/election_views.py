@@ -5,14 +5,16 @@ from __future__ import annotations
 import re
 
 from tenure.v1 import election_pb2 as pb
+from tenure.v1 import lease_pb2
 
 from sidecar.core.coordination.election_health import describe_cause, forgotten_ms, recovery_ms
 from sidecar.core.coordination.elections import Election, ElectionProblem, Term
+from sidecar.core.kernel.levels import Feature
 from sidecar.text.durations import rounded_duration
 from sidecar.text.elections import advise_retiring
 
 
-def election_message(row: Election, now_ms: int, wall_ms: int) -> pb.Election:
+def election_message(row: Election, now_ms: int, wall_ms: int, level: int) -> pb.Election:
     """Build an election's message. ``now_ms`` is the cluster time at ``wall_ms``."""
     ends_ms = forgotten_ms(row)
     message = pb.Election(
@@ -20,16 +22,24 @@ def election_message(row: Election, now_ms: int, wall_ms: int) -> pb.Election:
         terms=[_term_message(term, now_ms) for term in row.terms],
         problem=pb.ElectionProblem.ValueType(row.problem),
         problem_since_wall_ms=row.problem_since_wall_ms,
-        explanation=_explain(row, now_ms),
+        explanation=_explain(row, now_ms, level),
         alerting=row.alerting,
         failed_terms=row.failed_terms,
         forgotten_wall_ms=0 if ends_ms is None else wall_ms + ends_ms - now_ms,
+        checkpoint_bytes=None if row.checkpoint is None else len(row.checkpoint.state),
     )
     if stall := row.stall:
         cause = pb.StallCause.ValueType(stall.cause)
         duration_ms = max(0, now_ms - stall.since_ms)
         message.stall.CopyFrom(pb.Stall(cause=cause, lease=stall.lease, detail=stall.detail, duration_ms=duration_ms))
     return message
+
+
+def checkpoint_message(row: Election | None, level: int) -> lease_pb2.LeaseCheckpoint | None:
+    """Build the checkpoint for a grant. Return None if the lease cannot have one."""
+    if row is None or level < Feature.LEASE_CHECKPOINTS:
+        return None
+    return lease_pb2.LeaseCheckpoint(state=None if row.checkpoint is None else row.checkpoint.state)
 
 
 def _term_message(term: Term, now_ms: int) -> pb.Term:
@@ -43,12 +53,12 @@ def _term_message(term: Term, now_ms: int) -> pb.Term:
     )
 
 
-def _explain(row: Election, now_ms: int) -> str:
+def _explain(row: Election, now_ms: int, level: int) -> str:
     if not row.problem:
         return ""
     cause = describe_cause(row)
     if row.problem is ElectionProblem.FAILING:
-        return cause + _describe_recovery(row, now_ms)
+        return cause + _describe_recovery(row, now_ms, level)
     if row.problem is ElectionProblem.STALLED:
         return f"its leader is stalled: {cause}"
     if row.unused_since_ms is None:
@@ -56,8 +66,8 @@ def _explain(row: Election, now_ms: int) -> str:
     return f"it has no leader and no standby: {cause}; {advise_retiring(*row.key)}"
 
 
-def _describe_recovery(row: Election, now_ms: int) -> str:
-    clears_ms = recovery_ms(row)
+def _describe_recovery(row: Election, now_ms: int, level: int) -> str:
+    clears_ms = recovery_ms(row, level)
     if clears_ms is None:
         return ""
     started_ms = row.terms[0].started_ms

@@ -269,7 +269,7 @@ export function releaseLease(lease, holder, reload) {
 export function retireElection(lease, reload) {
   confirmAction({
     question: `Retire the election ${fullName(lease)}?`, submitLabel: 'Retire', outcomeText: 'The election is retired.', reload,
-    preview: () => ['The cluster will forget its terms, and stop reporting that it has no leader.', 'A replica that campaigns again starts a new election.'],
+    preview: () => ['The cluster will forget its terms, and stop reporting that it has no leader.', 'checkpointBytes' in lease.election && 'Its checkpoint will be deleted, so the next leader starts from the beginning.', 'A replica that campaigns again starts a new election.'],
     perform: async by => { await call('LeaseService.RetireElection', { ...by, tenant: lease.tenant, name: lease.name }) },
   })
 }

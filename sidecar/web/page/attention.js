@@ -108,7 +108,7 @@ function adviseOnElection(lease, reload) {
     if (!lease.holders || !lease.waiterCount || lease.switchId) return [`${restart}. No standby can take over now.`]
     return [`${restart}. Or release its lease so that a standby leads.`, button('Release…', () => releaseLease(lease, lease.holders[0], reload), subject)]
   }
-  if (!lease.election.forgottenWallMs) return ['Restart the replicas that hold the lease or wait for it.']
+  if (lease.holderCount || lease.waiterCount || lease.delayedUntilMs) return ['Restart the replicas that hold the lease or wait for it.']
   return ['Start a replica, or retire the election.', button('Retire…', () => retireElection(lease, reload), subject)]
 }
 
@@ -117,7 +117,7 @@ const ELECTION_PROBLEMS = { NO_LEADER: 'has no leader', STALLED: 'has a stalled 
 export function electionRow(lease, reload) {
   const { spec = {}, stall, terms = [], failedTerms, explanation, problemSinceWallMs } = lease.election
   const [advice, action] = adviseOnElection(lease, reload)
-  const failed = failedTerms && !stall && withoutHidden(terms.find(term => /FAILED|STALLED|NOT_STARTED/.test(term.end)))
+  const failed = failedTerms && !stall && withoutHidden(terms.find(term => /FAILED|STALLED|NOT_STARTED|SESSION_EXPIRED/.test(term.end)))
   return row({
     key: `election ${lease.tenant}/${lease.name}`,
     status: problemState(lease),

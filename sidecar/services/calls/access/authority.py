@@ -54,6 +54,7 @@ GUARDED: Mapping[str, str] = {
         CloseSession: session_id
         ReportStalls: session_id
         AcquireLease: session_id
+        CheckpointLease: session_id
         BeginRecord: session_id
         CompleteRecord: session_id
         FailRecord: session_id
@@ -79,7 +80,7 @@ GUARDED: Mapping[str, str] = {
         Attach: open
         Operation: acquire_lease release_lease transfer_lease check_lease get_lease begin_record complete_record
             fail_record get_record close_session serve_jobs checkpoint_run complete_run fail_run acknowledge_interrupt
-            apply_jobs trigger_job get_job extend_share save_step get_step report_calls report_stalls
+            apply_jobs trigger_job get_job extend_share save_step get_step report_calls report_stalls checkpoint_lease
     """,
     "Only a fleet limit trusts tenants (services/limits.py).": "SetLimit: trusted_tenants",
     "An access token gets at most its creator's role (services/access.py).": "CreateToken: role",
@@ -163,6 +164,8 @@ UNRESTRICTED: Mapping[str, str] = {
         AcquireLease: name capacity wait_ms priority lock_delay_ms metadata steps_down
         ReportStalls: stalls
         Stall: cause lease job detail duration_ms
+        CloseSession: expired
+        CheckpointLease: name token state sequence
         ReleaseLease: name token end error
         TransferLease: name token to_session_id stop_timeout_ms
         ServeJobs: jobs slots plain_keys follows_paths

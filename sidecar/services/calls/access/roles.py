@@ -40,7 +40,7 @@ _TABLE: Mapping[Role, str] = {
     Role.AGENT: """
         SessionService.Connect SessionService.OpenSession SessionService.RenewSession SessionService.CloseSession
         SessionService.ReportStalls
-        LeaseService.AcquireLease LeaseService.ReleaseLease LeaseService.TransferLease
+        LeaseService.AcquireLease LeaseService.ReleaseLease LeaseService.TransferLease LeaseService.CheckpointLease
         DedupService.BeginRecord DedupService.CompleteRecord DedupService.FailRecord
         JobService.ApplyJobs JobService.DeleteJob JobService.TriggerJob JobService.RetryOccurrence
         JobService.TriggerJobOnce JobService.GetOccurrence

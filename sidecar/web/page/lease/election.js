@@ -32,6 +32,7 @@ export function show({ lease }, reload) {
   const { spec = {}, terms = [], problem, forgottenWallMs } = lease.election
   const about = { Owner: spec.owner ?? 'None, so its problems raise no alert' }
   if (spec.runbookUrl) about.Runbook = link(spec.runbookUrl, 'Election runbook')
+  if ('checkpointBytes' in lease.election) about['Checkpoint size'] = `${lease.election.checkpointBytes} B`
   if (forgottenWallMs) about['Forgotten, unless a replica campaigns'] = renderTime(forgottenWallMs)
   return [
     heading,

@@ -117,6 +117,15 @@ class SyncLease:
         """Restart a leader's ``heartbeat_timeout``. The call is local, cheap and safe from any thread."""
         self._lease.heartbeat()
 
+    @property
+    def last_checkpoint(self) -> bytes | None:
+        """The last state that this or an earlier leader stored, or None. See `Lease.last_checkpoint`."""
+        return self._lease.last_checkpoint
+
+    def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:
+        """Store a state for the next leader, and block until it is stored. See `Lease.checkpoint`."""
+        self._io_thread.run(lambda: self._lease.checkpoint(state, timeout=timeout))
+
     def on_jeopardy(self, callback: Callable[[SyncLease], object]) -> None:
         """Call ``callback`` in a callback thread each time that session renewals stop being confirmed."""
         self._call_back("jeopardy", callback)

@@ -46,6 +46,8 @@ class Feature(IntEnum):
     ELECTIONS = 6
     STALLS = 6
     DOUBTFUL_SUCCESSES = 7
+    EXPIRED_TERMS = 7
+    LEASE_CHECKPOINTS = 7
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

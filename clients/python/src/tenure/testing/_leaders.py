@@ -28,6 +28,7 @@ from tenure._election.declarations import Declaration, declaration_of
 from tenure._election.leaders import Leader, check_function
 from tenure._election.terms import Term
 from tenure._jobs.handler_specs import specs_of
+from tenure._session.leases.checkpoints import encode_state
 from tenure._session.leases.lease import Lease
 from tenure._session.leases.state import LeaseState
 from tenure._session.serving.handler_calls import CallerContext, Handler, returns_awaitable
@@ -47,7 +48,11 @@ _last_token = 0
 
 
 def run_leader(
-    function: Callable[[Any], Any], *, until: Callable[[], object] | None = None, timeout: Seconds = 5.0
+    function: Callable[[Any], Any],
+    *,
+    until: Callable[[], object] | None = None,
+    timeout: Seconds = 5.0,
+    checkpoints: list[Any] | None = None,
 ) -> int:
     """Run a leader's function for one term, and return that term's fencing token. Each call gets a higher one.
 
@@ -64,6 +69,8 @@ def run_leader(
         function: The function, usually one with ``@agent.leader``.
         until: The condition that ends the term. Without one, the function must end by itself.
         timeout: The real seconds that the function has to meet the condition, and then again to stop.
+        checkpoints: The election's checkpoints. The term starts from the last item, and appends the bytes of each
+            `Lease.checkpoint`. Pass the same list again to test a successor.
 
     Raises:
         AssertionError: The function does not meet the condition, misses a heartbeat, or does not stop.
@@ -76,12 +83,18 @@ def run_leader(
     if until is not None and (not callable(until) or returns_awaitable(until)):
         raise TypeError(f"until must be a plain function, as in until=lambda: len(writes) >= 3, not {until!r}")
     timeout_s = durations.seconds(timeout, "timeout", zero=False)
+    if not isinstance(checkpoints, list | None):
+        raise TypeError(f"checkpoints must be a list of states, as in checkpoints=[42], not {checkpoints!r}")
+    if checkpoints:
+        encode_state(checkpoints[-1])  # Raise here, and not in the fake sidecar.
 
     async def open_client() -> Client:
         return await connect(agent="test", tenant=declared.tenant)
 
     with ExitStack() as stack:
         cluster = present() or stack.enter_context(new_cluster())
+        if checkpoints is not None:
+            cluster.sidecar.elections[declared.name] = checkpoints
         stack.enter_context(share_transactions())
         case = _LeaderCase(function, declared, cluster, loop.current().run(open_client))
         stack.callback(case.close)

@@ -44,7 +44,9 @@ class _TermEndEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TermEnd.Value
     TERM_END_SWITCHED_OFF: _TermEnd.ValueType  # 10
 
 class TermEnd(_TermEnd, metaclass=_TermEndEnumTypeWrapper):
-    """The reason why a term ended. A holder reports one of the first five when it releases the lease."""
+    """The reason why a term ended. A holder reports one of the first five when it releases the lease, or
+    TERM_END_SESSION_EXPIRED if it stopped because it could not renew its session in time.
+    """
 
 TERM_END_UNSPECIFIED: TermEnd.ValueType  # 0
 """The term has not ended."""
@@ -256,6 +258,7 @@ class Election(_message.Message):
     STALL_FIELD_NUMBER: _builtins.int
     FAILED_TERMS_FIELD_NUMBER: _builtins.int
     FORGOTTEN_WALL_MS_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_BYTES_FIELD_NUMBER: _builtins.int
     problem: Global___ElectionProblem.ValueType
     problem_since_wall_ms: _builtins.int
     explanation: _builtins.str
@@ -267,7 +270,9 @@ class Election(_message.Message):
     failed_terms: _builtins.int
     """The number of terms in a row that have failed."""
     forgotten_wall_ms: _builtins.int
-    """The time at which the cluster forgets the election, or 0 while it has a candidate."""
+    """The time at which the cluster forgets the election, or 0 while it has a candidate or a checkpoint."""
+    checkpoint_bytes: _builtins.int
+    """The size of the checkpoint, if one is stored. Only a holder of the lease receives its content."""
     @_builtins.property
     def spec(self) -> Global___ElectionSpec: ...
     @_builtins.property
@@ -290,12 +295,15 @@ class Election(_message.Message):
         stall: Global___Stall | None = ...,
         failed_terms: _builtins.int = ...,
         forgotten_wall_ms: _builtins.int = ...,
+        checkpoint_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "stall", b"stall"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "checkpoint_bytes", b"checkpoint_bytes", "spec", b"spec", "stall", b"stall"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alerting", b"alerting", "explanation", b"explanation", "failed_terms", b"failed_terms", "forgotten_wall_ms", b"forgotten_wall_ms", "problem", b"problem", "problem_since_wall_ms", b"problem_since_wall_ms", "spec", b"spec", "stall", b"stall", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "alerting", b"alerting", "checkpoint_bytes", b"checkpoint_bytes", "explanation", b"explanation", "failed_terms", b"failed_terms", "forgotten_wall_ms", b"forgotten_wall_ms", "problem", b"problem", "problem_since_wall_ms", b"problem_since_wall_ms", "spec", b"spec", "stall", b"stall", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__checkpoint_bytes: _TypeAlias = _typing.Literal["checkpoint_bytes"]  # noqa: Y015
+    _WhichOneofArgType__checkpoint_bytes: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__checkpoint_bytes) -> _WhichOneofReturnType__checkpoint_bytes | None: ...
 
 Global___Election: _TypeAlias = Election  # noqa: Y015
 

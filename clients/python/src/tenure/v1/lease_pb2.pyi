@@ -346,6 +346,7 @@ class AcquireLeaseResponse(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     REMAINING_MS_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
     token: _builtins.int
     """The fencing token. Every grant of this name has a larger token than all earlier grants. Pass it to each resource
     that you write to (requirement 6 in docs/reference/protocol.md).
@@ -361,6 +362,12 @@ class AcquireLeaseResponse(_message.Message):
     """The lease is valid for at least this many milliseconds, counted from when the client SENT the request. Renewing the
     session extends it.
     """
+    @_builtins.property
+    def checkpoint(self) -> Global___LeaseCheckpoint:
+        """Unset if the checkpoint is UNKNOWN: for a plain lease, and below feature level 7. Do not start from the beginning
+        then. A holder that got its lease without this response acquires it again to read the checkpoint.
+        """
+
     def __init__(
         self,
         *,
@@ -369,14 +376,95 @@ class AcquireLeaseResponse(_message.Message):
         ttl_ms: _builtins.int = ...,
         revision: _builtins.int = ...,
         remaining_ms: _builtins.int = ...,
+        checkpoint: Global___LeaseCheckpoint | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["already_held", b"already_held", "remaining_ms", b"remaining_ms", "revision", b"revision", "token", b"token", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["already_held", b"already_held", "checkpoint", b"checkpoint", "remaining_ms", b"remaining_ms", "revision", b"revision", "token", b"token", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AcquireLeaseResponse: _TypeAlias = AcquireLeaseResponse  # noqa: Y015
+
+@_typing.final
+class LeaseCheckpoint(_message.Message):
+    """The last acknowledged checkpoint of an election, or a later one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    state: _builtins.bytes
+    """Unset if no leader has stored a checkpoint."""
+    def __init__(
+        self,
+        *,
+        state: _builtins.bytes | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_state", b"_state", "state", b"state"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state", b"_state", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__state: _TypeAlias = _typing.Literal["state"]  # noqa: Y015
+    _WhichOneofArgType__state: _TypeAlias = _typing.Literal["_state", b"_state"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__state) -> _WhichOneofReturnType__state | None: ...
+
+Global___LeaseCheckpoint: _TypeAlias = LeaseCheckpoint  # noqa: Y015
+
+@_typing.final
+class CheckpointLeaseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    name: _builtins.str
+    session_id: _builtins.str
+    request_id: _builtins.str
+    token: _builtins.int
+    state: _builtins.bytes
+    """At most 16,384 bytes."""
+    sequence: _builtins.int
+    """At least 1, and higher than in each earlier write with this fencing token. A retry repeats its number. A write that
+    arrives after a later one fails with CHECKPOINT_SUPERSEDED.
+    """
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        name: _builtins.str = ...,
+        session_id: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        token: _builtins.int = ...,
+        state: _builtins.bytes = ...,
+        sequence: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id", "sequence", b"sequence", "session_id", b"session_id", "state", b"state", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckpointLeaseRequest: _TypeAlias = CheckpointLeaseRequest  # noqa: Y015
+
+@_typing.final
+class CheckpointLeaseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckpointLeaseResponse: _TypeAlias = CheckpointLeaseResponse  # noqa: Y015
 
 @_typing.final
 class ReleaseLeaseRequest(_message.Message):
@@ -401,7 +489,7 @@ class ReleaseLeaseRequest(_message.Message):
     reason: _builtins.str
     end: _election_pb2.TermEnd.ValueType
     """For the holder of an election: why its term ended, and at most 1,024 bytes of its error. Sidecars before 0.6.0
-    reject both fields.
+    reject both fields, and those before 0.7.0 reject TERM_END_SESSION_EXPIRED.
     """
     error: _builtins.str
     def __init__(

@@ -31,6 +31,10 @@ class LeaseServiceStub:
                 '/tenure.v1.LeaseService/TransferLease',
                 request_serializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseResponse.FromString)
+        self.CheckpointLease = channel.unary_unary(
+                '/tenure.v1.LeaseService/CheckpointLease',
+                request_serializer=tenure_dot_v1_dot_lease__pb2.CheckpointLeaseRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_lease__pb2.CheckpointLeaseResponse.FromString)
         self.RetireElection = channel.unary_unary(
                 '/tenure.v1.LeaseService/RetireElection',
                 request_serializer=tenure_dot_v1_dot_lease__pb2.RetireElectionRequest.SerializeToString,
@@ -83,8 +87,18 @@ class LeaseServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckpointLease(self, request, context):
+        """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
+        fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+
+        An election with a checkpoint keeps the capacity 1, and stays until it is retired.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RetireElection(self, request, context):
-        """Forgets an election that has no candidates, and ends its alert.
+        """Forgets an election that has no candidates, deletes its checkpoint, and ends its alert.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -135,6 +149,11 @@ def add_LeaseServiceServicer_to_server(servicer, server):
                     servicer.TransferLease,
                     request_deserializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_lease__pb2.TransferLeaseResponse.SerializeToString,
+            ),
+            'CheckpointLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckpointLease,
+                    request_deserializer=tenure_dot_v1_dot_lease__pb2.CheckpointLeaseRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_lease__pb2.CheckpointLeaseResponse.SerializeToString,
             ),
             'RetireElection': grpc.unary_unary_rpc_method_handler(
                     servicer.RetireElection,
@@ -244,6 +263,32 @@ class LeaseService:
             '/tenure.v1.LeaseService/TransferLease',
             tenure_dot_v1_dot_lease__pb2.TransferLeaseRequest.SerializeToString,
             tenure_dot_v1_dot_lease__pb2.TransferLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def CheckpointLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.LeaseService/CheckpointLease',
+            tenure_dot_v1_dot_lease__pb2.CheckpointLeaseRequest.SerializeToString,
+            tenure_dot_v1_dot_lease__pb2.CheckpointLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -47,8 +47,14 @@ class LeaseServiceStub:
     """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
     be working, unless it has stopped first (see `stop_timeout_ms`).
     """
+    CheckpointLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.CheckpointLeaseRequest, _lease_pb2.CheckpointLeaseResponse]
+    """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
+    fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+
+    An election with a checkpoint keeps the capacity 1, and stays until it is retired.
+    """
     RetireElection: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RetireElectionRequest, _lease_pb2.RetireElectionResponse]
-    """Forgets an election that has no candidates, and ends its alert."""
+    """Forgets an election that has no candidates, deletes its checkpoint, and ends its alert."""
     CheckLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.CheckLeaseRequest, _lease_pb2.CheckLeaseResponse]
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]
@@ -78,8 +84,14 @@ class LeaseServiceAsyncStub(LeaseServiceStub):
     """Transfers a lease to another session atomically. The new holder gets a new fencing token. The old holder may still
     be working, unless it has stopped first (see `stop_timeout_ms`).
     """
+    CheckpointLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.CheckpointLeaseRequest, _lease_pb2.CheckpointLeaseResponse]  # type: ignore[assignment]
+    """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
+    fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+
+    An election with a checkpoint keeps the capacity 1, and stays until it is retired.
+    """
     RetireElection: _aio.UnaryUnaryMultiCallable[_lease_pb2.RetireElectionRequest, _lease_pb2.RetireElectionResponse]  # type: ignore[assignment]
-    """Forgets an election that has no candidates, and ends its alert."""
+    """Forgets an election that has no candidates, deletes its checkpoint, and ends its alert."""
     CheckLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.CheckLeaseRequest, _lease_pb2.CheckLeaseResponse]  # type: ignore[assignment]
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]  # type: ignore[assignment]
@@ -126,12 +138,24 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def CheckpointLease(
+        self,
+        request: _lease_pb2.CheckpointLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.CheckpointLeaseResponse, _abc.Awaitable[_lease_pb2.CheckpointLeaseResponse]]:
+        """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
+        fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+
+        An election with a checkpoint keeps the capacity 1, and stays until it is retired.
+        """
+
+    @_abc_1.abstractmethod
     def RetireElection(
         self,
         request: _lease_pb2.RetireElectionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.RetireElectionResponse, _abc.Awaitable[_lease_pb2.RetireElectionResponse]]:
-        """Forgets an election that has no candidates, and ends its alert."""
+        """Forgets an election that has no candidates, deletes its checkpoint, and ends its alert."""
 
     @_abc_1.abstractmethod
     def CheckLease(

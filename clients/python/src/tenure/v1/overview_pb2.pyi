@@ -712,7 +712,9 @@ Global___ClusterNote: _TypeAlias = ClusterNote  # noqa: Y015
 
 @_typing.final
 class LimitUse(_message.Message):
-    """The usage of a cluster-wide limit."""
+    """The usage of a cluster-wide limit. "elections" is listed only when it is nearly full, and with `tenant` it is the
+    limit of that tenant.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

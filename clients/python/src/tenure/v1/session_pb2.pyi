@@ -316,19 +316,25 @@ class CloseSessionRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     request_id: _builtins.str
+    expired: _builtins.bool
+    """Set if the client has abandoned the session because it could not renew it in time. Its terms then end with
+    TERM_END_SESSION_EXPIRED. No effect below feature level 7, and sidecars before 0.7.0 reject this field.
+    """
     def __init__(
         self,
         *,
         tenant: _builtins.str = ...,
         session_id: _builtins.str = ...,
         request_id: _builtins.str = ...,
+        expired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "session_id", b"session_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "request_id", b"request_id", "session_id", b"session_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -609,6 +615,7 @@ class Operation(_message.Message):
     TRANSFER_LEASE_FIELD_NUMBER: _builtins.int
     CHECK_LEASE_FIELD_NUMBER: _builtins.int
     GET_LEASE_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_LEASE_FIELD_NUMBER: _builtins.int
     BEGIN_RECORD_FIELD_NUMBER: _builtins.int
     COMPLETE_RECORD_FIELD_NUMBER: _builtins.int
     FAIL_RECORD_FIELD_NUMBER: _builtins.int
@@ -650,6 +657,8 @@ class Operation(_message.Message):
     def check_lease(self) -> _lease_pb2.CheckLeaseRequest: ...
     @_builtins.property
     def get_lease(self) -> _lease_pb2.GetLeaseRequest: ...
+    @_builtins.property
+    def checkpoint_lease(self) -> _lease_pb2.CheckpointLeaseRequest: ...
     @_builtins.property
     def begin_record(self) -> _dedup_pb2.BeginRecordRequest: ...
     @_builtins.property
@@ -696,6 +705,7 @@ class Operation(_message.Message):
         transfer_lease: _lease_pb2.TransferLeaseRequest | None = ...,
         check_lease: _lease_pb2.CheckLeaseRequest | None = ...,
         get_lease: _lease_pb2.GetLeaseRequest | None = ...,
+        checkpoint_lease: _lease_pb2.CheckpointLeaseRequest | None = ...,
         begin_record: _dedup_pb2.BeginRecordRequest | None = ...,
         complete_record: _dedup_pb2.CompleteRecordRequest | None = ...,
         fail_record: _dedup_pb2.FailRecordRequest | None = ...,
@@ -715,11 +725,11 @@ class Operation(_message.Message):
         get_step: _job_pb2.GetStepRequest | None = ...,
         report_calls: _job_pb2.ReportCallsRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "checkpoint_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -900,6 +910,7 @@ class OperationResult(_message.Message):
     TRANSFER_LEASE_FIELD_NUMBER: _builtins.int
     CHECK_LEASE_FIELD_NUMBER: _builtins.int
     GET_LEASE_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_LEASE_FIELD_NUMBER: _builtins.int
     BEGIN_RECORD_FIELD_NUMBER: _builtins.int
     COMPLETE_RECORD_FIELD_NUMBER: _builtins.int
     FAIL_RECORD_FIELD_NUMBER: _builtins.int
@@ -931,6 +942,8 @@ class OperationResult(_message.Message):
     def check_lease(self) -> _lease_pb2.CheckLeaseResponse: ...
     @_builtins.property
     def get_lease(self) -> _lease_pb2.GetLeaseResponse: ...
+    @_builtins.property
+    def checkpoint_lease(self) -> _lease_pb2.CheckpointLeaseResponse: ...
     @_builtins.property
     def begin_record(self) -> _dedup_pb2.BeginRecordResponse: ...
     @_builtins.property
@@ -977,6 +990,7 @@ class OperationResult(_message.Message):
         transfer_lease: _lease_pb2.TransferLeaseResponse | None = ...,
         check_lease: _lease_pb2.CheckLeaseResponse | None = ...,
         get_lease: _lease_pb2.GetLeaseResponse | None = ...,
+        checkpoint_lease: _lease_pb2.CheckpointLeaseResponse | None = ...,
         begin_record: _dedup_pb2.BeginRecordResponse | None = ...,
         complete_record: _dedup_pb2.CompleteRecordResponse | None = ...,
         fail_record: _dedup_pb2.FailRecordResponse | None = ...,
@@ -996,11 +1010,11 @@ class OperationResult(_message.Message):
         get_step: _job_pb2.GetStepResponse | None = ...,
         report_calls: _job_pb2.ReportCallsResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "checkpoint_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
@@ -1077,24 +1091,30 @@ Global___Push: _TypeAlias = Push  # noqa: Y015
 @_typing.final
 class StepDown(_message.Message):
     """The lease is being transferred. Stop its work, and then release it. The fencing token stays valid meanwhile. The
-    message is repeated after each attach.
+    message is repeated after each attach, and when another transfer replaces this one.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     token: _builtins.int
+    deadline_ms: _builtins.int
+    """The time at which the lease is transferred even if its holder has not stopped, in milliseconds of cluster time. 0 if
+    the sidecar is older than 0.7.0.
+    """
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         token: _builtins.int = ...,
+        deadline_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_ms", b"deadline_ms", "name", b"name", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

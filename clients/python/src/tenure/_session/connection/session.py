@@ -72,6 +72,9 @@ RELEASE: Kind[lease_pb2.ReleaseLeaseRequest, lease_pb2.ReleaseLeaseResponse] = K
 TRANSFER: Kind[lease_pb2.TransferLeaseRequest, lease_pb2.TransferLeaseResponse] = Kind("transfer_lease", True)
 CHECK: Kind[lease_pb2.CheckLeaseRequest, lease_pb2.CheckLeaseResponse] = Kind("check_lease", False)
 GET_LEASE: Kind[lease_pb2.GetLeaseRequest, lease_pb2.GetLeaseResponse] = Kind("get_lease", False)
+CHECKPOINT_LEASE: Kind[lease_pb2.CheckpointLeaseRequest, lease_pb2.CheckpointLeaseResponse] = Kind(
+    "checkpoint_lease", True
+)
 BEGIN: Kind[dedup_pb2.BeginRecordRequest, dedup_pb2.BeginRecordResponse] = Kind("begin_record", True)
 COMPLETE: Kind[dedup_pb2.CompleteRecordRequest, dedup_pb2.CompleteRecordResponse] = Kind("complete_record", True)
 FAIL: Kind[dedup_pb2.FailRecordRequest, dedup_pb2.FailRecordResponse] = Kind("fail_record", True)

@@ -18,6 +18,7 @@ from tenure._base.runtime.scopes import BlockScope
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._session.connection import causes
 from tenure._session.connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, LeaseEvent
+from tenure._session.leases import checkpoints
 from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
 from tenure._session.older_sidecars import metadata_not_changed
@@ -88,6 +89,14 @@ class Lease:
         """Restart a leader's ``heartbeat_timeout``. The call is local, cheap and safe from any thread."""
         self._state.heartbeat()
 
+    @property
+    def last_checkpoint(self) -> bytes | None:
+        """The last state that this or an earlier leader stored with `checkpoint`, or None if none is stored.
+
+        Raises a `Definite` error if the state is unknown, as for a plain lease or with a sidecar before 0.7.0.
+        """
+        return checkpoints.read(self._state)
+
     def __repr__(self) -> str:
         return f"<Lease {self.name!r} token={self.token} {self._state.phase} remaining={self.remaining():.3f}s>"
 
@@ -109,6 +118,19 @@ class Lease:
         self._state.call_back(event, callback, self, self._connection.io_thread.mailbox())
 
     # ---- operations ----------------------------------------------------------------------------------------------
+
+    async def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:
+        """Store a state, such as an offset, that the election's next leader finds in `last_checkpoint`.
+
+        ``state`` is bytes, text or a JSON-serializable value of at most 16,384 bytes. A leader that was asked to stop
+        can still store one in its cleanup. Only `tenure lease retire` deletes it.
+
+        Raises LeaseLost if the lease is no longer held. After that or an `Indefinite` error, a write that was already
+        sent may have been stored, but it never replaces a later one.
+        """
+        self.raise_if_lost()
+        seconds = resolve_timeout(timeout, self._connection.options.timeout)
+        await checkpoints.write(self._state, state, seconds)
 
     async def check(self, *, timeout: Seconds | None = None) -> TokenCheck:
         """Ask the cluster whether the fencing token is current, with a linearizable read."""

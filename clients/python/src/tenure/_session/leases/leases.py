@@ -111,6 +111,8 @@ class Leases:
 
         def accept(session: Session, response: lease_pb2.AcquireLeaseResponse) -> LeaseState:
             lease = self._new_lease(session, name, response.token, response.already_held, stop_block)
+            if response.HasField("checkpoint"):
+                lease.checkpoint = response.checkpoint
             if candidacy is not None:
                 self._add_candidacy(lease, candidacy, wanted.capacity, is_declared=is_declared)
             return lease

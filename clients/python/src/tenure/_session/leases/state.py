@@ -89,6 +89,8 @@ class LeaseState:
         self.term_end = election_pb2.TERM_END_UNSPECIFIED
         self.term_error = ""
         self.heartbeat_at = time.monotonic()
+        self.checkpoint: lease_pb2.LeaseCheckpoint | None = None  # None if it is unknown (checkpoints.py)
+        self.checkpoint_sequence = 0
         self._releasing = False
         self._was_held: bool | None = None  # once the release has finished: whether the lease was still held
         self._waiting: tuple[Callable[[bool | None], object], ...] = ()  # the replies that wait for the release

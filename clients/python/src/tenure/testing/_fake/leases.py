@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tenure._session.connection import causes
+from tenure._session.leases import checkpoints
 from tenure.testing._fake.checks import (
     Code,
     check_lease_name,
@@ -14,6 +15,7 @@ from tenure.testing._fake.checks import (
     check_reason,
     check_sizes,
     conflict,
+    not_found,
     refusal,
 )
 from tenure.testing._fake.sessions import Session
@@ -30,6 +32,7 @@ class Held:
     metadata: str = ""
     # True if a kill switch made the fencing token stale. The holder keeps its slot until it releases the lease.
     killed: bool = False
+    checkpoint_sequence: int = 0
 
 
 @dataclass(eq=False)
@@ -46,6 +49,7 @@ class FakeLeases(FakeSwitches):
         self.waiting: dict[str, list[Waiter]] = {}
         self._later_holders: dict[str, list[Held]] = {}
         self._capacities: dict[str, int] = {}
+        self.elections: dict[str, list[Any]] = {}  # the checkpoints of each, oldest first
 
     def holders(self, name: str) -> list[Held]:
         return [self.leases[name], *self._later_holders.get(name, [])] if name in self.leases else []
@@ -138,23 +142,49 @@ class FakeLeases(FakeSwitches):
         self._check_not_killed(name)
         if name in self.leases and capacity != self._capacity(name):
             raise conflict("LEASE_CAPACITY_MISMATCH", f"{name} is in use with capacity {self._capacity(name)}")
+        if capacity != 1 and self.elections.get(name):
+            raise conflict("LEASE_CAPACITY_MISMATCH", f"{name} is an election with a checkpoint, so its capacity is 1")
         self._capacities[name] = capacity
+        if capacity != 1:
+            self.elections.pop(name, None)
+        elif request.HasField("election"):
+            self.elections.setdefault(name, [])
 
         # A holder keeps its fencing token, unless a kill has made that stale.
         held = self._held_by(session.session_id, name)
         if held is not None and not held.killed:
             held.metadata = request.metadata or held.metadata
-            return lease_pb2.AcquireLeaseResponse(token=held.token, already_held=True, ttl_ms=session.ttl_ms)
+            return self._build_grant(session, name, held.token, already_held=True)
         if held is not None:
             self._remove(name, held)
         if len(self.holders(name)) < capacity:
             token = self._grant(name, session.session_id, request.metadata)
-            return lease_pb2.AcquireLeaseResponse(token=token, ttl_ms=session.ttl_ms)
+            return self._build_grant(session, name, token, already_held=False)
 
         if not request.wait_ms:
             return self._held_error(name)
         self._enqueue(session, number, request)
         return None
+
+    def _build_grant(self, session: Session, name: str, token: int, *, already_held: bool) -> Any:
+        grant = lease_pb2.AcquireLeaseResponse(token=token, already_held=already_held, ttl_ms=session.ttl_ms)
+        if name in self.elections:
+            grant.checkpoint.SetInParent()
+            if stored := self.elections[name]:
+                grant.checkpoint.state = checkpoints.encode_state(stored[-1])
+        return grant
+
+    def _checkpoint_lease(self, session: Session, number: int, request: lease_pb2.CheckpointLeaseRequest) -> Any:
+        held = self._holder(request.name, request.token)
+        if held.killed:
+            raise conflict("TOKEN_STALE", f"a kill has made token {request.token} stale")
+        if request.name not in self.elections:
+            raise not_found("ELECTION_NOT_FOUND", f"{request.name} is a plain lease: only an election has a checkpoint")
+        if request.sequence <= held.checkpoint_sequence:
+            raise conflict("CHECKPOINT_SUPERSEDED", "this holder has stored a later checkpoint")
+        held.checkpoint_sequence = request.sequence
+        self.elections[request.name].append(request.state)
+        return lease_pb2.CheckpointLeaseResponse()
 
     def _enqueue(self, session: Session, number: int, request: lease_pb2.AcquireLeaseRequest) -> None:
         queue = self.waiting.setdefault(request.name, [])

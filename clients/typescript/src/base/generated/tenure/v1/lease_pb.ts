@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/lease.proto.
  */
 export const file_tenure_v1_lease: GenFile = /*@__PURE__*/
-  fileDesc("ChV0ZW51cmUvdjEvbGVhc2UucHJvdG8SCXRlbnVyZS52MSJfCghSZWFkSW5mbxIUCgxsaW5lYXJpemFibGUYASABKAgSFQoNYXBwbGllZF9pbmRleBgCIAEoAxIUCgxzdGFsZW5lc3NfbXMYAyABKAMSEAoIcmV2aXNpb24YBCABKAMivgEKC0xlYXNlSG9sZGVyEhIKCnNlc3Npb25faWQYASABKAkSDQoFdG9rZW4YAiABKAMSEgoKZ3JhbnRlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxIUCgxyZW1haW5pbmdfbXMYBSABKAMSEAoIbWV0YWRhdGEYBiABKAkSDQoFYWdlbnQYByABKAkSDAoEaG9zdBgIIAEoCRIRCglraWxsZWRfYnkYCSABKAkSCwoDcGlkGAogASgFIoUBCgtMZWFzZVdhaXRlchISCgpzZXNzaW9uX2lkGAEgASgJEhAKCHByaW9yaXR5GAIgASgFEhEKCXF1ZXVlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxINCgVhZ2VudBgFIAEoCRIMCgRob3N0GAYgASgJEgsKA3BpZBgHIAEoBSKeAgoFTGVhc2USDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEAoIY2FwYWNpdHkYAyABKAUSJwoHaG9sZGVycxgEIAMoCzIWLnRlbnVyZS52MS5MZWFzZUhvbGRlchInCgd3YWl0ZXJzGAUgAygLMhYudGVudXJlLnYxLkxlYXNlV2FpdGVyEhgKEGRlbGF5ZWRfdW50aWxfbXMYBiABKAMSFAoMaG9sZGVyX2NvdW50GAcgASgFEhQKDHdhaXRlcl9jb3VudBgIIAEoBRIRCglzd2l0Y2hfaWQYCSABKAkSEwoLc3dpdGNoX21vZGUYCiABKAkSJQoIZWxlY3Rpb24YCyABKAsyEy50ZW51cmUudjEuRWxlY3Rpb24imwIKE0FjcXVpcmVMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEhUKCGNhcGFjaXR5GAUgASgFSACIAQESFAoHd2FpdF9tcxgGIAEoA0gBiAEBEhAKCHByaW9yaXR5GAcgASgFEhUKDWxvY2tfZGVsYXlfbXMYCCABKAMSEAoIbWV0YWRhdGEYCSABKAkSKQoIZWxlY3Rpb24YCiABKAsyFy50ZW51cmUudjEuRWxlY3Rpb25TcGVjEhIKCnN0ZXBzX2Rvd24YCyABKAhCCwoJX2NhcGFjaXR5QgoKCF93YWl0X21zInMKFEFjcXVpcmVMZWFzZVJlc3BvbnNlEg0KBXRva2VuGAEgASgDEhQKDGFscmVhZHlfaGVsZBgCIAEoCBIOCgZ0dGxfbXMYAyABKAMSEAoIcmV2aXNpb24YBCABKAMSFAoMcmVtYWluaW5nX21zGAUgASgDIrkBChNSZWxlYXNlTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxINCgVhY3RvchgGIAEoCRIOCgZyZWFzb24YByABKAkSHwoDZW5kGAggASgOMhIudGVudXJlLnYxLlRlcm1FbmQSDQoFZXJyb3IYCSABKAkiKAoUUmVsZWFzZUxlYXNlUmVzcG9uc2USEAoIcmV2aXNpb24YASABKAMiugEKFFRyYW5zZmVyTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxIVCg10b19zZXNzaW9uX2lkGAYgASgJEg0KBWFjdG9yGAcgASgJEg4KBnJlYXNvbhgIIAEoCRIXCg9zdG9wX3RpbWVvdXRfbXMYCSABKAMiUAoVVHJhbnNmZXJMZWFzZVJlc3BvbnNlEg0KBXRva2VuGAEgASgDEhAKCHJldmlzaW9uGAIgASgDEhYKDmhvbGRlcl9zdG9wcGVkGAMgASgIImgKFVJldGlyZUVsZWN0aW9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRISCgpyZXF1ZXN0X2lkGAMgASgJEg0KBWFjdG9yGAQgASgJEg4KBnJlYXNvbhgFIAEoCSIYChZSZXRpcmVFbGVjdGlvblJlc3BvbnNlIkAKEUNoZWNrTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEg0KBXRva2VuGAMgASgDIrgBChJDaGVja0xlYXNlUmVzcG9uc2USJAoFc3RhdGUYASABKA4yFS50ZW51cmUudjEuVG9rZW5TdGF0ZRIVCg1jdXJyZW50X3Rva2VuGAIgASgDEhkKEWhvbGRlcl9zZXNzaW9uX2lkGAMgASgJEhQKDHJlbWFpbmluZ19tcxgEIAEoAxIhCgRyZWFkGAUgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvEhEKCWtpbGxlZF9ieRgGIAEoCSJcCg9HZXRMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSKwoLY29uc2lzdGVuY3kYAyABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiVgoQR2V0TGVhc2VSZXNwb25zZRIfCgVsZWFzZRgBIAEoCzIQLnRlbnVyZS52MS5MZWFzZRIhCgRyZWFkGAIgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIocBChFMaXN0TGVhc2VzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDgoGcHJlZml4GAIgASgJEhEKCXBhZ2Vfc2l6ZRgDIAEoBRISCgpwYWdlX3Rva2VuGAQgASgJEisKC2NvbnNpc3RlbmN5GAUgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5InIKEkxpc3RMZWFzZXNSZXNwb25zZRIgCgZsZWFzZXMYASADKAsyEC50ZW51cmUudjEuTGVhc2USFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJEiEKBHJlYWQYAyABKAsyEy50ZW51cmUudjEuUmVhZEluZm8iMwoTT2JzZXJ2ZUxlYXNlUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCSJJChRPYnNlcnZlTGVhc2VSZXNwb25zZRIfCgVsZWFzZRgBIAEoCzIQLnRlbnVyZS52MS5MZWFzZRIQCghyZXZpc2lvbhgCIAEoAypfCgtDb25zaXN0ZW5jeRIbChdDT05TSVNURU5DWV9VTlNQRUNJRklFRBAAEhwKGENPTlNJU1RFTkNZX0xJTkVBUklaQUJMRRABEhUKEUNPTlNJU1RFTkNZX0xPQ0FMEAIqcgoKVG9rZW5TdGF0ZRIbChdUT0tFTl9TVEFURV9VTlNQRUNJRklFRBAAEhcKE1RPS0VOX1NUQVRFX0NVUlJFTlQQARIVChFUT0tFTl9TVEFURV9TVEFMRRACEhcKE1RPS0VOX1NUQVRFX1VOS05PV04QAzKJBQoMTGVhc2VTZXJ2aWNlEk8KDEFjcXVpcmVMZWFzZRIeLnRlbnVyZS52MS5BY3F1aXJlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLkFjcXVpcmVMZWFzZVJlc3BvbnNlEk8KDFJlbGVhc2VMZWFzZRIeLnRlbnVyZS52MS5SZWxlYXNlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLlJlbGVhc2VMZWFzZVJlc3BvbnNlElIKDVRyYW5zZmVyTGVhc2USHy50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlcXVlc3QaIC50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlc3BvbnNlElUKDlJldGlyZUVsZWN0aW9uEiAudGVudXJlLnYxLlJldGlyZUVsZWN0aW9uUmVxdWVzdBohLnRlbnVyZS52MS5SZXRpcmVFbGVjdGlvblJlc3BvbnNlEkkKCkNoZWNrTGVhc2USHC50ZW51cmUudjEuQ2hlY2tMZWFzZVJlcXVlc3QaHS50ZW51cmUudjEuQ2hlY2tMZWFzZVJlc3BvbnNlEkMKCEdldExlYXNlEhoudGVudXJlLnYxLkdldExlYXNlUmVxdWVzdBobLnRlbnVyZS52MS5HZXRMZWFzZVJlc3BvbnNlEkkKCkxpc3RMZWFzZXMSHC50ZW51cmUudjEuTGlzdExlYXNlc1JlcXVlc3QaHS50ZW51cmUudjEuTGlzdExlYXNlc1Jlc3BvbnNlElEKDE9ic2VydmVMZWFzZRIeLnRlbnVyZS52MS5PYnNlcnZlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLk9ic2VydmVMZWFzZVJlc3BvbnNlMAFCZwoJdGVudXJlLnYxQgpMZWFzZVByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_election]);
+  fileDesc("ChV0ZW51cmUvdjEvbGVhc2UucHJvdG8SCXRlbnVyZS52MSJfCghSZWFkSW5mbxIUCgxsaW5lYXJpemFibGUYASABKAgSFQoNYXBwbGllZF9pbmRleBgCIAEoAxIUCgxzdGFsZW5lc3NfbXMYAyABKAMSEAoIcmV2aXNpb24YBCABKAMivgEKC0xlYXNlSG9sZGVyEhIKCnNlc3Npb25faWQYASABKAkSDQoFdG9rZW4YAiABKAMSEgoKZ3JhbnRlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxIUCgxyZW1haW5pbmdfbXMYBSABKAMSEAoIbWV0YWRhdGEYBiABKAkSDQoFYWdlbnQYByABKAkSDAoEaG9zdBgIIAEoCRIRCglraWxsZWRfYnkYCSABKAkSCwoDcGlkGAogASgFIoUBCgtMZWFzZVdhaXRlchISCgpzZXNzaW9uX2lkGAEgASgJEhAKCHByaW9yaXR5GAIgASgFEhEKCXF1ZXVlZF9tcxgDIAEoAxITCgtkZWFkbGluZV9tcxgEIAEoAxINCgVhZ2VudBgFIAEoCRIMCgRob3N0GAYgASgJEgsKA3BpZBgHIAEoBSKeAgoFTGVhc2USDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEAoIY2FwYWNpdHkYAyABKAUSJwoHaG9sZGVycxgEIAMoCzIWLnRlbnVyZS52MS5MZWFzZUhvbGRlchInCgd3YWl0ZXJzGAUgAygLMhYudGVudXJlLnYxLkxlYXNlV2FpdGVyEhgKEGRlbGF5ZWRfdW50aWxfbXMYBiABKAMSFAoMaG9sZGVyX2NvdW50GAcgASgFEhQKDHdhaXRlcl9jb3VudBgIIAEoBRIRCglzd2l0Y2hfaWQYCSABKAkSEwoLc3dpdGNoX21vZGUYCiABKAkSJQoIZWxlY3Rpb24YCyABKAsyEy50ZW51cmUudjEuRWxlY3Rpb24imwIKE0FjcXVpcmVMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEhUKCGNhcGFjaXR5GAUgASgFSACIAQESFAoHd2FpdF9tcxgGIAEoA0gBiAEBEhAKCHByaW9yaXR5GAcgASgFEhUKDWxvY2tfZGVsYXlfbXMYCCABKAMSEAoIbWV0YWRhdGEYCSABKAkSKQoIZWxlY3Rpb24YCiABKAsyFy50ZW51cmUudjEuRWxlY3Rpb25TcGVjEhIKCnN0ZXBzX2Rvd24YCyABKAhCCwoJX2NhcGFjaXR5QgoKCF93YWl0X21zIqMBChRBY3F1aXJlTGVhc2VSZXNwb25zZRINCgV0b2tlbhgBIAEoAxIUCgxhbHJlYWR5X2hlbGQYAiABKAgSDgoGdHRsX21zGAMgASgDEhAKCHJldmlzaW9uGAQgASgDEhQKDHJlbWFpbmluZ19tcxgFIAEoAxIuCgpjaGVja3BvaW50GAYgASgLMhoudGVudXJlLnYxLkxlYXNlQ2hlY2twb2ludCIvCg9MZWFzZUNoZWNrcG9pbnQSEgoFc3RhdGUYASABKAxIAIgBAUIICgZfc3RhdGUijgEKFkNoZWNrcG9pbnRMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEg0KBXRva2VuGAUgASgDEg0KBXN0YXRlGAYgASgMEhAKCHNlcXVlbmNlGAcgASgDIhkKF0NoZWNrcG9pbnRMZWFzZVJlc3BvbnNlIrkBChNSZWxlYXNlTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxINCgVhY3RvchgGIAEoCRIOCgZyZWFzb24YByABKAkSHwoDZW5kGAggASgOMhIudGVudXJlLnYxLlRlcm1FbmQSDQoFZXJyb3IYCSABKAkiKAoUUmVsZWFzZUxlYXNlUmVzcG9uc2USEAoIcmV2aXNpb24YASABKAMiugEKFFRyYW5zZmVyTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRINCgV0b2tlbhgFIAEoAxIVCg10b19zZXNzaW9uX2lkGAYgASgJEg0KBWFjdG9yGAcgASgJEg4KBnJlYXNvbhgIIAEoCRIXCg9zdG9wX3RpbWVvdXRfbXMYCSABKAMiUAoVVHJhbnNmZXJMZWFzZVJlc3BvbnNlEg0KBXRva2VuGAEgASgDEhAKCHJldmlzaW9uGAIgASgDEhYKDmhvbGRlcl9zdG9wcGVkGAMgASgIImgKFVJldGlyZUVsZWN0aW9uUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRISCgpyZXF1ZXN0X2lkGAMgASgJEg0KBWFjdG9yGAQgASgJEg4KBnJlYXNvbhgFIAEoCSIYChZSZXRpcmVFbGVjdGlvblJlc3BvbnNlIkAKEUNoZWNrTGVhc2VSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEg0KBXRva2VuGAMgASgDIrgBChJDaGVja0xlYXNlUmVzcG9uc2USJAoFc3RhdGUYASABKA4yFS50ZW51cmUudjEuVG9rZW5TdGF0ZRIVCg1jdXJyZW50X3Rva2VuGAIgASgDEhkKEWhvbGRlcl9zZXNzaW9uX2lkGAMgASgJEhQKDHJlbWFpbmluZ19tcxgEIAEoAxIhCgRyZWFkGAUgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvEhEKCWtpbGxlZF9ieRgGIAEoCSJcCg9HZXRMZWFzZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSKwoLY29uc2lzdGVuY3kYAyABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiVgoQR2V0TGVhc2VSZXNwb25zZRIfCgVsZWFzZRgBIAEoCzIQLnRlbnVyZS52MS5MZWFzZRIhCgRyZWFkGAIgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIocBChFMaXN0TGVhc2VzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDgoGcHJlZml4GAIgASgJEhEKCXBhZ2Vfc2l6ZRgDIAEoBRISCgpwYWdlX3Rva2VuGAQgASgJEisKC2NvbnNpc3RlbmN5GAUgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5InIKEkxpc3RMZWFzZXNSZXNwb25zZRIgCgZsZWFzZXMYASADKAsyEC50ZW51cmUudjEuTGVhc2USFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJEiEKBHJlYWQYAyABKAsyEy50ZW51cmUudjEuUmVhZEluZm8iMwoTT2JzZXJ2ZUxlYXNlUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCSJJChRPYnNlcnZlTGVhc2VSZXNwb25zZRIfCgVsZWFzZRgBIAEoCzIQLnRlbnVyZS52MS5MZWFzZRIQCghyZXZpc2lvbhgCIAEoAypfCgtDb25zaXN0ZW5jeRIbChdDT05TSVNURU5DWV9VTlNQRUNJRklFRBAAEhwKGENPTlNJU1RFTkNZX0xJTkVBUklaQUJMRRABEhUKEUNPTlNJU1RFTkNZX0xPQ0FMEAIqcgoKVG9rZW5TdGF0ZRIbChdUT0tFTl9TVEFURV9VTlNQRUNJRklFRBAAEhcKE1RPS0VOX1NUQVRFX0NVUlJFTlQQARIVChFUT0tFTl9TVEFURV9TVEFMRRACEhcKE1RPS0VOX1NUQVRFX1VOS05PV04QAzLjBQoMTGVhc2VTZXJ2aWNlEk8KDEFjcXVpcmVMZWFzZRIeLnRlbnVyZS52MS5BY3F1aXJlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLkFjcXVpcmVMZWFzZVJlc3BvbnNlEk8KDFJlbGVhc2VMZWFzZRIeLnRlbnVyZS52MS5SZWxlYXNlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLlJlbGVhc2VMZWFzZVJlc3BvbnNlElIKDVRyYW5zZmVyTGVhc2USHy50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlcXVlc3QaIC50ZW51cmUudjEuVHJhbnNmZXJMZWFzZVJlc3BvbnNlElgKD0NoZWNrcG9pbnRMZWFzZRIhLnRlbnVyZS52MS5DaGVja3BvaW50TGVhc2VSZXF1ZXN0GiIudGVudXJlLnYxLkNoZWNrcG9pbnRMZWFzZVJlc3BvbnNlElUKDlJldGlyZUVsZWN0aW9uEiAudGVudXJlLnYxLlJldGlyZUVsZWN0aW9uUmVxdWVzdBohLnRlbnVyZS52MS5SZXRpcmVFbGVjdGlvblJlc3BvbnNlEkkKCkNoZWNrTGVhc2USHC50ZW51cmUudjEuQ2hlY2tMZWFzZVJlcXVlc3QaHS50ZW51cmUudjEuQ2hlY2tMZWFzZVJlc3BvbnNlEkMKCEdldExlYXNlEhoudGVudXJlLnYxLkdldExlYXNlUmVxdWVzdBobLnRlbnVyZS52MS5HZXRMZWFzZVJlc3BvbnNlEkkKCkxpc3RMZWFzZXMSHC50ZW51cmUudjEuTGlzdExlYXNlc1JlcXVlc3QaHS50ZW51cmUudjEuTGlzdExlYXNlc1Jlc3BvbnNlElEKDE9ic2VydmVMZWFzZRIeLnRlbnVyZS52MS5PYnNlcnZlTGVhc2VSZXF1ZXN0Gh8udGVudXJlLnYxLk9ic2VydmVMZWFzZVJlc3BvbnNlMAFCZwoJdGVudXJlLnYxQgpMZWFzZVByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_election]);
 
 /**
  * @generated from message tenure.v1.ReadInfo
@@ -388,6 +388,14 @@ export type AcquireLeaseResponse = Message<"tenure.v1.AcquireLeaseResponse"> & {
    * @generated from field: int64 remaining_ms = 5;
    */
   remainingMs: bigint;
+
+  /**
+   * Unset if the checkpoint is UNKNOWN: for a plain lease, and below feature level 7. Do not start from the beginning
+   * then. A holder that got its lease without this response acquires it again to read the checkpoint.
+   *
+   * @generated from field: tenure.v1.LeaseCheckpoint checkpoint = 6;
+   */
+  checkpoint?: LeaseCheckpoint | undefined;
 };
 
 /**
@@ -396,6 +404,92 @@ export type AcquireLeaseResponse = Message<"tenure.v1.AcquireLeaseResponse"> & {
  */
 export const AcquireLeaseResponseSchema: GenMessage<AcquireLeaseResponse> = /*@__PURE__*/
   messageDesc(file_tenure_v1_lease, 5);
+
+/**
+ * The last acknowledged checkpoint of an election, or a later one.
+ *
+ * @generated from message tenure.v1.LeaseCheckpoint
+ */
+export type LeaseCheckpoint = Message<"tenure.v1.LeaseCheckpoint"> & {
+  /**
+   * Unset if no leader has stored a checkpoint.
+   *
+   * @generated from field: optional bytes state = 1;
+   */
+  state?: Uint8Array | undefined;
+};
+
+/**
+ * Describes the message tenure.v1.LeaseCheckpoint.
+ * Use `create(LeaseCheckpointSchema)` to create a new message.
+ */
+export const LeaseCheckpointSchema: GenMessage<LeaseCheckpoint> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_lease, 6);
+
+/**
+ * @generated from message tenure.v1.CheckpointLeaseRequest
+ */
+export type CheckpointLeaseRequest = Message<"tenure.v1.CheckpointLeaseRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: string name = 2;
+   */
+  name: string;
+
+  /**
+   * @generated from field: string session_id = 3;
+   */
+  sessionId: string;
+
+  /**
+   * @generated from field: string request_id = 4;
+   */
+  requestId: string;
+
+  /**
+   * @generated from field: int64 token = 5;
+   */
+  token: bigint;
+
+  /**
+   * At most 16,384 bytes.
+   *
+   * @generated from field: bytes state = 6;
+   */
+  state: Uint8Array;
+
+  /**
+   * At least 1, and higher than in each earlier write with this fencing token. A retry repeats its number. A write that
+   * arrives after a later one fails with CHECKPOINT_SUPERSEDED.
+   *
+   * @generated from field: int64 sequence = 7;
+   */
+  sequence: bigint;
+};
+
+/**
+ * Describes the message tenure.v1.CheckpointLeaseRequest.
+ * Use `create(CheckpointLeaseRequestSchema)` to create a new message.
+ */
+export const CheckpointLeaseRequestSchema: GenMessage<CheckpointLeaseRequest> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_lease, 7);
+
+/**
+ * @generated from message tenure.v1.CheckpointLeaseResponse
+ */
+export type CheckpointLeaseResponse = Message<"tenure.v1.CheckpointLeaseResponse"> & {
+};
+
+/**
+ * Describes the message tenure.v1.CheckpointLeaseResponse.
+ * Use `create(CheckpointLeaseResponseSchema)` to create a new message.
+ */
+export const CheckpointLeaseResponseSchema: GenMessage<CheckpointLeaseResponse> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_lease, 8);
 
 /**
  * @generated from message tenure.v1.ReleaseLeaseRequest
@@ -440,7 +534,7 @@ export type ReleaseLeaseRequest = Message<"tenure.v1.ReleaseLeaseRequest"> & {
 
   /**
    * For the holder of an election: why its term ended, and at most 1,024 bytes of its error. Sidecars before 0.6.0
-   * reject both fields.
+   * reject both fields, and those before 0.7.0 reject TERM_END_SESSION_EXPIRED.
    *
    * @generated from field: tenure.v1.TermEnd end = 8;
    */
@@ -457,7 +551,7 @@ export type ReleaseLeaseRequest = Message<"tenure.v1.ReleaseLeaseRequest"> & {
  * Use `create(ReleaseLeaseRequestSchema)` to create a new message.
  */
 export const ReleaseLeaseRequestSchema: GenMessage<ReleaseLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 6);
+  messageDesc(file_tenure_v1_lease, 9);
 
 /**
  * @generated from message tenure.v1.ReleaseLeaseResponse
@@ -474,7 +568,7 @@ export type ReleaseLeaseResponse = Message<"tenure.v1.ReleaseLeaseResponse"> & {
  * Use `create(ReleaseLeaseResponseSchema)` to create a new message.
  */
 export const ReleaseLeaseResponseSchema: GenMessage<ReleaseLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 7);
+  messageDesc(file_tenure_v1_lease, 10);
 
 /**
  * @generated from message tenure.v1.TransferLeaseRequest
@@ -537,7 +631,7 @@ export type TransferLeaseRequest = Message<"tenure.v1.TransferLeaseRequest"> & {
  * Use `create(TransferLeaseRequestSchema)` to create a new message.
  */
 export const TransferLeaseRequestSchema: GenMessage<TransferLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 8);
+  messageDesc(file_tenure_v1_lease, 11);
 
 /**
  * @generated from message tenure.v1.TransferLeaseResponse
@@ -568,7 +662,7 @@ export type TransferLeaseResponse = Message<"tenure.v1.TransferLeaseResponse"> &
  * Use `create(TransferLeaseResponseSchema)` to create a new message.
  */
 export const TransferLeaseResponseSchema: GenMessage<TransferLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 9);
+  messageDesc(file_tenure_v1_lease, 12);
 
 /**
  * @generated from message tenure.v1.RetireElectionRequest
@@ -605,7 +699,7 @@ export type RetireElectionRequest = Message<"tenure.v1.RetireElectionRequest"> &
  * Use `create(RetireElectionRequestSchema)` to create a new message.
  */
 export const RetireElectionRequestSchema: GenMessage<RetireElectionRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 10);
+  messageDesc(file_tenure_v1_lease, 13);
 
 /**
  * @generated from message tenure.v1.RetireElectionResponse
@@ -618,7 +712,7 @@ export type RetireElectionResponse = Message<"tenure.v1.RetireElectionResponse">
  * Use `create(RetireElectionResponseSchema)` to create a new message.
  */
 export const RetireElectionResponseSchema: GenMessage<RetireElectionResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 11);
+  messageDesc(file_tenure_v1_lease, 14);
 
 /**
  * @generated from message tenure.v1.CheckLeaseRequest
@@ -645,7 +739,7 @@ export type CheckLeaseRequest = Message<"tenure.v1.CheckLeaseRequest"> & {
  * Use `create(CheckLeaseRequestSchema)` to create a new message.
  */
 export const CheckLeaseRequestSchema: GenMessage<CheckLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 12);
+  messageDesc(file_tenure_v1_lease, 15);
 
 /**
  * @generated from message tenure.v1.CheckLeaseResponse
@@ -692,7 +786,7 @@ export type CheckLeaseResponse = Message<"tenure.v1.CheckLeaseResponse"> & {
  * Use `create(CheckLeaseResponseSchema)` to create a new message.
  */
 export const CheckLeaseResponseSchema: GenMessage<CheckLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 13);
+  messageDesc(file_tenure_v1_lease, 16);
 
 /**
  * @generated from message tenure.v1.GetLeaseRequest
@@ -719,7 +813,7 @@ export type GetLeaseRequest = Message<"tenure.v1.GetLeaseRequest"> & {
  * Use `create(GetLeaseRequestSchema)` to create a new message.
  */
 export const GetLeaseRequestSchema: GenMessage<GetLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 14);
+  messageDesc(file_tenure_v1_lease, 17);
 
 /**
  * @generated from message tenure.v1.GetLeaseResponse
@@ -743,7 +837,7 @@ export type GetLeaseResponse = Message<"tenure.v1.GetLeaseResponse"> & {
  * Use `create(GetLeaseResponseSchema)` to create a new message.
  */
 export const GetLeaseResponseSchema: GenMessage<GetLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 15);
+  messageDesc(file_tenure_v1_lease, 18);
 
 /**
  * @generated from message tenure.v1.ListLeasesRequest
@@ -784,7 +878,7 @@ export type ListLeasesRequest = Message<"tenure.v1.ListLeasesRequest"> & {
  * Use `create(ListLeasesRequestSchema)` to create a new message.
  */
 export const ListLeasesRequestSchema: GenMessage<ListLeasesRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 16);
+  messageDesc(file_tenure_v1_lease, 19);
 
 /**
  * @generated from message tenure.v1.ListLeasesResponse
@@ -811,7 +905,7 @@ export type ListLeasesResponse = Message<"tenure.v1.ListLeasesResponse"> & {
  * Use `create(ListLeasesResponseSchema)` to create a new message.
  */
 export const ListLeasesResponseSchema: GenMessage<ListLeasesResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 17);
+  messageDesc(file_tenure_v1_lease, 20);
 
 /**
  * @generated from message tenure.v1.ObserveLeaseRequest
@@ -833,7 +927,7 @@ export type ObserveLeaseRequest = Message<"tenure.v1.ObserveLeaseRequest"> & {
  * Use `create(ObserveLeaseRequestSchema)` to create a new message.
  */
 export const ObserveLeaseRequestSchema: GenMessage<ObserveLeaseRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 18);
+  messageDesc(file_tenure_v1_lease, 21);
 
 /**
  * @generated from message tenure.v1.ObserveLeaseResponse
@@ -855,7 +949,7 @@ export type ObserveLeaseResponse = Message<"tenure.v1.ObserveLeaseResponse"> & {
  * Use `create(ObserveLeaseResponseSchema)` to create a new message.
  */
 export const ObserveLeaseResponseSchema: GenMessage<ObserveLeaseResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_lease, 19);
+  messageDesc(file_tenure_v1_lease, 22);
 
 /**
  * @generated from enum tenure.v1.Consistency
@@ -964,7 +1058,20 @@ export const LeaseService: GenService<{
     output: typeof TransferLeaseResponseSchema;
   },
   /**
-   * Forgets an election that has no candidates, and ends its alert.
+   * Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
+   * fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+   *
+   * An election with a checkpoint keeps the capacity 1, and stays until it is retired.
+   *
+   * @generated from rpc tenure.v1.LeaseService.CheckpointLease
+   */
+  checkpointLease: {
+    methodKind: "unary";
+    input: typeof CheckpointLeaseRequestSchema;
+    output: typeof CheckpointLeaseResponseSchema;
+  },
+  /**
+   * Forgets an election that has no candidates, deletes its checkpoint, and ends its alert.
    *
    * @generated from rpc tenure.v1.LeaseService.RetireElection
    */

@@ -748,7 +748,8 @@ export const ClusterNoteSchema: GenMessage<ClusterNote> = /*@__PURE__*/
   messageDesc(file_tenure_v1_overview, 8);
 
 /**
- * The usage of a cluster-wide limit.
+ * The usage of a cluster-wide limit. "elections" is listed only when it is nearly full, and with `tenant` it is the
+ * limit of that tenant.
  *
  * @generated from message tenure.v1.LimitUse
  */
