@@ -88,7 +88,7 @@ async def test_observer_leaves_a_silent_sidecar_or_raises(nodes: list[Process]) 
         tenure.connect(addresses[1], timeout=30) as holder,
         asyncio.timeout(60),
     ):
-        moving, staying = mobile.observe("job"), bound.observe("job")
+        moving, staying = mobile.observe("job"), bound.observe("job", on_outage="raise")
         assert not (await anext(moving)).held
         assert not (await anext(staying)).held
         nodes[0].signal(signal.SIGSTOP)
@@ -96,3 +96,78 @@ async def test_observer_leaves_a_silent_sidecar_or_raises(nodes: list[Process]) 
         assert (await anext(moving)).held
         with pytest.raises(tenure.Unavailable, match="no sidecar has confirmed"):
             await anext(staying)
+
+
+IMPATIENT = {"ttl_ms": 1_000, "timeout": 1}
+
+
+async def test_clients_outlast_an_outage_and_agents_raise(sidecar: Process, caplog: pytest.LogCaptureFixture) -> None:
+    agent = tenure.Agent("follower", sidecar.address, **IMPATIENT)
+    blocking = await asyncio.to_thread(tenure.connect_sync, sidecar.address, session=False, **IMPATIENT)
+    async with tenure.connect(sidecar.address, session=False, **IMPATIENT) as client, asyncio.timeout(60):
+        of_thread = blocking.observe("sync")
+        of_client = client.observe("async")
+        retrying = agent.observe("retrying", on_outage="retry")
+        raising = agent.observe("raising")
+
+        def read_all():
+            return [asyncio.to_thread(next, of_thread), anext(of_client), anext(retrying)]
+
+        try:
+            await asyncio.gather(*read_all(), anext(raising))
+            sidecar.kill()
+            reads = [asyncio.ensure_future(each) for each in read_all()]
+            for states in (raising, client.observe("later", on_outage="raise")):
+                with pytest.raises(tenure.Unavailable):
+                    await anext(states)
+            assert "stopped observing lease raising" in caplog.text
+            assert not any(each.done() for each in reads)
+            sidecar.start()
+            for state in await asyncio.gather(*reads):
+                assert caplog.text.count(f"cannot observe lease {state.name},") == 1
+                assert caplog.text.count(f"observing lease {state.name} again") == 1
+        finally:
+            await asyncio.gather(agent.close(), asyncio.to_thread(blocking.close))
+
+
+async def test_retrying_agent_waits_for_its_first_sidecar(sidecar: Process, caplog: pytest.LogCaptureFixture) -> None:
+    sidecar.kill()
+    agent, closed = (tenure.Agent("follower", sidecar.address, connect_timeout=0.1) for _ in range(2))
+    async with asyncio.timeout(60):
+        waiting = asyncio.ensure_future(anext(agent.observe("job", on_outage="retry")))
+        ending = asyncio.ensure_future(anext(closed.observe("other", on_outage="retry")))
+        with pytest.raises(tenure.ConnectError):
+            await anext(agent.observe("other"))
+        await closed.close()
+        with pytest.raises(tenure.ClientClosed):
+            await ending
+        sidecar.start()
+        assert not (await waiting).held
+    assert caplog.text.count("cannot observe lease job") == caplog.text.count("observing lease job again") == 1
+    await agent.close()
+
+
+async def test_shutdown_ends_retrying_observers(sidecar: Process, caplog: pytest.LogCaptureFixture) -> None:
+    agent = tenure.Agent("follower", sidecar.address)
+    blocking = await asyncio.to_thread(agent.connect_sync)
+    try:
+        async with agent.lifespan():
+            client = await agent.connect()
+            sidecar.kill()
+            reads = asyncio.gather(
+                anext(client.observe("a")), asyncio.to_thread(next, blocking.observe("b")), return_exceptions=True
+            )
+            await eventually(lambda: caplog.text.count("cannot observe") == 2, 60)
+        assert [type(each) for each in await asyncio.wait_for(reads, 60)] == [tenure.ClientClosed] * 2
+    finally:
+        await asyncio.to_thread(blocking.close)
+
+
+async def test_retrying_observer_raises_permanent_errors(sidecar: Process) -> None:
+    async with tenure.connect(sidecar.address) as client, asyncio.timeout(60):
+        with pytest.raises(tenure.InvalidArgument):
+            await anext(client.observe(""))
+        with pytest.raises(ValueError, match="on_outage must be"):
+            client.observe("job", on_outage="wait")
+        with pytest.raises(tenure.TenureError, match="stranger"):
+            await anext(tenure.Agent("a", sidecar.address, tenant="stranger").observe("job", on_outage="retry"))

@@ -60,6 +60,8 @@ test("a change ends the wait for the next read", async (t) => {
 test("an observer ends with its signal, its agent or bad input", async (t) => {
   const agent = follower(t);
   await assert.rejects(agent.observe("").next(), InvalidArgument);
+  await assert.rejects(agent.observe("", { onOutage: "retry" }).next(), InvalidArgument);
+  await assert.rejects(agent.observe("a", { onOutage: "wait" as never }).next(), InvalidArgument);
   await assert.rejects(agent.getLease(7 as never), InvalidArgument);
   const stop = new AbortController();
   const stopped = agent.observe("a", { signal: stop.signal });
@@ -75,4 +77,25 @@ test("an observer at a silent sidecar throws", async (t) => {
   sidecar.signal("SIGSTOP");
   t.after(() => sidecar.signal("SIGCONT"));
   await assert.rejects(states.next(), Unavailable);
+});
+
+test("a retrying observer logs an outage once, and still ends with its signal or agent", async (t) => {
+  const lines: string[] = [];
+  const count = (text: string) => lines.filter((line) => line.includes(text)).length;
+  const options = { timeout: "500ms", logger: { ...console, warn: (line: string) => lines.push(line) } } as const;
+  const [agent, closing] = [follower(t, options), follower(t, options)];
+  await (await connect(t, sidecar.address).connection.session()).call("acquireLease", { name: "kept" });
+  sidecar.signal("SIGSTOP");
+  t.after(() => sidecar.signal("SIGCONT"));
+  const stop = new AbortController();
+  const kept = agent.observe("kept", { onOutage: "retry" }).next();
+  const stopped = agent.observe("a", { onOutage: "retry", signal: stop.signal }).next();
+  const closed = closing.observe("b", { onOutage: "retry" }).next();
+  for (let round = 0; round < 4; round++) await assert.rejects(agent.observe("c").next(), Unavailable);
+  assert.equal(count('stopped observing lease "c"'), 4);
+  await Promise.all([assert.rejects(stopped, { name: "AbortError" }), stop.abort()]);
+  await Promise.all([assert.rejects(closed, AgentClosed), closing.close()]);
+  sidecar.signal("SIGCONT");
+  assert.equal((await kept).value?.holders.length, 1);
+  assert.deepEqual([count('cannot observe lease "kept"'), count('observing lease "kept" again')], [1, 1]);
 });

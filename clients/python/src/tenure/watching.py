@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from typing import Literal
 
 import grpc
 import grpc.aio
@@ -15,10 +18,13 @@ from tenure._base.runtime.loop import on_io_thread
 from tenure._session.connection.connection import Connection, is_task_cancelled
 from tenure._session.connection.jitter import negative_jitter
 from tenure._session.connection.quota_log import log_if_exhausted
+from tenure._session.leases.waits import Waits
 from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
 from tenure.values import Event, LeaseInfo, event, lease_info
 
 __all__ = ["Watch", "observe"]
+
+log = logging.getLogger("tenure")
 
 BACKOFF_FIRST = 0.05
 BACKOFF_MAX = 1.0
@@ -144,14 +150,76 @@ class Watch(AsyncIterator[Event]):
             self._connection.io_thread.post(self._drop_stream)
 
 
-async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterator[LeaseInfo]:
-    """Yield the current state of a lease, and then its state after every change."""
-    request = lease_pb2.ObserveLeaseRequest(tenant=tenant, name=name)
-    backoff = _Backoff(connection)
+class OutageLog:
+    """Logs the start and the end of one outage of an observer."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._has_warned = False
+
+    def warn(self, error: errors.TenureError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("cannot observe lease %s, so its holders may change unnoticed: %s", self._name, error.message)
+
+    def end(self) -> None:
+        if self._has_warned:
+            self._has_warned = False
+            log.warning("observing lease %s again", self._name)  # A log that shows the start must show the end.
+
+
+def check_on_outage(on_outage: str) -> None:
+    if on_outage not in ("retry", "raise"):
+        raise ValueError(f'on_outage must be "retry" or "raise", not {on_outage!r}')
+
+
+async def observe(
+    connection: Connection,
+    tenant: str,
+    name: str,
+    on_outage: Literal["retry", "raise"] = "retry",
+    waits: Waits | None = None,
+) -> AsyncIterator[LeaseInfo]:
+    """Yield the current state of a lease, and then its state after every change. ``waits`` can end its retries."""
+    async with aclosing(_read_streams(connection, tenant, name)) as results:
+        async for result in results:
+            if isinstance(result, LeaseInfo):
+                yield result
+                continue
+            async with (Waits() if waits is None else waits).until_shutdown():
+                state = await _wait_for_recovery(connection, name, results, raises=on_outage == "raise")
+            yield state
+
+
+async def _wait_for_recovery(
+    connection: Connection, name: str, results: AsyncIterator[LeaseInfo | errors.TenureError], *, raises: bool
+) -> LeaseInfo:
+    """Return the first state after a stream has failed. It is an outage only once every address has failed too."""
     options = connection.options
     patience_s = max(options.timing.ttl_ms / 1000, options.timeout)
     clock = asyncio.get_running_loop().time
-    failing_since = 0.0
+    deadline = clock() + patience_s
+    outage = OutageLog(name)
+    failures = 0
+    while isinstance(result := await anext(results), errors.TenureError):
+        failures += 1
+        if failures >= len(options.addresses):
+            outage.warn(result)
+            if raises and clock() >= deadline:
+                message = f"no sidecar has confirmed the state of {name!r} for {patience_s:g} s: {result.message}"
+                # In a background task, the error may never be seen.
+                log.warning('stopped observing lease %s. Pass on_outage="retry" to wait for a sidecar instead', name)
+                raise errors.Unavailable(message, reason=result.reason)
+    outage.end()
+    return result
+
+
+async def _read_streams(
+    connection: Connection, tenant: str, name: str
+) -> AsyncGenerator[LeaseInfo | errors.TenureError]:
+    """Open one stream after another. Yield the states of each, and then the temporary error that has ended it."""
+    request = lease_pb2.ObserveLeaseRequest(tenant=tenant, name=name)
+    backoff = _Backoff(connection)
     while True:
         connection.check_usable()
         channel = await connection.resolve_channel()
@@ -172,11 +240,7 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
         finally:
             if connection.owner.is_current:  # A forked child must not use the parent's call.
                 call.cancel()
-        if not backoff.failures:
-            failing_since = clock()
-        elif backoff.failures >= len(options.addresses) and clock() - failing_since >= patience_s:
-            message = f"no sidecar has confirmed the state of {name!r} for {patience_s:g} s: {error.message}"
-            raise errors.Unavailable(message, reason=error.reason)
+        yield error
         await backoff.wait_after(error)
 
 

@@ -250,10 +250,15 @@ export class Agent implements AsyncDisposable {
   /**
    * Yields the state of a lease, and then each change. Use it with `for await`. Quick changes may be merged.
    *
-   * It confirms the state every 5 s, and throws `Unavailable` if no sidecar does so within the agent's `timeout`.
+   * It confirms the state every 5 s. If no sidecar does so within the agent's `timeout`, it logs the outage and throws
+   * `Unavailable`. With `onOutage: "retry"`, it instead yields nothing until a sidecar responds, so the last state may
+   * be outdated. Permanent errors, `signal` and `close` always end it.
    */
-  observe(name: string, options?: { signal?: AbortSignal }): AsyncGenerator<LeaseInfo, void> {
-    return observe(this.#connection, name, options);
+  observe(
+    name: string,
+    options?: { signal?: AbortSignal; onOutage?: "retry" | "raise" },
+  ): AsyncGenerator<LeaseInfo, void> {
+    return observe(this.#connection, name, this.#log, options);
   }
 
   /** Puts work outside a run under the kill switches of a job, or of the tenant. Rejects with `SwitchedOff`. */

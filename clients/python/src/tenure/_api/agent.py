@@ -341,11 +341,16 @@ class Agent(AgentCalls):
         return client
 
     @asynccontextmanager
-    async def _borrow(self) -> AsyncIterator[Client]:
+    async def _borrow(self, on_timeout: Callable[[errors.ConnectError], None] | None = None) -> AsyncIterator[Client]:
         opened = self._get_or_open(asyncio.get_running_loop())
         with opened.borrowed():
-            if not opened.attached:
-                await opened.connection.io_thread.run_async(opened.ready)
+            while not opened.attached:
+                try:
+                    await opened.connection.io_thread.run_async(opened.ready)
+                except errors.ConnectError as error:
+                    if on_timeout is None or opened.rejection is not None:
+                        raise
+                    on_timeout(error)
             yield opened.client
 
     @contextmanager

@@ -6,10 +6,13 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar
 
 from tenure._api.client import Client
 from tenure._api.sync import SyncClient
+from tenure._base import errors
+from tenure.values import LeaseInfo
+from tenure.watching import OutageLog, check_on_outage
 
 __all__ = ["AgentCalls"]
 
@@ -73,8 +76,13 @@ def _describe(wrapper: Callable[..., object], method: Callable[..., object], nam
 
 
 class AgentCalls:
-    def _borrow(self) -> AbstractAsyncContextManager[Client]:
-        """Lend the connected client of this event loop for one call."""
+    def _borrow(
+        self, on_timeout: Callable[[errors.ConnectError], None] | None = None
+    ) -> AbstractAsyncContextManager[Client]:
+        """Lend the connected client of this event loop for one call.
+
+        ``on_timeout`` receives the error after each ``connect_timeout``. Unless it raises, the wait continues.
+        """
         raise NotImplementedError
 
     def _borrow_sync(self) -> AbstractContextManager[SyncClient]:
@@ -93,4 +101,22 @@ class AgentCalls:
     list_approvals = _forward(Client.list_approvals)
     decide_approval = _forward(Client.decide_approval)
     get_lease = _forward(Client.get_lease)
-    observe = _forward_iterator(Client.observe)
+
+    async def observe(self, name: str, *, on_outage: Literal["retry", "raise"] = "raise") -> AsyncIterator[LeaseInfo]:
+        """Yield the current state of a lease, and then its state after every change. See `Client.observe`.
+
+        An outage is logged. By default, it raises Unavailable after the session's TTL, or ConnectError if the agent has
+        never connected. With ``on_outage="retry"``, the iterator yields nothing until a sidecar responds.
+        """
+        check_on_outage(on_outage)
+        outage = OutageLog(name)
+
+        def on_timeout(error: errors.ConnectError) -> None:
+            outage.warn(error)
+            if on_outage == "raise":
+                raise error
+
+        async with self._borrow(on_timeout) as client:
+            async for state in client.observe(name, on_outage=on_outage):
+                outage.end()
+                yield state

@@ -10,7 +10,7 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 import grpc
 import grpc.aio
@@ -53,7 +53,7 @@ from tenure.v1 import (
     session_pb2,
 )
 from tenure.values import EventKind, LeaseInfo, RecordInfo, TokenCheck, lease_info, record_info, token_check
-from tenure.watching import Watch, observe
+from tenure.watching import Watch, check_on_outage, observe
 
 __all__ = ["Client", "ConnectOptions", "Connecting", "connect"]
 
@@ -452,14 +452,21 @@ class Client(JobCalls):
         tenant = "" if all_tenants else self.tenant
         return Watch(self._connection, tenant, from_revision, tuple(kind.value for kind in kinds), subject_prefix)
 
-    def observe(self, name: str) -> AsyncIterator[LeaseInfo]:
+    def observe(self, name: str, *, on_outage: Literal["retry", "raise"] = "retry") -> AsyncIterator[LeaseInfo]:
         """Yield the current state of a lease, and then its state after every change.
 
-        If its sidecar fails or is partitioned, the iterator reconnects, to the next address if there are several. It
-        raises Unavailable once that has failed for the session's TTL, and for at least the client's ``timeout``.
+        If its sidecar fails or is partitioned, the iterator reconnects, to the next address if there are several. If
+        none responds, it logs the outage and yields nothing, so the last state may be outdated.
+
+        With ``on_outage="retry"``, it waits for a sidecar and then yields the current state. With "raise", it raises
+        Unavailable after the session's TTL, or the client's ``timeout`` if that is longer. Both raise permanent errors
+        at once, and ClientClosed when the client closes.
         """
+        check_on_outage(on_outage)
         self._connection.check_usable()
-        return self._connection.io_thread.iterate(lambda: observe(self._connection, self.tenant, normalize_name(name)))
+        return self._connection.io_thread.iterate(
+            lambda: observe(self._connection, self.tenant, normalize_name(name), on_outage, self._state.leases.waits)
+        )
 
     # ---- idempotency keys ----------------------------------------------------------------------------------------
 
