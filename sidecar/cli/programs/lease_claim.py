@@ -62,3 +62,12 @@ def report_end(lease: tenure.Lease, end: election_pb2.TermEnd.ValueType, error: 
     state = state_of(lease)
     state.term_end = end
     state.term_error = error
+
+
+def report_if_expiring(lease: tenure.Lease) -> None:
+    """Report an interrupted term as expired if its session was not renewed in time, unless it had already ended."""
+    from tenure.lease import state_of
+
+    state = state_of(lease)
+    if state.was_expiring and not state.term_end:
+        state.term_end = election_pb2.TERM_END_SESSION_EXPIRED

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 from tenure._jobs.commands.child import GuardedChild, NotStarted
 
 from sidecar.cli.programs.cluster_wait import raise_if_not_ready
-from sidecar.cli.programs.lease_claim import LeaseClaim, parse_election, report_end
+from sidecar.cli.programs.lease_claim import LeaseClaim, parse_election, report_end, report_if_expiring
 from sidecar.cli.programs.lease_wait import LeaseWait
 from sidecar.cli.programs.signals import CLEANUP_S, Signals
 from sidecar.cli.terminal.calls import calling
@@ -231,10 +231,13 @@ class LeasedCommand:
                 if not child.overdue and not is_transferred:
                     self.own_status = status
                     self._report_exit(lease, status)
+                elif not is_transferred and lease.valid:  # A renewal has arrived, but too late for the command.
+                    report_end(lease, election_pb2.TERM_END_SESSION_EXPIRED)
 
                 await child.wait_descendants()
                 await self._handle_leftovers(child)
             except asyncio.CancelledError:  # Send SIGTERM now, and SIGKILL before the lease can change hands.
+                report_if_expiring(lease)
                 child.stop(lease.remaining() - KILL_MARGIN_S)
                 await child.wait_descendants()
                 if child.stuck:

@@ -153,7 +153,11 @@ async def test_election_is_declared_when_the_level_rises(server):
         assert hung.leases[0].valid
 
 
-async def test_failing_terms_back_off_until_a_success(server, monkeypatch):
+@pytest.mark.parametrize(
+    ("lasted_s", "expected"),
+    [(0, [1, 2, 4, 8, 16, 30, 30, 1, 1, 2]), (20, [1, 1, 1, 1, 1, 10, 10, 1, 1, 1]), (45, [1] * 10)],
+)
+async def test_failing_terms_back_off_until_a_success(server, monkeypatch, lasted_s, expected):
     delays = []
 
     async def record(campaign, seconds):
@@ -161,11 +165,12 @@ async def test_failing_terms_back_off_until_a_success(server, monkeypatch):
 
     monkeypatch.undo()
     monkeypatch.setattr(leaders._Campaign, "_back_off", record)
+    monkeypatch.setattr(Term, "age_s", lasted_s)
     agent = tenure.Agent("failing", server.address)
     agent.leader("poller")(lambda lease: len(delays) == 7 or {}["secret"])
     async with agent.lifespan():
         await eventually(lambda: len(delays) >= 10)
-    assert delays[:10] == [1, 2, 4, 8, 16, 30, 30, 1, 1, 2]
+    assert delays[:10] == expected
     assert ends(server)[6:8] == [pb.TERM_END_FAILED, pb.TERM_END_RETURNED]
     assert requests(server, "release_lease")[0].error == "KeyError: 'secret'"
 

@@ -38,7 +38,7 @@ from tenure._api.jobs.options import HandlerOptions, JobOptions
 from tenure._api.sync import SyncClient, SyncLease
 from tenure._base import errors
 from tenure._base.forwarding import publish_as
-from tenure._base.names import job_name
+from tenure._base.names import job_name, normalize_name
 from tenure._base.runtime import forks
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.scopes import wait_uninterrupted
@@ -276,6 +276,8 @@ class Agent(AgentCalls):
         self._handlers: wiring.handlers.Handlers | None = None
         self._jobs: dict[str, Callable[[Client], object]] = {}
         self._leaders: dict[str, wiring.leaders.Leader] = {}
+        # The leader that was removed last, and earlier ones whose campaigns were then still ending.
+        self._removed_leaders: dict[str, wiring.leaders.Leader] = {}
         self._opened: dict[asyncio.AbstractEventLoop | None, _LazyClient] = {}
         self._lifespans: dict[asyncio.AbstractEventLoop, _Lifespan] = {}
         _agents.add(self)
@@ -301,8 +303,10 @@ class Agent(AgentCalls):
     def _register_handlers(self, opened: _LazyClient) -> None:
         for register in self._jobs.values():
             register(opened.client)
-        for leader in self._leaders.values():
-            opened.state.leaders.add(leader)
+        if self._leaders or self._removed_leaders:  # The agent also serves with no leader left.
+            leaders = opened.state.leaders
+            for leader in self._leaders.values():
+                leaders.add(leader)
 
     def _forget_unusable(self) -> None:
         unusable = {loop: opened for loop, opened in list(self._opened.items()) if not opened.usable}
@@ -495,7 +499,7 @@ class Agent(AgentCalls):
         # Applications on one event loop share the work. The first one starts it, and the last one ends it.
         lifespan = self._lifespans.setdefault(loop, _Lifespan(finish_timeout))
         lifespan.applications += 1
-        has_work = self._jobs or self._leaders
+        has_work = bool(self._jobs or self._leaders or self._removed_leaders)
         if lifespan.serving is None and has_work:
             lifespan.serving = asyncio.create_task(self._work_with_retries(lifespan.stop, lifespan.finish_timeout))
         try:
@@ -548,12 +552,16 @@ class Agent(AgentCalls):
         every write. The function is cancelled before the lease can expire, by a kill switch, and at shutdown. When it
         has ended for any reason, the replica releases the lease and waits for it again.
 
+        At a shutdown or a transfer, an async function first gets up to 5 seconds to finish its open idempotency keys.
+        New keys wait meanwhile, unless they are nested in an open one.
+
         A plain function gets a `SyncLease` and runs in a thread, which cannot be cancelled. It must return by itself:
         ``while not lease.wait_cancelled(5): ...``. The function is returned unchanged.
 
         With ``heartbeat_timeout``, the function is also stopped if it does not call ``lease.heartbeat()`` for that many
         seconds. If it is still running a TTL later and a standby waits, the lease passes on, and only the fencing token
-        protects its writes. Without the option, a function that hangs keeps its lease.
+        protects its writes. Without the option, a function that hangs keeps its lease. A blocked event loop is
+        reported after a TTL, or after ``heartbeat_timeout`` if that is longer.
 
         Operators see ``owner`` and ``runbook_url``. With an owner, the election's problems reach alerts and webhooks.
         """
@@ -567,7 +575,9 @@ class Agent(AgentCalls):
             with _opening_lock:
                 wiring.leaders.check_function(name, function, self._leaders.get(name))
                 # A redefinition, as after a module reload, keeps the `Leader` that the clients already have, and only
-                # replaces its function and options.
+                # replaces its function and options. A removed one is reused too, because its function may still run.
+                if name in self._removed_leaders:
+                    self._leaders[name] = self._removed_leaders.pop(name)
                 leader = self._leaders.setdefault(name, wiring.leaders.Leader(name, function, _make_lease_handle))
                 leader.function = function
                 leader.election = election
@@ -579,6 +589,29 @@ class Agent(AgentCalls):
             wiring.declarations.remember(function, name, self._tenant, heartbeat_timeout_s)
 
         return JobDecorator(register)
+
+    def remove_leader(self, name: str) -> None:
+        """End this replica's campaign for ``name``. Any thread may call this, and so may the leader's own function.
+
+        The call returns at once. A running function is stopped as at a shutdown, and then its lease is released. The
+        agent keeps serving. The name can be registered again at once: its new function waits for the old one to end.
+
+        Raises ValueError for a name that is not registered, unless its campaign is still ending. The cluster remembers
+        the election, so use ``tenure lease retire`` once every replica has removed it.
+        """
+        name = normalize_name(name)
+        with _opening_lock:
+            ending = {each.name: each for each in self._removed_leaders.values() if each.is_active}
+            if name in ending:
+                return
+            if name not in self._leaders:
+                known = ", ".join(map(repr, sorted(self._leaders))) or "none"
+                raise ValueError(f"cannot remove leader {name!r}, which is not registered. This agent has: {known}")
+            leader = self._leaders.pop(name)
+            self._removed_leaders = {**ending, name: leader}
+            for loop, opened in list(self._opened.items()):
+                if loop is not None and opened.open:
+                    opened.state.leaders.remove(leader)
 
     def lease(self, name: str, **options: Unpack[LeaseOptions]) -> AgentLease:
         """Hold a lease for a block: ``async with agent.lease(name) as lease``. See `Client.lease`.

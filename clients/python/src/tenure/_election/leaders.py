@@ -6,13 +6,15 @@ lease.
 Rules:
 
 * The function is stopped before the lease can expire, when the lease is lost, by a kill switch, for a transfer, after a
-  missed heartbeat, and at shutdown. A function that is stopped before its start, or cannot start for a TTL, never does.
+  missed heartbeat, at its removal, and at shutdown. If it is stopped before its start, or cannot start, it never does.
+* A transfer, a removal and a shutdown are graceful: open idempotency keys may finish first (key_waits.py).
 * The lease is released only after the function has ended (terms.py). The one exception is a function that still runs a
   TTL after its missed heartbeat, while a standby waits. Heartbeats are not needed during a shutdown.
 * Switches apply as they do to a guard with the lease's name. A standby leaves the queue while any switch applies.
 * A function never runs twice at once in a process, even across sessions and clients.
-* Only a shutdown ends a campaign. Errors are logged, and followed by a backoff.
+* Only a shutdown or a removal ends a campaign. Errors are logged, and followed by a backoff.
 * Campaigns run on the I/O thread, and leave the queue while the function's event loop has been blocked for a TTL.
+  That is a stall only once it has also lasted for the function's heartbeat timeout, if it has one.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.names import normalize_name
 from tenure._base.serialization import yields
-from tenure._election.terms import POLL_S, Term
+from tenure._election.terms import POLL_S, Term, tolerated_block_s
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.jitter import positive_jitter
 from tenure._session.connection.session import Session
@@ -59,6 +61,7 @@ FAILED_ENDS = (election_pb2.TERM_END_FAILED, election_pb2.TERM_END_STALLED, elec
 QUICK_RETURN_S = 1.0
 QUICK_RETURNS_MAX = 3
 NAME_BYTES_MAX = 128
+SHUTTING_DOWN = "the agent is shutting down"
 
 
 @dataclass(eq=False)
@@ -71,6 +74,12 @@ class Leader:
     heartbeat_timeout_s: float = math.inf
     election: election_pb2.ElectionSpec = field(default_factory=election_pb2.ElectionSpec)
     last_term: Term | None = None
+    campaigns: int = 0
+
+    @property
+    def is_active(self) -> bool:
+        """True while it has a campaign, or a term that has outlasted one. Any thread may read this."""
+        return self.campaigns > 0 or self.last_term is not None
 
     @property
     def needs_loop(self) -> bool:
@@ -117,7 +126,7 @@ class Leaders(Part):
 
     @property
     def has_functions(self) -> bool:
-        return bool(self.registered)
+        return True  # A client whose last leader was removed still serves, because another can be added.
 
     @property
     def running(self) -> list[str]:
@@ -141,6 +150,17 @@ class Leaders(Part):
         self.registered[leader.name] = leader
         self._connection.io_thread.post(self.start)
 
+    def remove(self, leader: Leader) -> None:
+        """Unregister a leader, and end its campaign gracefully. Any thread may call this."""
+        self.registered.pop(leader.name, None)
+        with suppress(errors.ClientClosed):  # the process is exiting
+            self._connection.io_thread.post(self._end_campaigns, leader)
+
+    def _end_campaigns(self, leader: Leader) -> None:
+        for campaign in self._campaigns.values():
+            if campaign.leader is leader:
+                campaign.stop("it was removed", math.inf, is_shutdown=False)
+
     def start(self) -> None:
         """Start a campaign for each leader that has none, if the client is serving."""
         started = {each.leader for each in self._campaigns.values() if not each.is_stopped}
@@ -149,7 +169,13 @@ class Leaders(Part):
                 campaign = _Campaign(leader, self._connection, self._leases, self._serving)
                 task = self._connection.spawn(campaign.run())
                 self._campaigns[task] = campaign
-                task.add_done_callback(self._campaigns.pop)
+                leader.campaigns += 1
+                task.add_done_callback(self._forget_campaign)
+
+    def _forget_campaign(self, task: asyncio.Task[None]) -> None:
+        leader = self._campaigns.pop(task).leader
+        leader.campaigns -= 1
+        self._serving.status.forget(leader)
 
     def check_switches(self) -> None:
         for campaign in self._campaigns.values():
@@ -157,7 +183,12 @@ class Leaders(Part):
 
     def stop(self) -> None:
         for campaign in self._campaigns.values():
-            campaign.stop()
+            campaign.stop(SHUTTING_DOWN, self._serving.finish_timeout, is_shutdown=True)
+
+    def cancel(self, cause: str) -> None:
+        for campaign in self._campaigns.values():
+            if campaign.term is not None:
+                campaign.term.stop(SHUTTING_DOWN, election_pb2.TERM_END_SHUTDOWN)
 
     async def drain(self, deadline: float) -> None:
         await self.wait_until_stopped(deadline - asyncio.get_running_loop().time())
@@ -165,6 +196,10 @@ class Leaders(Part):
     async def wait_until_stopped(self, timeout: float) -> None:
         if self._campaigns:
             await asyncio.wait(self._campaigns.keys(), timeout=max(timeout, 0))
+
+
+def _end_for(*, is_outage: bool) -> election_pb2.TermEnd.ValueType:
+    return election_pb2.TERM_END_SESSION_EXPIRED if is_outage else election_pb2.TERM_END_UNSPECIFIED
 
 
 class _Campaign:
@@ -180,17 +215,19 @@ class _Campaign:
         self._acquiring: asyncio.Task[LeaseState] | None = None
         self._changed = asyncio.Event()
         self._obstacle = ""  # the last one that was logged
-        self._backoff_s = 0.0  # the delay after the latest term, if that has failed
+        self._backoff_s = 0.0  # the time from the start of the latest term to the next try, if it has failed
         self._quick_returns = 0
         self._named_tasks: set[str] = set()
         self._is_transferring = False
+        self._is_shutting_down = False
 
-    def stop(self) -> None:
+    def stop(self, why: str, within_s: float, *, is_shutdown: bool) -> None:
         self.is_stopped = True
+        self._is_shutting_down |= is_shutdown
         self._changed.set()
         self._leave_queue()
         if self.term is not None:
-            self.term.shut_down()
+            self.term.stop_gracefully(why, within_s, is_shutdown=is_shutdown)
 
     @property
     def _is_blocked(self) -> bool:
@@ -205,12 +242,15 @@ class _Campaign:
             return None
         self._leave_queue()
         loop = self._caller.mailbox.stall_detector
+        if loop.blocked_s < tolerated_block_s(self.leader.heartbeat_timeout_s, self._connection.session.ttl_s):
+            return None
         cause = election_pb2.STALL_CAUSE_BLOCKED_LOOP
         return build_stall(cause, loop.blocked_s, loop.find_line(), lease=self.leader.name)
 
     def _on_step_down(self) -> None:
         self._is_transferring = True
-        self._stop_term("its lease is being transferred")
+        if self.term is not None:  # The other half of the time is for its cleanup.
+            self.term.stop_gracefully("its lease is being transferred", self.term.lease.until_transfer_s / 2)
 
     def check_switches(self) -> None:
         """Leave the queue while any switch applies, and stop a running function only if it may not continue."""
@@ -220,15 +260,16 @@ class _Campaign:
         if self.term is None:
             return
         if rejection := self._switches.forbids_continuing(self.leader.name):
-            self._stop_term(rejection.message)
+            # The switch state becomes unknown when the session cannot be renewed.
+            self.term.stop(rejection.message, _end_for(is_outage=isinstance(rejection, errors.SwitchStateUnknown)))
 
     def _leave_queue(self) -> None:
         if self._acquiring is not None:
             self._acquiring.cancel()
 
-    def _stop_term(self, why: str = "its lease is lost, or is about to expire") -> None:
+    def _stop_term(self) -> None:
         if self.term is not None:
-            self.term.stop(why)
+            self.term.stop("its lease is lost, or is about to expire", _end_for(is_outage=self.term.lease.was_expiring))
 
     async def run(self) -> None:
         while not self.is_stopped:
@@ -245,7 +286,7 @@ class _Campaign:
                 self._backoff_s = 0.0
             if has_failed:
                 self._backoff_s = min(2 * self._backoff_s or BACKOFF_S, BACKOFF_MAX_S)
-                await self._back_off(self._backoff_s)
+                await self._back_off(max(self._backoff_s - lasted_s, BACKOFF_S))
             elif lease.dismissal is None:  # A function that ends by itself must not restart in a tight loop.
                 await self._back_off(BACKOFF_S)
 
@@ -293,8 +334,9 @@ class _Campaign:
         """Run one term, unless something forbids it by now. Then step down, and return the term's length in seconds."""
         leader = self.leader
         try:
-            if self.is_stopped:
+            if self._is_shutting_down:
                 lease.term_end = election_pb2.TERM_END_SHUTDOWN
+            if self.is_stopped:
                 return 0.0
             if self._is_transferring or leader.is_running or self._switches.forbids_starting(leader.name):
                 return 0.0

@@ -15,13 +15,14 @@ from tenure._base import errors
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime import forks
 from tenure._base.tracebacks import describe_error
+from tenure._election.key_waits import KeyWait
 from tenure._session.connection.session import GET_LEASE
 from tenure._session.leases.state import LeaseState
 from tenure._session.serving.handler_calls import SUCCESS, CallerContext, Handler, HandlerCall, is_async
 from tenure._session.serving.stall_reports import build_stall
 from tenure.v1 import election_pb2, lease_pb2
 
-__all__ = ["Term"]
+__all__ = ["Term", "tolerated_block_s"]
 
 log = logging.getLogger("tenure")
 
@@ -32,6 +33,15 @@ STANDBY_POLL_S = 1.0
 STUCK_AFTER_S = 5.0
 # The wait for cancelled leftover tasks is limited, because a library's permanent task may ignore its cancellation.
 TASKS_TIMEOUT_S = 10.0
+UNREQUESTED_CANCELLATION = (
+    "the function ended with CancelledError, although it was not asked to stop. If it awaits a task that it has "
+    "cancelled, use `await asyncio.wait([task])`. To stop leading, call agent.remove_leader(name)"
+)
+
+
+def tolerated_block_s(heartbeat_timeout_s: float, ttl_s: float) -> float:
+    """Return how long a leader's event loop may be blocked. A timeout below the TTL shows as a missed heartbeat."""
+    return ttl_s if heartbeat_timeout_s == math.inf else max(heartbeat_timeout_s, ttl_s)
 
 
 class Term:
@@ -49,23 +59,32 @@ class Term:
         self._named_tasks = named_tasks
         self._now = asyncio.get_running_loop().time
         self._granted_at = self._now()
-        self._start_by = self._granted_at + lease.session.ttl_s
+        self._waits_to_start_since = self._granted_at
         # The lock decides between the function's start and its withdrawal, which happen in different threads.
         self._start_lock = threading.Lock()
         self._has_begun = False
+        self._is_in_loop = False
+        self._is_stopping = False  # True from the first request to stop. The function may learn of it later.
         self._stopped_at = math.inf
+        self._cancelled_at = math.inf  # when the function's event loop has handled the stop
         self._stalled_at = math.inf
         self._report_stuck_at = math.inf
         self._is_shutting_down = False
         self._passing_on: asyncio.Task[None] | None = None
         self.has_passed_on = False
         self.call = HandlerCall(asyncio.get_running_loop().create_future(), caller)
+        self._key_wait = KeyWait(lease, self.call.context)
+        self._stop_step: asyncio.Task[None] | None = None  # waits for open keys, or later watches the cleanup
 
     @property
     def is_running(self) -> bool:
         """True until the function and its executor calls have ended."""
         self.call.check_loop_closed()
         return not self.call.outcome.done() or bool(self.call.tracker.calls())
+
+    @property
+    def lease(self) -> LeaseState:
+        return self._lease
 
     @property
     def has_begun(self) -> bool:
@@ -75,32 +94,68 @@ class Term:
     def age_s(self) -> float:
         return self._now() - self._granted_at
 
+    @property
+    def _tolerated_block_s(self) -> float:
+        ttl_s = self._lease.session.ttl_s
+        return tolerated_block_s(self._heartbeat_timeout_s, ttl_s) if self._is_in_loop else ttl_s
+
     def stop(self, why: str, end: election_pb2.TermEnd.ValueType = election_pb2.TERM_END_UNSPECIFIED) -> None:
-        """Ask the function to stop. Only the first call has an effect, so that its cleanup is not cancelled."""
-        lease = self._lease
-        was_asked_before = lease.dismissal is not None
-        if was_asked_before or self.call.outcome.done():
+        """Ask the function to stop now, even if it has open keys."""
+        self._key_wait.abort()
+        self._record_stop(why, end)
+        self._dismiss()
+
+    def stop_gracefully(self, why: str, within_s: float, *, is_shutdown: bool = False) -> None:
+        """Ask the function to stop once its open keys have finished, or after ``within_s`` seconds (key_waits.py)."""
+        self._is_shutting_down |= is_shutdown
+        if self._is_in_loop:  # A thread is not cancelled, so its keys finish anyway.
+            self._key_wait.limit(within_s)
+        end = election_pb2.TERM_END_SHUTDOWN if is_shutdown else election_pb2.TERM_END_UNSPECIFIED
+        if not self._record_stop(why, end):
             return
-        log.info("leader %s must stop: %s", lease.name, why)
-        lease.term_end = end
+        if self._key_wait.begin():
+            log.info("leader %s first finishes its open idempotency keys", self._lease.name)
+            self._stop_step = self._connection.spawn(self._dismiss_after_keys())
+        else:
+            self._dismiss()
+
+    def _record_stop(self, why: str, end: election_pb2.TermEnd.ValueType) -> bool:
+        """Record the reason for the term's end. Return False if it has one already."""
+        if self._is_stopping or self.call.outcome.done():
+            return False
+        log.info("leader %s must stop: %s", self._lease.name, why)
+        self._is_stopping = True
+        self._lease.term_end = end
+        return True
+
+    async def _dismiss_after_keys(self) -> None:
+        await self._key_wait.finish()
+        self._dismiss()
+
+    def _dismiss(self) -> None:
+        """Pass the stop on to the function. Only the first call has an effect, so that its cleanup is not cancelled."""
+        lease = self._lease
+        if lease.dismissal is not None or self.call.outcome.done():
+            return
+        if self._stop_step is not None:
+            lease.heartbeat()  # A function whose key was delayed could send none.
         self._stopped_at = self._now()
         self._report_stuck_at = self._stopped_at + STUCK_AFTER_S
         with self._start_lock:
             lease.dismiss()
             if not self._has_begun:  # It never will, so the release need not wait for a blocked event loop.
                 self.call.settle(value=None, failure=None)
-        self.call.cancel()
-
-    def shut_down(self) -> None:
-        self._is_shutting_down = True
-        self.stop("the agent is shutting down", election_pb2.TERM_END_SHUTDOWN)
+        self._mailbox.post(self._cancel_function)
+        if self._is_in_loop and not self.call.outcome.done():
+            self._stop_step = self._connection.spawn(self._key_wait.unblock_cleanup())
 
     def find_stall(self) -> election_pb2.Stall | None:
         now = self._now()
+        ignored_at = min(self._stopped_at + self._tolerated_block_s, self._cancelled_at + self._lease.session.ttl_s)
         if now >= self._stalled_at:
             cause = election_pb2.STALL_CAUSE_MISSED_HEARTBEAT
             since = self._stalled_at
-        elif now >= self._stopped_at + self._lease.session.ttl_s and not self._is_shutting_down:
+        elif now >= ignored_at and not self._is_shutting_down:
             cause = election_pb2.STALL_CAUSE_IGNORED_STOP
             since = self._stopped_at
         else:
@@ -121,9 +176,13 @@ class Term:
             self.call.check_loop_closed()
             if not self._lease.valid:  # No loss is reported if the function itself releases or transfers the lease.
                 self.stop("it no longer holds the lease")
+        if self._stop_step is not None:
+            self._stop_step.cancel()
         if outcome.done():
             self._record_outcome()
             await self._end_leftovers()
+        else:
+            self._key_wait.reject_delayed()
         if self._passing_on is not None:
             self._passing_on.cancel()
         if self.is_running and not self.has_passed_on:
@@ -132,17 +191,19 @@ class Term:
             )
 
     def _check_start(self) -> None:
-        ttl_s = self._lease.session.ttl_s
+        limit_s = self._tolerated_block_s
         if self._has_begun:  # A plain wrapper may yet return a coroutine, which has to start too.
-            self._start_by = self._now() + ttl_s
-        elif self._now() >= self._start_by:
-            log.error("leader %s could not start within %g s, so its lease passes on", self._lease.name, ttl_s)
+            self._waits_to_start_since = self._now()
+        elif self._now() >= self._waits_to_start_since + limit_s:
+            log.error("leader %s could not start within %g s, so its lease passes on", self._lease.name, limit_s)
             self.stop("it has not started", election_pb2.TERM_END_NOT_STARTED)
 
     def _check_progress(self) -> None:
         """Stop a function that has missed its heartbeat, and log one that ignores its stop."""
         lease = self._lease
-        needs_heartbeat = self._has_begun and self._passing_on is None and not self._is_shutting_down
+        waits_for_keys = self._is_stopping and self._stopped_at == math.inf
+        is_excused = self._is_shutting_down or waits_for_keys
+        needs_heartbeat = self._has_begun and self._passing_on is None and not is_excused
         if needs_heartbeat and lease.since_heartbeat_s >= self._heartbeat_timeout_s and self.is_running:
             line = self.call.find_line()
             why = f"no heartbeat for {self._heartbeat_timeout_s:g} s" + (f", in {line}" if line else "")
@@ -176,6 +237,14 @@ class Term:
                     return
             await asyncio.sleep(STANDBY_POLL_S)
 
+    def _set_outcome(self, error: BaseException | None) -> None:
+        if isinstance(error, asyncio.CancelledError):
+            # An event loop that ends cancels `work` too, whose request to stop arrives here first.
+            failure = RuntimeError(UNREQUESTED_CANCELLATION)
+            failure.__cause__ = error
+            error = None if self._is_stopping else failure
+        self.call.settle(None, error)
+
     def _record_outcome(self) -> None:
         """Log a failure. Unless the function was asked to stop, its outcome is the reason for the term's end."""
         lease = self._lease
@@ -185,7 +254,7 @@ class Term:
             return
         if error is not None:
             log.error("leader %s failed, and steps down", lease.name, exc_info=as_exc_info(error))
-        if lease.dismissal is None and (self._has_begun or error is not None):
+        if not self._is_stopping and (self._has_begun or error is not None):
             lease.term_end = election_pb2.TERM_END_RETURNED if error is None else election_pb2.TERM_END_FAILED
             lease.term_error = "" if error is None else describe_error(error)
 
@@ -206,10 +275,14 @@ class Term:
     async def _end_leftovers(self) -> None:
         """Cancel the tasks that the function has left, such as the rest of a failed ``gather``, and wait for them."""
         tracker = self.call.tracker
+        if self._key_wait.begin():
+            await self._key_wait.finish()
         self._lease.cancel_event.set()
         self._stopped_at = min(self._stopped_at, self._now())
+        self._cancelled_at = min(self._cancelled_at, self._now())
         self._log_leftover_tasks()
-        self.call.cancel()
+        if not self._mailbox.post(self._cancel_leftovers):
+            self._cancel_leftovers()  # The event loop is closed, but a thread may still be delayed.
         if calls := tracker.calls():
             log.info("leader %s steps down after these calls have finished: %s", self._lease.name, ", ".join(calls))
         deadline = self._now() + TASKS_TIMEOUT_S
@@ -243,6 +316,18 @@ class Term:
 
     # ---- in the user's thread or event loop ----------------------------------------------------------------------
 
+    def _cancel_function(self) -> None:
+        """Cancel the function, and allow the keys of its cleanup. The mailbox lets no task run between the two."""
+        if self.call.task is None or not self.call.task.done():
+            self._key_wait.keys.allow_new()
+            self.call.cancel()
+        self._cancelled_at = min(self._cancelled_at, self._now())
+
+    def _cancel_leftovers(self) -> None:
+        self._key_wait.keys.allow_new()
+        self.call.cancel()
+        self._key_wait.reject_delayed()
+
     def _may_begin(self) -> bool:
         """Check the lease at the last moment, because the process may have been frozen since the grant."""
         self._lease.heartbeat()
@@ -269,6 +354,7 @@ class Term:
             return self._lease.dismissal is None
 
     def _post_task(self, begin: Callable[[], Any]) -> None:
+        self._is_in_loop = True
         if not self._mailbox.post(self._start_task, begin):
             self._settle(RuntimeError("the event loop of this leader is closed"))
 
@@ -293,15 +379,15 @@ class Term:
 
     def _on_task_done(self, task: asyncio.Task[SystemExit | None]) -> None:
         self._mailbox.active_scopes -= 1
-        if task.cancelled():
-            self._settle(error=None)
-        elif task.exception() is not None:
-            self._settle(task.exception())
-        else:
-            self._settle(task.result())  # A SystemExit arrives as the result.
+        try:
+            # A SystemExit arrives as the result.
+            error = task.result() if task.exception() is None else task.exception()
+        except asyncio.CancelledError as cancellation:
+            error = cancellation
+        self._settle(error)
 
     def _settle(self, error: BaseException | None) -> None:
         if isinstance(error, SystemExit) and error.code in SUCCESS:
             error = None
         with suppress(errors.ClientClosed):  # the process is exiting
-            self._connection.io_thread.post(self.call.settle, None, error)
+            self._connection.io_thread.post(self._set_outcome, error)

@@ -49,6 +49,7 @@ from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.connection.session import CLOSE, Feed, Hooks, Kind, Operation, Request, Response, Session, Timing
 from tenure._session.connection.stream import Stream
 from tenure._session.connection.switch_cache import Switches
+from tenure._session.older_sidecars import Feature
 from tenure.v1 import session_pb2, session_pb2_grpc
 
 __all__ = ["Connection", "Options", "is_task_cancelled", "positive_jitter"]
@@ -396,6 +397,8 @@ class Connection:
             request = session_pb2.CloseSessionRequest(
                 tenant=self.options.tenant, session_id=session_id, request_id=f"retire-{session_id}"
             )
+            # The cluster still has such a session only if it was this client's clock that expired it.
+            request.expired = self.switches.has(Feature.EXPIRED_TERMS)
 
             async def close(channel: grpc.aio.Channel, request: session_pb2.CloseSessionRequest = request) -> None:
                 await session_pb2_grpc.SessionServiceStub(channel).CloseSession(request, timeout=CLOSE_TIMEOUT)

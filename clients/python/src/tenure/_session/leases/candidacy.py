@@ -15,7 +15,7 @@ class Candidacy:
     """A promise to stop and release the lease when a transfer asks for that, and the election to declare, if any."""
 
     election: election_pb2.ElectionSpec | None
-    # Called once for each grant, on the I/O thread. That can be before the caller has received the lease.
+    # Called for each request, on the I/O thread. That can be before the caller has received the lease.
     on_step_down: Callable[[], object]
 
     def declare_in(self, request: lease_pb2.AcquireLeaseRequest) -> None:

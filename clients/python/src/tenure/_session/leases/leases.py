@@ -27,6 +27,7 @@ __all__ = ["Leases"]
 log = logging.getLogger("tenure")
 
 DECLARE_RETRY_S = 1.0
+EARLY_STEP_DOWNS_MAX = 256
 
 
 class Leases:
@@ -37,7 +38,7 @@ class Leases:
         self.block_tasks: set[asyncio.Task[Any]] = set()
         self._block_leases: set[LeaseState] = set()
         self.waits = Waits()
-        self._candidacies: dict[LeaseState, Candidacy] = {}  # of the holders that were not yet asked to step down
+        self._candidacies: dict[LeaseState, Candidacy] = {}
         # The grants that were requested below feature level 6, with the requests that will declare them.
         self._undeclared: dict[LeaseState, lease_pb2.AcquireLeaseRequest] = {}
         self._early_step_downs: dict[str, tuple[str, int]] = {}  # the session's id and the fencing token, by name
@@ -210,12 +211,15 @@ class Leases:
         if self._early_step_downs.pop(lease.name, None) == (lease.session.id, lease.token):
             self.step_down(lease.session, lease.name, lease.token)
 
-    def step_down(self, session: Session, name: str, token: int) -> None:
+    def step_down(self, session: Session, name: str, token: int, deadline_ms: int = 0) -> None:
         """Handle a StepDown push, which can be a repeat, or arrive before the response that grants the lease."""
         lease = session.leases.get((name, token))
         if not isinstance(lease, LeaseState):
             self._early_step_downs[name] = (session.id, token)
-        elif (candidacy := self._candidacies.pop(lease, None)) is not None:
+            if len(self._early_step_downs) > EARLY_STEP_DOWNS_MAX:  # No grant follows a push that came too late.
+                del self._early_step_downs[next(iter(self._early_step_downs))]
+        elif (candidacy := self._candidacies.get(lease)) is not None:
+            lease.transfer_deadline_ms = deadline_ms
             candidacy.on_step_down()
 
     def declare_candidacies(self) -> None:

@@ -88,6 +88,8 @@ class LeaseState:
         # The release of an election's lease reports these two.
         self.term_end = election_pb2.TERM_END_UNSPECIFIED
         self.term_error = ""
+        self.was_expiring = False  # True if the holder was interrupted because its session was not renewed in time
+        self.transfer_deadline_ms = 0  # of the latest request to step down, in cluster time
         self.heartbeat_at = time.monotonic()
         self.checkpoint: lease_pb2.LeaseCheckpoint | None = None  # None if it is unknown (checkpoints.py)
         self.checkpoint_sequence = 0
@@ -125,6 +127,14 @@ class LeaseState:
     def since_heartbeat_s(self) -> float:
         return time.monotonic() - self.heartbeat_at
 
+    @property
+    def until_transfer_s(self) -> float:
+        """The least time that is left to step down for a transfer, or 0 if that is unknown."""
+        if not self.transfer_deadline_ms:
+            return 0.0
+        now = self.session.clock()
+        return max(self.session.cluster_clock.earliest(self.transfer_deadline_ms, now) - now, 0.0)
+
     def dismiss(self) -> None:
         """Make a thread see the lease as lost. It stays held until that thread has stopped."""
         self.dismissal = errors.LeaseLost(self.name, self.token, causes.INTERRUPTED)
@@ -156,6 +166,7 @@ class LeaseState:
         stop = self._stop_block
         self._stop_block = None
         if stop is not None:
+            self.was_expiring = self.session.clock() >= self.session.validity.cancel_at
             stop()
 
     def lose(self, cause: str, current_token: int) -> None:
@@ -363,7 +374,8 @@ class LeaseState:
 
     def _release_request(self) -> lease_pb2.ReleaseLeaseRequest:
         request = lease_pb2.ReleaseLeaseRequest(name=self.name, token=self.token)
-        if self.term_end and self.connection.switches.has(Feature.ELECTIONS):
+        is_expired = self.term_end == election_pb2.TERM_END_SESSION_EXPIRED
+        if self.term_end and self.connection.switches.has(Feature.EXPIRED_TERMS if is_expired else Feature.ELECTIONS):
             request.end = self.term_end
             request.error = shorten(self.term_error, TERM_ERROR_BYTES_MAX)
         return request

@@ -17,6 +17,7 @@ from tenure._session.connection.session import COMPLETE, FAIL, Kind, Session
 from tenure._session.older_sidecars import drop_new_fields
 from tenure._session.records.late_outcomes import report_late, send_in_any_session
 from tenure._session.records.older_formats import mark_interrupted
+from tenure._session.records.open_keys import OpenKey
 from tenure.durations import Seconds, resolve_timeout
 from tenure.v1 import dedup_pb2
 
@@ -68,6 +69,7 @@ class AttemptState:
         self.on_path = False  # True if the cluster records the path of this effect's run
         self.may_repeat = False  # True if an earlier try may have happened
         self.why_not_kept = ""
+        self.open_key = OpenKey()  # A leader's term replaces this with one that it tracks.
 
     def __repr__(self) -> str:
         return f"<Attempt {self.number} at {self.key!r}>"
@@ -95,6 +97,7 @@ class AttemptState:
                 await end(self)
             finally:
                 self._ending = False
+                self.open_key.close()
 
         return work
 
@@ -187,12 +190,14 @@ class AttemptState:
                     report_late(connection, self.key, self._send_late(kind, request))
                     break
                 connection.io_thread.post(connection.attempts.discard, self)
+                self.open_key.close()
                 raise
             except UNANSWERED:
                 if not self.persistent:
                     raise
             await asyncio.sleep(RETRY_DELAY_S)
         connection.io_thread.post(connection.attempts.discard, self)
+        self.open_key.close()
 
     async def _send_late(self, kind: Kind[Any, Any], request: Any) -> None:
         """Send an outcome in a later session. If the result does not fit, record the success without it."""

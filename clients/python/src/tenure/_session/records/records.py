@@ -32,6 +32,7 @@ from tenure._session.records.dedup import (
     UnknownOutcome,
     state_of,
 )
+from tenure._session.records.open_keys import OpenKey, open_key, open_key_in_thread
 from tenure.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
 from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.v1 import dedup_pb2
@@ -165,17 +166,26 @@ async def begin_record(
         else:
             give_up(result)
 
-    while True:
-        time_left = min(wait_left(), WAIT_MAX) + response_timeout
-        result: BeginResult = await connection.call(
-            BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo
-        )
+    opened = await open_key()
+    result: BeginResult | None = None
+    try:
         # One request waits at most WAIT_MAX for another owner, so a longer wait repeats it.
-        if not isinstance(result, InProgress) or wait_left() <= NEGLIGIBLE_WAIT_S:
-            break
+        while result is None or (isinstance(result, InProgress) and wait_left() > NEGLIGIBLE_WAIT_S):
+            time_left = min(wait_left(), WAIT_MAX) + response_timeout
+            result = await connection.call(BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo)
+    finally:
+        _pass_to_attempt(opened, result)
     if not isinstance(result, Attempt):
         return result
     return await _apply_admission(result, admitted, on_owner_loss)
+
+
+def _pass_to_attempt(opened: OpenKey, result: BeginResult | None) -> None:
+    """Keep a key open until its attempt ends, or close it if no attempt has begun."""
+    if isinstance(result, Attempt):
+        state_of(result).open_key = opened
+    else:
+        opened.close()
 
 
 async def _apply_admission(begun: Attempt, admission: Admission, on_owner_loss: OwnerLoss) -> BeginResult:
@@ -197,7 +207,12 @@ def give_up(result: BeginResult | None) -> None:
 
 def begin_in_thread(io_thread: IOThread, begin: Callable[[], Coroutine[Any, Any, BeginResult]]) -> SyncBeginResult:
     """Run ``begin`` on the I/O thread, and make the calling thread the owner of a new attempt."""
-    result = io_thread.run(begin, undo=give_up)
+    opened = open_key_in_thread()
+    result: BeginResult | None = None
+    try:
+        result = io_thread.run(begin, undo=give_up)
+    finally:
+        _pass_to_attempt(opened, result)
     if not isinstance(result, Attempt):
         return result
     state_of(result).owner = threading.current_thread()

@@ -379,7 +379,7 @@ class Serving(Feed):
             self._switches.update(session, push.switches)
             self._leases.declare_candidacies()
         elif push.HasField("step_down"):
-            self._leases.step_down(session, push.step_down.name, push.step_down.token)
+            self._leases.step_down(session, push.step_down.name, push.step_down.token, push.step_down.deadline_ms)
         elif push.HasField("draining"):
             self.drain_ends.append(asyncio.get_running_loop().time() + push.draining.stops_in_ms / 1000)
         for part in self.parts:

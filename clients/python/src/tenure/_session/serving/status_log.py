@@ -28,7 +28,7 @@ class StatusLog:
         self._latest[subject] = text
 
     def forget(self, subject: object) -> None:
-        """Count the next report as a change, because a warning has described another state."""
+        """Drop the latest report, because its subject has ended, or a warning has described another state."""
         self._latest.pop(subject, None)
 
 
