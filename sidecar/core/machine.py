@@ -366,7 +366,8 @@ class Machine(Reads):
             self._restoration.wall_ms = wall_ms
             self._restoration.cluster_ms = self._context.now_ms
 
-        if self._jobs.table:
+        # Jobs and rewound checkpoints can both repeat work that the old cluster did after the backup.
+        if self._jobs.table or any(row.checkpoint for row in self.elections()):
             self._pause_restored_fleet(mark)
 
     def _skip_old_counters(self, mark: Restored, wall_ms: int) -> None:

@@ -225,7 +225,8 @@ def describe_restored(machine: Machine) -> list[str]:
     machine.apply(machine.stamp, Request(command=Tick()))
     switch = machine.effective_switch("", "")  # the fleet's switch
     counts = machine.counts()
-    if switch is None or not counts["jobs"]:
+    rewound = sum(row.checkpoint is not None for row in machine.elections())
+    if switch is None or not (counts["jobs"] or rewound):
         return []
 
     tenants = sorted(machine.usage["occurrences"].used)
@@ -237,6 +238,11 @@ def describe_restored(machine: Machine) -> list[str]:
         resume.append("That command also prints how to continue the work that the kill cancelled.")
     else:
         lines = ["All jobs are paused until you resume the fleet."]
+    if rewound:
+        lines.append(
+            f"After that, {display.pluralize(rewound, 'election')} will continue from the backup's checkpoint, and may "
+            "repeat later work."
+        )
     if not any(held.values()):
         return [*lines, "No occurrences are held for review.", *resume]
 

@@ -9,6 +9,7 @@ from tenure.v1 import overview_pb2
 from sidecar.duties.host_warnings import is_host_warning
 from sidecar.duties.vitals import ClusterEvent, PeerReport, Vitals
 from sidecar.runtime import Runtime
+from sidecar.services.overview.election_limits import list_nearly_full
 
 NOTES_MAX = 12
 LIMITS_MAX = 3
@@ -81,4 +82,5 @@ class Nodes:
             largest_user = max(usage.used, key=lambda tenant: (usage.used[tenant], tenant), default="")
             tenant = largest_user if largest_user in tenants else ""
             found.append(overview_pb2.LimitUse(limit=kind, used=usage.total, of=usage.limit, tenant=tenant))
-        return found
+        found += list_nearly_full(self._runtime.proposer.machine.elections(), tenants)
+        return sorted(found, key=lambda each: -each.used / max(1, each.of))

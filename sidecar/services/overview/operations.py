@@ -30,7 +30,6 @@ from sidecar.services.leases import Leases
 from sidecar.services.limits import Limits
 from sidecar.services.overview.attention import list_attention
 from sidecar.services.overview.changes import list_changes
-from sidecar.services.overview.election_limits import list_nearly_full
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
 from sidecar.services.overview.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
@@ -232,7 +231,7 @@ class Overviews(Resource):
             changes=list_changes(self._machine.audit_entries(), {FLEET, *tenants}),
             nodes=nodes,
             notes=self._nodes.notes(),
-            limits=[*list_nearly_full(self._machine.elections(), tenants), *self._nodes.limits(tenants)],
+            limits=self._nodes.limits(tenants),
             waited_for=[
                 self._leases.lease_message(row, HOLDERS_MAX)
                 for row in self._machine.longest_queues(tenants, QUEUES_MAX)
