@@ -8,9 +8,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from tenure.v1 import lease_pb2
 
+from sidecar.core.coordination import election_health
+from sidecar.services.overview import election_limits
 from tests.cli.console import Console
-from tests.services.api import acquire, get_lease
+from tests.services.api import DEADLINE_S, acquire, get_lease, release
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.overview.sickness import (
     RUNBOOK,
@@ -114,3 +117,32 @@ async def test_transfer_from_running_holder_warns(cluster: Cluster, steps_down: 
     command = f"lease transfer poller --token {grant.token} --to {other} --reason x --stop-wait {deadline}"
     assert "both may work at once" in await tenure(cluster, command)
     assert (await get_lease(stubs, "poller")).holders[0].session_id == other
+
+
+async def test_crashes_that_page_nobody_are_counted(cluster: Cluster) -> None:
+    stubs, session = await start_replica(cluster)
+    for end in ("SESSION_EXPIRED", "RETURNED", "SESSION_EXPIRED", "NOT_STARTED", "RETURNED"):
+        grant = await acquire(stubs, session, "poller", election={"owner": "mail"})
+        await release(stubs, session, "poller", grant.token, end=f"TERM_END_{end}")
+    text = await tenure(cluster, "lease get poller")
+    assert "3 of the last 5 finished terms (2 session expired, 1 not started)" in text and "PROBLEM" not in text
+
+
+@pytest.mark.parametrize(("limit", "scope"), [("ELECTIONS_MAX", "cluster"), ("ELECTIONS_PER_TENANT_MAX", "default")])
+async def test_retiring_deletes_checkpoint_and_ends_warning(cluster: Cluster, monkeypatch, limit, scope) -> None:
+    monkeypatch.setattr(election_health, "NO_LEADER_MS", 0)
+    monkeypatch.setattr(election_limits, limit, 1)
+    stubs, session = await start_replica(cluster)
+    token = (await acquire(stubs, session, "poller", election={})).token
+    request = lease_pb2.CheckpointLeaseRequest(
+        tenant="default", name="poller", session_id=session, token=token, sequence=1, state=b"secret"
+    )
+    await stubs.lease.CheckpointLease(request, timeout=DEADLINE_S)
+    await release(stubs, session, "poller", token)
+    text = await tenure(cluster, "lease get poller")
+    assert "a checkpoint of 6 bytes" in text and "deletes its checkpoint" in text and "secret" not in text
+    for command in ("status", "status --all -o wide"):
+        text = await tenure(cluster, command)
+        assert f"{scope} has 1 of at most 1 elections" in text
+    assert "deleted its checkpoint" in await paste(cluster, text, "retire")
+    assert "at most 1 elections" not in await tenure(cluster, "status")

@@ -265,13 +265,14 @@ def _plant_elections(p: Planter) -> None:
     for name in names * 3:
         held = {"name": name, "session_id": session}
         token = p.call("AcquireLease", **held, election={}).token
+        p.call("CheckpointLease", **held, token=token, sequence=1)
         p.call("ReleaseLease", **held, token=token, end="TERM_END_FAILED", actor=None, reason=None)
     # An election cannot be retired while its last leader may be backing off.
     held = {"name": retired, "session_id": session}
     token = p.call("AcquireLease", **held).token
     p.call("ReleaseLease", **held, token=token, end="TERM_END_SHUTDOWN", actor=None, reason=None)
     p.call("RetireElection", name=retired)
-    p.call("AcquireLease", name=stalled, session_id=session)
+    assert SECRET.encode() in p.call("AcquireLease", name=stalled, session_id=session).checkpoint.state
     stall = {"cause": "STALL_CAUSE_BLOCKED_LOOP"}
     p.call("ReportStalls", session_id=session, stalls=[stall, stall | {"lease": stalled}])
 

@@ -248,6 +248,7 @@ def test_an_operator_can_read_the_secret_of_every_field(world: World) -> None:
     secret = {field for marker, field in fields.items() if marker.startswith(SECRET)}
     # These are not stored.
     secret -= {"TestHooksRequest.url", "TriggerJobOnceRequest.key", "CostCause.code", "CostCause.text"}
+    secret.remove("CheckpointLeaseRequest.state")  # Only a holder of the lease receives it, as markers.py checks.
     assert secret == {fields[marker] for marker in re.findall(rf"{SECRET}\d+z", text)}
     assert not re.search("<[0-9a-f]{24}>", text), "the mark of a secret was sent"
 

@@ -93,10 +93,14 @@ async def test_later_transfer_wins_at_its_timeout(shared: Cluster) -> None:
     async with agent(stubs) as holder:
         token = (await holder.acquire(1, "deaf", steps_down=True)).token
         first = transfer(stubs, "deaf", token, await open_session(stubs))
-        await holder.push("step_down")
+        far = await holder.push("step_down")
+        second = transfer(stubs, "deaf", token, await open_session(stubs), stop_timeout_ms=300_000)
+        await holder.until(lambda: len(holder.pushed("step_down")) == 2)
+        assert 300_000 <= holder.pushed("step_down")[1].deadline_ms < far.deadline_ms
         moved = await transfer(stubs, "deaf", token, await open_session(stubs), stop_timeout_ms=1)
         assert (await holder.push("lease_lost")).current_token == moved.token and not moved.holder_stopped
         assert "another transfer" in (await refused(first)).message
+        assert "another transfer" in (await refused(second)).message
 
 
 @in_module_loop
@@ -128,6 +132,29 @@ async def test_observer_sees_metadata_and_stalls(shared: Cluster) -> None:
         await holder.do(4, report_stalls={})
         assert not (await stream.read()).lease.election.problem
         stream.cancel()
+
+
+@in_module_loop
+async def test_stubs_tell_no_checkpoint_from_an_unknown_one(shared: Cluster) -> None:
+    stubs = await connect(shared)
+    session, successor = await open_session(stubs), await open_session(stubs)
+    assert not (await acquire(stubs, session, "cursor")).HasField("checkpoint")
+    grant = await acquire(stubs, session, "cursor", election={})
+    assert grant.HasField("checkpoint") and not grant.checkpoint.HasField("state")
+
+    def write(sequence, state):
+        holder = {"tenant": "default", "name": "cursor", "session_id": session, "token": grant.token}
+        request = lease_pb2.CheckpointLeaseRequest(sequence=sequence, state=state, **holder)
+        return stubs.lease.CheckpointLease(request, timeout=DEADLINE_S)
+
+    await write(2, b"42")
+    assert "higher sequence" in (await refused(write(1, b"41"))).message
+    assert "sequence" in (await refused(write(0, b"43"))).message
+    assert "at most 16384" in (await refused(write(3, bytes(16_385)))).message
+    await transfer(stubs, "cursor", grant.token, successor)
+    assert "not current" in (await refused(write(3, b"43"))).message
+    assert (await acquire(stubs, successor, "cursor")).checkpoint.state == b"42"
+    assert (await get_lease(stubs, "cursor")).election.checkpoint_bytes == 2
 
 
 async def test_new_fields_are_ignored_below_level_six(upgraded: Cluster) -> None:

@@ -163,7 +163,7 @@ def test_stubborn(function):
 
 @pytest.mark.process
 def test_plain_pytest_passes_the_guide_after_stubborn_leaders(tmp_path):
-    (tmp_path / "poller.py").write_text(block("guide/leader-election.md", "@agent.leader"))
+    (tmp_path / "poller.py").write_text(block("guide/leader-election.md", "await check_inbox"))
     (tmp_path / "test_poller.py").write_text(STUBBORN + block("guide/leader-election.md", "run_leader"))
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error"]
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -184,3 +184,30 @@ def test_wrong_helper_or_condition_is_rejected():
     for until in (False, asyncio.Event().wait, lambda: asyncio.Event().wait()):
         with pytest.raises(TypeError, match="until"):
             testing.run_leader(poll, until=until)
+
+
+async def counting_coroutine(lease):
+    while True:
+        await lease.checkpoint(int(lease.last_checkpoint or 0) + 1)
+        await asyncio.sleep(600)
+
+
+def counting_plain(lease):
+    while not lease.wait_cancelled(600):
+        lease.checkpoint(int(lease.last_checkpoint or 0) + 1)
+
+
+@pytest.mark.parametrize("function", [counting_coroutine, counting_plain])
+def test_successor_continues_from_the_last_checkpoint(function):
+    saved = [40]
+    testing.run_leader(function, until=lambda: len(saved) >= 3, checkpoints=saved)
+    testing.run_leader(function, until=lambda: len(saved) >= 4, checkpoints=saved)
+    assert saved == [40, b"41", b"42", b"43"]
+    testing.run_leader(lambda lease: saved.append(lease.last_checkpoint))
+    assert saved[-1] is None
+
+
+@pytest.mark.parametrize(("given", "message"), [(b"1", "must be a list"), ([object()], "JSON-serializable")])
+def test_bad_checkpoints_are_rejected_at_once(given, message):
+    with pytest.raises(TypeError, match=message):
+        testing.run_leader(counting_plain, checkpoints=given)

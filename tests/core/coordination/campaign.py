@@ -18,18 +18,19 @@ HOUR_MS = 3_600_000
 
 
 class Campaign:
-    def __init__(self, level: int = 6) -> None:
+    def __init__(self, level: int = 6, *, twins: bool = True) -> None:
         self.machine = Machine()
         self.now_ms = 0
-        self.twins = Twins(self.machine)
+        self.twins = Twins(self.machine) if twins else None
         self.do(c.SetLevel(level=level, release="0", actor="ann"))
         self.a, self.b = self.open("a"), self.open("b")
 
     def do(self, command: c.Command, rejected: Reason | None = None, key: c.RequestKey | None = None) -> Any:
         stamp, request = c.Stamp(self.now_ms, WALL_MS + self.now_ms), c.Request(command=command, key=key)
         result, events = self.machine.apply(stamp, request)
-        self.twins.follow(stamp, request, result, events)
-        self.twins.restart()
+        if self.twins is not None:
+            self.twins.follow(stamp, request, result, events)
+            self.twins.restart()
         assert (result.reason if isinstance(result, Rejected) else None) is rejected, result
         return result
 
