@@ -114,7 +114,7 @@ class InboxAgent:
     def stop(self, task: asyncio.Task[None]) -> None:
         """Shut down gracefully: finish the current document, if any, and release the lease."""
         self.stopping.set()
-        if not self.working:
+        if not self.working and not task.cancelling():  # A launcher may deliver the signal twice.
             task.cancel()
 
     def log_lease_event(self, event: str, lease: tenure.Lease, **facts: object) -> None:

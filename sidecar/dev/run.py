@@ -25,6 +25,7 @@ from sidecar.dev.dashboard import announce_dashboard
 from sidecar.dev.errors import DevError
 from sidecar.dev.observer import Observed, Observer
 from sidecar.dev.state_dir import StateDir
+from sidecar.stop_signals import StopSignals
 from sidecar.text import display
 
 FRAME_S = 0.25
@@ -87,22 +88,26 @@ async def running(options: Options) -> AsyncIterator[RunningCluster]:
 async def run(options: Options) -> int:
     """Run the cluster until Ctrl-C, SIGTERM, SIGHUP or the key q. Return the exit status."""
     stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-        loop.add_signal_handler(number, stop.set)
+    dev: RunningCluster | None = None
+
+    def on_request(number: signal.Signals) -> None:
+        if dev is not None and stop.is_set() and number == signal.SIGINT:
+            dev.cluster.abort()
+        stop.set()
+
     console = Console()
     is_interactive = console.is_terminal and sys.stdin.isatty() and not options.plain
-    async with running(options) as dev:
-        loop.add_signal_handler(signal.SIGINT, lambda: dev.cluster.abort() if stop.is_set() else stop.set())
-        async with handling_keys(dev, stop) if is_interactive else contextlib.nullcontext():
-            if is_interactive and not options.command:
-                await show_screen(dev, console, stop, options.hint)
-            else:
-                await show_lines(dev, console, stop, with_footer=is_interactive)
-        failure = dev.cluster.failure()
-        print_line(console, "stopping: agents release their leases, then the nodes shut down")
-        if options.command:
-            await stop_replicas(dev.cluster, console)
+    with StopSignals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT), on_request):
+        async with running(options) as dev:
+            async with handling_keys(dev, stop) if is_interactive else contextlib.nullcontext():
+                if is_interactive and not options.command:
+                    await show_screen(dev, console, stop, options.hint)
+                else:
+                    await show_lines(dev, console, stop, with_footer=is_interactive)
+            failure = dev.cluster.failure()
+            print_line(console, "stopping: agents release their leases, then the nodes shut down")
+            if options.command:
+                await stop_replicas(dev.cluster, console)
     if failure:
         raise DevError(f"{failure}\nThe logs are in {dev.folder.root / 'logs'}.")
     left = f"the data is kept in {dev.folder.root}" if options.keep else "all data was removed"

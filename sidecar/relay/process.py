@@ -12,7 +12,6 @@ import contextlib
 import gc
 import math
 import os
-import signal
 
 import grpc
 import uvloop
@@ -28,6 +27,7 @@ from sidecar.relay.voters import Voters
 from sidecar.server.listeners import ListenError, UnixSocket
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.wire import SERVER_OPTIONS
+from sidecar.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.tls.contexts import CertificateError
 from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer
@@ -156,12 +156,8 @@ class Relay:
 async def serve(settings: Settings) -> int:
     try:
         relay = Relay(settings)
-        # Shut down on SIGHUP, which means that the terminal was closed. Under nohup the signal is already ignored, so
-        # install no handler in that case.
-        hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
-        for number in (signal.SIGTERM, signal.SIGINT, *hangup):
-            asyncio.get_running_loop().add_signal_handler(number, relay.stop, number.name)
-        await relay.run()
+        with StopSignals(list_sidecar_signals(), lambda number: relay.stop(number.name)):
+            await relay.run()
     except (CertificateError, ListenError) as error:
         log.critical("cannot start", error=str(error))
         return CANNOT_LISTEN

@@ -20,7 +20,6 @@ import contextlib
 import errno
 import gc
 import os
-import signal
 import sys
 import traceback
 from collections.abc import Callable, Coroutine, Mapping
@@ -52,6 +51,7 @@ from sidecar.server.scheduled_backups import ScheduledBackups
 from sidecar.server.sizing import shortages_here
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.access.roles import ROUTES
+from sidecar.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.tls.contexts import CertificateError, CertificateExpired, PeerContexts, peer_contexts
 from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer
@@ -567,21 +567,18 @@ def _module(frame: Any) -> str:
 async def serve(settings: Settings) -> Status:
     """Run a sidecar until shutdown and return the exit status. Logging must already be configured."""
     sidecar = Sidecar(settings)
-    running_loop = asyncio.get_running_loop()
-    try:
-        # Install the signal handlers before starting. A signal during startup then causes a graceful shutdown as soon
-        # as startup has finished.
-        hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)  # Respect nohup.
-        for number in (signal.SIGTERM, signal.SIGINT, *hangup):
-            running_loop.add_signal_handler(number, sidecar.signal, number.name)
-        await sidecar.start()
-        notify_started()
-        return await sidecar.run()
-    except StartError as error:
-        log.critical("cannot start", status=error.status.name.lower(), error=str(error))
-        return error.status
-    finally:
-        await sidecar.stop()
+    # Install the signal handlers before starting. A signal during startup then causes a graceful shutdown as soon as
+    # startup has finished.
+    with StopSignals(list_sidecar_signals(), lambda number: sidecar.signal(number.name)):
+        try:
+            await sidecar.start()
+            notify_started()
+            return await sidecar.run()
+        except StartError as error:
+            log.critical("cannot start", status=error.status.name.lower(), error=str(error))
+            return error.status
+        finally:
+            await sidecar.stop()
 
 
 def run(loaded: Loaded) -> int:

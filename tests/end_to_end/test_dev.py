@@ -21,6 +21,7 @@ from sidecar.dev import control
 from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import StateDir
 from tests.support.processes import alive
+from tests.support.stops import signal_until_exit
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -281,7 +282,7 @@ async def test_no_frozen_or_detached_descendant_survives(tmp_path: Path, name: s
         dev.process.send_signal(signal.Signals[name])
         if name == "SIGINT":
             await dev.says("Ctrl-C kills them now")
-            dev.process.send_signal(signal.SIGINT)
+            await signal_until_exit(dev.process, signal.SIGINT)
         await dev.ended()
     assert name == "SIGKILL" or (dev.process.returncode, dev.state.exists()) == (0, False)
 

@@ -35,6 +35,7 @@ from sidecar.server.process import Sidecar, Status
 from sidecar.tls.issue import write_certificates
 from sidecar.version import VERSION
 from tests.support.sidecars import Process, all_ready, leases, one, sessions, three
+from tests.support.stops import signal_until_exit
 from tests.support.waiting import eventually
 
 
@@ -533,7 +534,7 @@ async def test_drain_ends_on_timeout_or_second_signal(folder: Path, started: lis
             await eventually(agent.told_to_drain)
             if hurry:
                 assert node.process is not None
-                node.process.send_signal(signal.SIGINT)
+                await signal_until_exit(node.process, signal.SIGINT)
             assert await node.ended() == Status.STOPPED
             await agent.close()
 

@@ -137,7 +137,7 @@ describe("a stopping replica", { concurrency: 4 }, () => {
       const first = start({ finishTimeout });
       await receiver.gets("a");
       await first.stop();
-      if (!finishTimeout) first.child.kill("SIGTERM");
+      if (!finishTimeout) await first.says(/accepts a second stop/).then(() => first.child.kill("SIGTERM"));
       await first.exits();
       start();
       assert.deepEqual([await outcome(), receiver.got, receiver.cancelled], ["held", ["a"], ["a"]]);

@@ -83,7 +83,8 @@ test("a retrying observer logs an outage once, and still ends with its signal or
   const lines: string[] = [];
   const count = (text: string) => lines.filter((line) => line.includes(text)).length;
   const options = { timeout: "500ms", logger: { ...console, warn: (line: string) => lines.push(line) } } as const;
-  const [agent, closing] = [follower(t, options), follower(t, options)];
+  const agent = follower(t, options);
+  const closing = follower(t, options);
   await (await connect(t, sidecar.address).connection.session()).call("acquireLease", { name: "kept" });
   sidecar.signal("SIGSTOP");
   t.after(() => sidecar.signal("SIGCONT"));

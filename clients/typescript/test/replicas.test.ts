@@ -77,7 +77,7 @@ describe("replicas", { concurrency: true }, () => {
     replica.child.stdin.write("go\n");
     assert.deepEqual(await replica.closed, [0, null]);
     assert.equal((await succeeds("term-a")).attempt, 1);
-    assert.match(replica.output, /returned\n$/);
+    assert.match(replica.output, /returned\n(accepts a second stop\n)?$/);
   });
 
   test("a second signal aborts the handler, and its attempt does not count", async (t) => {
@@ -85,7 +85,7 @@ describe("replicas", { concurrency: true }, () => {
     await trigger("twice", "obey", { attemptsMax: 1 });
     await first.says("saved");
     first.child.kill("SIGINT");
-    await first.says("stopping");
+    await first.says("accepts a second stop");
     first.child.kill("SIGINT");
     assert.deepEqual(await first.closed, [0, null]);
     await startReplica(t, "twice");
@@ -104,6 +104,7 @@ describe("replicas", { concurrency: true }, () => {
     const [forced, kept] = await Promise.all([stop("forced", true), stop("kept", false)]);
     assert.deepEqual(await forced.closed, [143, null]);
     assert.match(forced.output, /has not stopped[\s\S]*exiting now/);
+    await kept.says("accepts a second stop");
     kept.child.kill("SIGTERM");
     assert.deepEqual(await kept.closed, [null, "SIGTERM"]);
   });

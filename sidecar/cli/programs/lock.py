@@ -41,7 +41,7 @@ NOT_ACQUIRED = 75
 LOST = 76
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127
-FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+OTHER_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 # Send SIGKILL this long before the lease's ``safe_until``, so that the kernel has terminated the program by then.
 KILL_MARGIN_S = 0.25
 CONNECT_S = 10.0
@@ -112,7 +112,8 @@ async def lock(
         grace = min(GRACE_S, ttl / 3)
     if grace > ttl / 3:
         raise CliError(f"--grace {grace:g} must be at most a third of --ttl {ttl:g}", reason="USAGE", status=USAGE)
-    with Signals(FORWARDED_SIGNALS) as signals:
+    # The command may ignore one of the two stop signals, so neither counts as a copy of the other.
+    with Signals([signal.SIGTERM], [signal.SIGINT], others=OTHER_SIGNALS) as signals:
         import tenure
 
         claim = LeaseClaim(name, capacity, priority, parse_election(election, owner, runbook_url, capacity))

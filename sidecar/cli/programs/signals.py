@@ -10,6 +10,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from types import TracebackType
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -23,17 +24,26 @@ class Signals:
 
     Once a program is running, ``forward_to`` redirects signals to a callback. Signals that were ignored at startup
     (nohup) stay ignored.
+
+    Each group in ``stops`` lists signals that mean the same, and its repeats within half a second are dropped. Each
+    signal in ``others`` is always delivered.
     """
 
-    def __init__(self, numbers: Collection[signal.Signals]) -> None:
-        self._numbers = [each for each in numbers if signal.getsignal(each) is not signal.SIG_IGN]
+    def __init__(self, *stops: Collection[signal.Signals], others: Collection[signal.Signals] = ()) -> None:
+        self._stops = stops
+        self._others = others
+        self._cleanup = ExitStack()
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
         self._first: int | None = None
         self._handler: Callable[[signal.Signals], None] = self._end
 
     def __enter__(self) -> Signals:
-        for number in self._numbers:
+        from sidecar.stop_signals import StopSignals  # --help does not load the client.
+
+        for group in self._stops:
+            self._cleanup.enter_context(StopSignals(_without_ignored(group), self._dispatch))
+        for number in _without_ignored(self._others):
             self._loop.add_signal_handler(number, self._dispatch, number)
         return self
 
@@ -42,9 +52,9 @@ class Signals:
     ) -> None:
         """Exit with 128 + the signal number if a signal arrived.
 
-        The signal handlers stay installed. No later signal is needed to end the process, because the remaining cleanup
-        has a time limit.
+        No later signal is needed to end the process, because the remaining cleanup has a time limit.
         """
+        self._cleanup.close()
         if self._first is not None:
             raise SystemExit(128 + self._first) from None
 
@@ -64,6 +74,10 @@ class Signals:
             self._first = number
             self.end_within(CLEANUP_S, number)
             self._task.cancel()
+
+
+def _without_ignored(numbers: Collection[signal.Signals]) -> list[signal.Signals]:
+    return [each for each in numbers if signal.getsignal(each) is not signal.SIG_IGN]
 
 
 def force_exit(number: int) -> None:

@@ -75,7 +75,8 @@ outlive the command get SIGTERM, and SIGKILL 3 s later. --keep-background leaves
 
 An interrupted run (kill, timeout, operator) gets SIGTERM, and SIGKILL before the job's grace period ends. \
 On SIGTERM, SIGHUP or Ctrl-C, the worker takes no new runs. Active runs have --stop-wait to finish, then get \
-SIGTERM, and SIGKILL 4 s later. A second signal skips the wait. A command that stops early must not exit with 0.
+SIGTERM, and SIGKILL 4 s later. A second signal, over half a second later, skips the wait. \
+A command that stops early must not exit with 0.
 """
 
 
@@ -256,8 +257,7 @@ class CommandWorker:
     async def until_stopped(self, client: tenure.Client, slots: int, wait_s: float, signals: Signals) -> None:
         """Serve jobs until a signal arrives, then wait for active runs until ``wait_s`` or a second signal."""
         loop = asyncio.get_running_loop()
-        stop = self._stopping
-        working = loop.create_task(client.work(slots=slots, stop=stop, finish_timeout=wait_s))
+        working = loop.create_task(client.work(slots=slots, finish_timeout=wait_s))
         signal_count = 0
 
         def stopping(number: int) -> None:
@@ -266,9 +266,9 @@ class CommandWorker:
             if signal_count == 1:
                 self._target.print_notice(f"tenure worker: no new runs; active runs may take {wait_s:g} s")
                 signals.end_within(wait_s + OWN_GRACE_S + CLEANUP_S, number)
-                stop.set()
-            # Cancel only on the second signal. Cancelling again would interrupt the report of the runs' outcomes.
-            elif signal_count == 2:
+                self._stopping.set()
+            # The first cancellation is graceful, and the second cancels the runs. A third could interrupt their reports.
+            if signal_count <= 2:
                 working.cancel()
 
         signals.forward_to(stopping)

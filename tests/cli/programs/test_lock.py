@@ -17,6 +17,7 @@ import tenure
 from tests.cli.console import Console
 from tests.cli.containers import Container
 from tests.support import sidecars
+from tests.support.stops import ENDLESS_WINDOW
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -85,6 +86,25 @@ def test_keep_background_leaves_daemon_running(settings: dict[str, str], tmp_pat
     with start(settings, ["daemon", "--keep-background", "--", "sh", "-c", script]) as lock:
         assert lock.wait(WAIT_S) == 0
     os.kill(int(pid.read_text()), signal.SIGKILL)
+
+
+def test_copy_of_a_stop_signal_is_not_forwarded(settings: dict[str, str]) -> None:
+    script = (
+        "for s in TERM USR1; do trap \"echo $s\" $s; done; trap 'exit 0' INT; echo up; while :; do sleep 0.05; done"
+    )
+    program = f"{ENDLESS_WINDOW}; from sidecar.cli import entry; entry()"
+    command = [sys.executable, "-c", program, "lock", "copies", "--", "sh", "-c", script]
+    with subprocess.Popen(command, env=settings, text=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as lock:
+        assert lock.stdout is not None
+        assert lock.stdout.readline() == "up\n"
+        lock.terminate()
+        assert lock.stdout.readline() == "TERM\n"
+        for _ in range(2):
+            lock.terminate()
+            lock.send_signal(signal.SIGUSR1)
+            assert lock.stdout.readline() == "USR1\n"
+        lock.send_signal(signal.SIGINT)
+        assert (lock.stdout.read(), lock.wait(WAIT_S)) == ("", 0)
 
 
 def test_command_ignoring_sigterm_is_killed_in_time(settings: dict[str, str]) -> None:

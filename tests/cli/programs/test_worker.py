@@ -29,6 +29,7 @@ from tests.cli.containers import Container
 from tests.client.jobs.commands.test_child import NO_KILL
 from tests.support import sidecars
 from tests.support.processes import alive
+from tests.support.stops import ENDLESS_WINDOW, signal_until_exit
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -254,12 +255,15 @@ def test_stopping_worker_lets_runs_finish(run: Callable[..., Done], address: str
     begun = tmp_path / "begun"
     go = tmp_path / "go"
     script = f'echo > {begun}; while [ ! -e {go} ]; do sleep 0.05; done; printf "to the end" > "$TENURE_RESULT_FILE"'
-    with worker(address, "acme/patient", script) as process:
+    program = [sys.executable, "-c", f"{ENDLESS_WINDOW}; from sidecar.cli import entry; entry()"]
+    with worker(address, "acme/patient", script, "--stop-wait", "10m", tenure=program) as process:
         run("job", "trigger", "acme/patient", "--reason", "test")
         wait_until(begun.exists, 30)
         process.send_signal(signal.SIGTERM)
         assert process.stderr is not None
         wait_until(lambda: "no new runs" in process.stderr.readline(), 30)  # type: ignore[union-attr]
+        process.send_signal(signal.SIGTERM)  # a launcher's copy
+        assert explained(run, "patient")["occurrences"][0]["state"] == "OCCURRENCE_STATE_RUNNING"
         go.touch()
         process.wait(30)
     assert "result    to the end" in run("explain", "acme/patient").stdout
@@ -434,12 +438,13 @@ def test_default_stop_times_fit_kubernetes_grace_period() -> None:
 def test_second_signal_stops_running_scripts(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "hurry", "delivery: at_most_once")
     begun = tmp_path / "begun"
-    with worker(address, "acme/hurry", f"echo $$ > {begun}; sleep 600") as process:
+    with worker(address, "acme/hurry", f"echo $$ > {begun}; sleep 600", "--stop-wait", "10m") as process:
         run("job", "trigger", "acme/hurry", "--reason", "test")
         wait_until(lambda: begun.exists() and begun.read_text().strip(), 30)
         process.send_signal(signal.SIGTERM)
         assert process.stderr is not None
         wait_until(lambda: "no new runs" in process.stderr.readline(), 30)  # type: ignore[union-attr]
+        asyncio.run(signal_until_exit(process, signal.SIGTERM))
     wait_until(lambda: not alive(begun.read_text().strip()), 10)
     stopped = explained(run, "hurry")["occurrences"][0]
     assert (stopped["state"], stopped["reason"]) == ("OCCURRENCE_STATE_UNKNOWN", "at most once: stopped")

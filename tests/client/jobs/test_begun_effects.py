@@ -11,6 +11,7 @@ from tenure._base.runtime.host_process.exit_hook import REJECTS_THREADS
 from tenure.v1 import job_pb2
 
 from tests.client.durable.support import Mail, triggered
+from tests.support.stops import outlast_stop_window
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -67,6 +68,7 @@ async def test_explicit_timeout_or_second_signal_cancels_the_effect(address, mai
         old.terminate()
         if form == "overdue":
             await logs(old, "the shutdown waits for send")
+            await outlast_stop_window()
             old.terminate()
         await logs(old, "must stop: stopped")
         await eventually(lambda: job.client.effects_in_doubt(job.name), 60)
@@ -146,5 +148,6 @@ async def test_ctrl_c_during_the_exit_cancels_runs(address, mail):
     async with triggered(address, None) as job, replica("daemon", address, job, mail) as old:
         old.stdin.close()
         await logs(old, "stopping")
+        await outlast_stop_window()
         old.send_signal(signal.SIGINT)
         await logs(old, "must stop: stopped")

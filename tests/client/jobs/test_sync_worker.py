@@ -15,6 +15,7 @@ import tenure
 from tenure.v1 import switch_pb2
 
 from tests.client.double import Double
+from tests.support.stops import outlast_stop_window
 from tests.support.waiting import eventually
 
 
@@ -167,6 +168,7 @@ async def test_first_interrupt_is_graceful_and_second_immediate(server: Double, 
             what, request = await server.until_reported(run)
             assert (what, request.result) == ("complete", b"operator")
         else:
+            await outlast_stop_window()
             process.send_signal(signal.SIGINT)
             what, request = await server.until_reported(run)
             assert (what, request.result) in {("complete", b"stopped"), ("complete", b"client_closed")}

@@ -2,6 +2,7 @@
 
 import { Agent, effect, type Handler, meteredFetch, type Run, step } from "../../src/index.js";
 import { durable } from "../../src/integrations/ai/index.js";
+import { reportStopWindow } from "./stop-window.js";
 
 // A `finishTimeout` of 15 s hands over without a wait. null selects the default.
 const { job, handler, url, shop, strict, ttl = "60s", finishTimeout = "15s" } = JSON.parse(String(process.argv[3]));
@@ -85,3 +86,4 @@ const logger = { info: console.log, warn: console.log, error: console.log };
 const agent = new Agent("deployed", { address: process.argv[2], slots: 2, ttl, timeout: "60s", strict, logger });
 agent.job(job, handlers[handler] as Handler);
 void agent.run({ finishTimeout });
+reportStopWindow(console.log);

@@ -3,6 +3,7 @@
 import { once } from "node:events";
 import { readSync, writeSync } from "node:fs";
 import { Agent } from "../../src/index.js";
+import { reportStopWindow } from "./stop-window.js";
 
 const [address, job = "", options = "{}"] = process.argv.slice(2);
 const say = (line: string): void => void writeSync(1, `${line}\n`);
@@ -30,3 +31,4 @@ agent.job(job, async (run) => {
   }
 });
 void agent.run(JSON.parse(options)).then(() => say("returned"));
+reportStopWindow(say);

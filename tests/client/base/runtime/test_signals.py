@@ -228,17 +228,14 @@ async def test_a_child_connects_when_its_parent_has_closed_its_clients(server: D
     assert len(server.closed_sessions) == 4
 
 
-@pytest.mark.parametrize("handled", [False, True])
-def test_work_handles_first_two_signals_unless_app_has_own_handler(handled):
-    own = Mock() if handled else signal.default_int_handler
+def test_work_leaves_the_applications_own_handler():
+    own = Mock()
     asked = []
     before = signal.signal(signal.SIGINT, own)
     try:
         with handle_signals(asked.append, signal.SIGINT):
-            for _ in range(2):
-                assert (signal.getsignal(signal.SIGINT) is own) == handled
-                signal.raise_signal(signal.SIGINT)
-            assert signal.getsignal(signal.SIGINT) is own
+            signal.raise_signal(signal.SIGINT)
+        assert signal.getsignal(signal.SIGINT) is own
     finally:
         signal.signal(signal.SIGINT, before)
-    assert len(asked) == (0 if handled else 2)
+    assert (own.call_count, asked) == (1, [])

@@ -24,6 +24,8 @@ from tenure._base.runtime.host_process import exit_hook, forced_exit, techniques
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted
 from tenure._base.runtime.signals import Interrupted, handle_signals
+from tenure._base.runtime.spawned import is_tracked
+from tenure._base.stop_window import StopWindow
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import Feed, Session
@@ -114,8 +116,12 @@ class Serving(Feed):
         self._begin_serving(slots, finish_timeout, CallerContext(self._connection.io_thread.mailbox()))
         # This task requests the shutdown when the caller sets ``stop``.
         stopping = None if stop is None else asyncio.ensure_future(self._stop_with(stop))
+        # A caller with ``stop`` may take the signals over. A handler or leader that does so stops only itself.
+        signals = handle_signals(
+            self._request_stop, signal.SIGTERM, signal.SIGINT, needs_signals=lambda: stop is None or is_tracked()
+        )
         try:
-            with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT), self._stop_at_exit():
+            with signals, self._stop_at_exit():
                 ended, _ = self._connection.io_thread.submit(lambda: self.work(slots, self.finish_timeout))
                 cancelled = await wait_uninterrupted(ended, self._request_stop)
         finally:
@@ -157,9 +163,10 @@ class Serving(Feed):
     def _wait_through_interrupts(self, ended: Future[None]) -> BaseException | None:
         """Block until `work` has ended, and return the first exception that has interrupted the wait, if any.
 
-        Each interrupt requests a stop. Once a further request would change nothing, the interrupt is raised.
+        Each interrupt but a copy requests a stop. Once a further request would change nothing, the interrupt is raised.
         """
         interrupt: BaseException | None = None
+        window = StopWindow()
         while not ended.done():
             try:
                 wait(ended)
@@ -167,6 +174,8 @@ class Serving(Feed):
                 if ended.done():
                     break  # The error is that of `work` itself, or has come too late to matter.
                 interrupt = interrupt or error
+                if not window.open():
+                    continue
                 if self._stop_requests >= STOP_REQUESTS_MAX:
                     raise
                 self._request_stop()

@@ -22,6 +22,7 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from tenure._base.runtime.host_process import techniques
+from tenure._base.stop_window import StopWindow
 
 __all__ = ["Shutdown", "stop_at_exit"]
 
@@ -87,17 +88,24 @@ def _has_other_threads() -> bool:
 def _stop_all(*, is_hurried: bool, spent_s: float = 0) -> None:
     _exiting.set()
     running = {each: thread for each, thread in _shutdowns.copy().items() if not each.ended.is_set()}
-    try:
-        for each in running:
-            each.start(is_hurried, spent_s)
-        for each, thread in running.items():
-            while thread.is_alive() and not each.ended.is_set():
-                each.ended.wait(POLL_S)
-            thread.join(CLOSE_TIMEOUT_S)
-    except (KeyboardInterrupt, SystemExit):  # a second signal
-        for each in running:
-            each.cancel()
-        raise
+    unstarted = list(running)
+    window = StopWindow()
+    window.open()  # A signal may have ended the main thread, and its copy may follow.
+    while True:
+        try:
+            while unstarted:
+                unstarted[-1].start(is_hurried, spent_s)
+                unstarted.pop()
+            for each, thread in running.items():
+                while thread.is_alive() and not each.ended.is_set():
+                    each.ended.wait(POLL_S)
+                thread.join(CLOSE_TIMEOUT_S)
+            return
+        except (KeyboardInterrupt, SystemExit):
+            if window.open():  # a second request
+                for each in running:
+                    each.cancel()
+                raise
 
 
 def _reset_after_fork() -> None:
