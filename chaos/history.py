@@ -55,6 +55,8 @@ GIVEN_UP = "given up"  # the error of an operation whose client stopped waiting 
 # Kinds of faults that the suite observed but did not inject: a node was unreachable, or reachable without a majority.
 DOWN, CUT_OFF = SEEN = ("down", "cut-off")
 ELECTED = "leader"  # the lease for which the replicas of an election compete
+POLLER = "poller"  # the lease of the guide's poller
+PollerAction = Literal["arrived", "fetched", "triggered", "rejected", "stored", "ran"]
 # A requirement for the duration of one fault. See checking/expectations.py.
 Expectation = Literal["same-leader", "new-leader", "sessions-kept", "runs-finish"]
 
@@ -148,6 +150,17 @@ class StoreWrite(Record, frozen=True, kw_only=True):
     number: int = 0
     at_us: int = 0
     accepted: bool = False
+
+
+class PollerStep(Record, frozen=True, kw_only=True):
+    """One action of the guide's poller, its inbox or its handler. A call to Tenure is recorded after its response."""
+
+    client: str
+    at_us: int
+    action: PollerAction
+    message: int  # counted from 1. It is the newest for "arrived", and the offset for "fetched" and "stored"
+    token: int = 0  # the fencing token, if a leader acted
+    occurrence: int = 0  # the sequence of the occurrence, for "triggered" and "ran"
 
 
 class SickWorker(Record, frozen=True, kw_only=True):
@@ -263,6 +276,7 @@ Line = (
     | Belief
     | Leadership
     | StoreWrite
+    | PollerStep
     | SickWorker
     | Effect
     | DueTime
@@ -289,6 +303,8 @@ def identity(line: Line) -> tuple[object, ...]:
             return ("leadership", line.client, line.from_us)
         case StoreWrite():
             return ("write", line.number)
+        case PollerStep():
+            return ("poller", line.client, line.at_us, line.action, line.message)
         case SickWorker():
             return ("sick worker", line.at_us)
         case Effect():
@@ -319,6 +335,7 @@ class History(msgspec.Struct, kw_only=True):
     beliefs: list[Belief] = []
     leaderships: list[Leadership] = []
     store_writes: list[StoreWrite] = []
+    poller_steps: list[PollerStep] = []
     sick_workers: list[SickWorker] = []
     effects: list[Effect] = []
     due_times: list[DueTime] = []
@@ -374,6 +391,7 @@ def join(lines: Iterable[Line]) -> History:
         beliefs=sorted(beliefs, key=lambda each: (each.from_us, each.token)),
         leaderships=sorted(by_kind.get(Leadership, []), key=lambda each: each.from_us),
         store_writes=sorted(by_kind.get(StoreWrite, []), key=lambda each: each.number),
+        poller_steps=sorted(by_kind.get(PollerStep, []), key=lambda each: each.at_us),
         sick_workers=sorted(by_kind.get(SickWorker, []), key=lambda each: each.at_us),
         effects=sorted(by_kind.get(Effect, []), key=lambda each: each.at_us),
         due_times=sorted(by_kind.get(DueTime, []), key=lambda each: (each.due_ms, each.job)),
@@ -444,6 +462,7 @@ def save(history: History, path: Path) -> None:
         history.beliefs,
         history.leaderships,
         history.store_writes,
+        history.poller_steps,
         history.sick_workers,
         history.effects,
         history.due_times,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chaos.checking import election, expectations, grants, guarantees, measures, nodes, sickness
+from chaos.checking import election, expectations, grants, guarantees, measures, nodes, poller, sickness
 from chaos.checking.models import LeaseModel, RecordModel, SwitchModel, answered_calls, last_signs_of_life
 from chaos.checking.search import EFFORT_MAX, Call, Model, Stuck, TooHard, is_read, order
 from chaos.formatting import format_operation
@@ -55,6 +55,7 @@ def check_history(history: History) -> Verdict:
     findings += grants.check_grants(operations, beliefs, history.events)
     findings += guarantees.check_due_times(history)
     findings += election.check_election(history)
+    findings += poller.check_poller(history)
     findings += sickness.check_sick_replicas(history)
     findings += expectations.check_expectations(history)
     findings += nodes.check_nodes(history)
@@ -65,7 +66,7 @@ def check_history(history: History) -> Verdict:
     findings += [each for each in orders.findings if (each.subject, each.operations[0]) not in plain]
     return Verdict(
         findings=tuple(sorted(findings, key=lambda finding: finding.at_us)),
-        undecided=(*orders.undecided, *election.find_untested(history)),
+        undecided=(*orders.undecided, *election.find_untested(history), *poller.find_untested(history)),
         looked_at=count_checked(history),
         outages=measures.outages(history),
         latencies=measures.latencies(history.operations),
@@ -84,6 +85,7 @@ def count_checked(history: History) -> dict[str, int]:
         "switches": sum(subject.startswith("switch/") for subject in subjects),
         "times as a holder": len(history.beliefs),
         "writes to the fenced store": len(history.store_writes),
+        "messages of the poller": poller.count_messages(history),
         "occurrences beside a sick worker": sum(each.triggered for each in history.sick_workers),
         "due times": len(history.due_times),
         "effects": len(history.effects),

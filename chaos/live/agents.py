@@ -25,11 +25,12 @@ import tenure
 from msgspec.structs import replace
 from tenure._session.connection import addresses
 
-from chaos.history import ELECTED, Belief, Line, identity, read_lines
+from chaos.history import Belief, Line, identity, read_lines
 from chaos.history import Process as Lifetime
 from chaos.live.election.replicas import Replicas
 from chaos.live.load import LEDGER, Task
 from chaos.live.mutants import MUTANT_VARIABLE
+from chaos.live.poller.pollers import Pollers
 from chaos.live.recorder import Recorder
 from chaos.live.requests import Access
 from chaos.live.schedule import NAME_PREFIX, AgentsError, Schedule
@@ -76,7 +77,7 @@ class Agents:
         seed: int = 0,
         access: Access | None = None,
         user_agents: UserAgents | None = None,
-        replicas: Replicas | None = None,
+        replicas: Replicas | Pollers | None = None,
     ) -> None:
         """Configure the agents without starting them.
 
@@ -311,7 +312,7 @@ class Agents:
 
     @property
     def replicas(self) -> Replicas:
-        assert self._replicas is not None
+        assert isinstance(self._replicas, Replicas)
         return self._replicas
 
     def names(self) -> list[str]:
@@ -388,7 +389,7 @@ class Agents:
         if subject == "volunteer":
             return file.read_text() if (file := self._folder.with_name(subject)).exists() else ""
         if self._replicas and not subject:
-            return self._replicas.store.leader
+            return self._replicas.leader
         found = []
         for name in self.names():
             is_eligible = name in self._user_agent_names or not self._user_agent_names
@@ -406,7 +407,7 @@ class Agents:
         The failover time of such a lease or job can be measured.
         """
         if self._replicas:
-            return f"lease/{ELECTED}" if name == self._replicas.store.leader else ""
+            return f"lease/{self._replicas.lease}" if name == self._replicas.leader else ""
         return max(
             (each.subject for each in self._current_beliefs(name) if each.subject.startswith(STANDBY_SUBJECTS)),
             default="",

@@ -20,7 +20,7 @@ from tenure._session.connection import addresses
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from chaos import report
-from chaos.checking import check_history, exit_status
+from chaos.checking import check_history, exit_status, poller
 from chaos.formatting import format_availability, format_counts
 from chaos.history import History, HistoryError, load, save
 from chaos.live import faults, scenario
@@ -297,6 +297,8 @@ def _save_and_check(history: History, histories: Path) -> tuple[Path, Verdict]:
     save(history, path)
     verdict = check_history(history)
     _print_elections([verdict])
+    if summary := poller.summarize(history):
+        print(f"  {summary}")
     looked_at = f"{len(history.operations):,} operations, {len(history.faults)} faults"
     print(f"  {history.header.scenario}: {format_counts(history, verdict)}: {looked_at} ({path})")
     print(f"  {format_availability(verdict.service)}")

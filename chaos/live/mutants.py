@@ -16,6 +16,7 @@ MUTANT_VARIABLE = "CHAOS_MISTAKE"  # the environment variable that selects a mut
 LIVE_MUTANTS: dict[str, Callable[[], None]] = {}
 ProcessKind = Literal["sidecar", "agent", "replica"]
 PATCHED: dict[str, ProcessKind] = {}  # the kind of process that each mutant patches
+POLLER_EDITS: dict[str, str] = {}  # the replacements that the applied mutant makes in poller/program.py
 
 
 def mutant(name: str, *, of: ProcessKind = "sidecar") -> Callable[[Callable[[], None]], Callable[[], None]]:
@@ -232,6 +233,25 @@ def _hung_leader_stays() -> None:
     from tenure._session.leases.state import LeaseState
 
     LeaseState.take_from_holder = lambda self: None  # type: ignore[method-assign]
+
+
+@mutant("poller-without-key", of="replica")
+def _poller_without_key() -> None:
+    """Trigger each message without a key."""
+    POLLER_EDITS['key=str(message["id"]), '] = ""
+
+
+@mutant("poller-without-checkpoint", of="replica")
+def _poller_without_checkpoint() -> None:
+    """Keep the offset only in memory."""
+    POLLER_EDITS["await lease.checkpoint(offset)"] = ""
+
+
+@mutant("checkpoint-before-trigger", of="replica")
+def _checkpoint_before_trigger() -> None:
+    """Store the offset of a message before its job is triggered."""
+    _poller_without_checkpoint()
+    POLLER_EDITS["await agent.trigger_job"] = 'await lease.checkpoint(message["id"]); await agent.trigger_job'
 
 
 @mutant("least-busy-wins")

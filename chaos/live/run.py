@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from importlib.metadata import version
 from pathlib import Path
@@ -27,8 +27,9 @@ from chaos.live.election.replicas import Replicas
 from chaos.live.election.store import FencedStore
 from chaos.live.events import Events
 from chaos.live.observe import Observer, infer_faults
+from chaos.live.poller.pollers import Pollers
 from chaos.live.requests import Access
-from chaos.live.scenario import Scenario, strikes
+from chaos.live.scenario import Scenario, Strike, strikes
 from chaos.live.schedule import AgentsError
 from chaos.live.user_agents import UserAgents
 
@@ -78,7 +79,7 @@ class Run:
         folder.mkdir()
         self._history_path = folder / "run.jsonl"
         self._writer = Writer(self._history_path, self._started_us)
-        self._replicas: Replicas | None = None
+        self._replicas: Replicas | Pollers | None = None
         self._unsettled_us = 0
 
     async def on_local_cluster(self, network: str, load_percent: float = 0) -> History:
@@ -102,10 +103,13 @@ class Run:
                 self._progress(f"{len(cluster.nodes)} sidecars are ready (network: {network})")
                 if load_percent:
                     await self._measure(cluster, load_percent)
+                addresses = {node: cluster.address(node) for node in cluster.nodes}
+                if scenario.poller:
+                    inbox = self._folder / "inbox"
+                    self._replicas = Pollers(scenario.poller, addresses, inbox, self._writer, self._started_us)
                 if scenario.election:
                     store = FencedStore(self._writer)
                     await stack.enter_async_context(await store.listen())
-                    addresses = {node: cluster.address(node) for node in cluster.nodes}
                     self._replicas = Replicas(scenario.election, addresses, store, self._writer, self._started_us)
                 return await self._work(cluster, f"{len(cluster.nodes)} local sidecars (network: {network})")
 
@@ -182,22 +186,13 @@ class Run:
     async def _inject_faults(self, injector: faults.Faults, agents: Agents, observer: Observer) -> None:
         """Inject each fault at its scheduled time. Then end all faults and wait for the cluster to recover."""
         began_s = time.monotonic()
-        for strike in strikes(self._scenario, self._seed):
+        planned = strikes(self._scenario, self._seed)
+        for number, strike in enumerate(planned):
             await _work_for(agents, began_s + strike.at_ms / 1_000 - time.monotonic())
             if not await self._settle_election(agents):
                 break
-            leader = agents.holder() if self._replicas else ""
-            fault = await injector.strike(
-                strike.kind,
-                strike.target,
-                lasting_s=strike.lasts_ms / 1_000,
-                options=strike.options,
-                expect=strike.expect,
-            )
-            self._progress(fault.about)
-            if self._replicas:
-                await _wait_for_takeover(agents, leader, strike.lasts_ms / 1_000)
-                await injector.heal()
+            async with self._send_messages(agents, faults_left=len(planned) - number):
+                await self._strike(injector, agents, strike)
         await _work_for(agents, began_s + self._scenario.duration / 1_000 - time.monotonic())
         await injector.heal()
         self._progress("all faults ended; waiting for recovery")
@@ -208,6 +203,35 @@ class Run:
         while time.monotonic() < late_s and not all(each.ready for each in observer.latest.values()):
             await _work_for(agents, POLL_S)
         await self._settle_election(agents)
+        if isinstance(self._replicas, Pollers):
+            self._replicas.send_burst(faults_left=0)
+            await self._work_until(agents, self._replicas.have_finished)
+
+    async def _strike(self, injector: faults.Faults, agents: Agents, strike: Strike) -> None:
+        leader = agents.holder() if self._replicas else ""
+        fault = await injector.strike(
+            strike.kind, strike.target, lasting_s=strike.lasts_ms / 1_000, options=strike.options, expect=strike.expect
+        )
+        self._progress(fault.about)
+        if self._replicas:
+            await _wait_for_takeover(agents, leader, strike.lasts_ms / 1_000)
+            await injector.heal()
+
+    @contextlib.asynccontextmanager
+    async def _send_messages(self, agents: Agents, faults_left: int) -> AsyncIterator[None]:
+        """If the scenario has a poller, start the block while it is busy with a burst, and keep its messages coming."""
+        with contextlib.ExitStack() as stack:
+            if isinstance(self._replicas, Pollers):
+                self._replicas.send_burst(faults_left)
+                await self._work_until(agents, self._replicas.has_reached_burst)
+                stack.callback(asyncio.create_task(self._replicas.send_steadily()).cancel)
+            yield
+
+    async def _work_until(self, agents: Agents, condition: Callable[[], bool]) -> None:
+        """Wait for at most the scenario's recovery time. The checker reports what is then unfinished."""
+        late_s = time.monotonic() + self._scenario.recovery / 1_000
+        while not condition() and time.monotonic() < late_s:
+            await _work_for(agents, POLL_S)
 
     async def _settle_election(self, agents: Agents) -> bool:
         """Wait until one replica leads and the others queue, so that each failover has one cause.
@@ -231,7 +255,8 @@ class Run:
         return max(self._scenario.workload.ttl_ms, self._election_ttl_ms()) + LEFTOVER_MS
 
     def _election_ttl_ms(self) -> int:
-        return self._scenario.election.ttl_ms if self._scenario.election else 0
+        plan = self._scenario.election or self._scenario.poller
+        return plan.ttl_ms if plan else 0
 
     def _wall_ms_at_zero(self) -> float:
         return time.time() * 1_000 - (time.monotonic_ns() // 1_000 - self._started_us) / 1_000

@@ -24,6 +24,7 @@ Users can also run their own scenario files. A file has these keys:
     workload: {rate_per_s: 200}                    # the fields of chaos.live.workload.Workload
     agent: {command: python my_agent.py, jobs: my_jobs.yaml, effects: effects.jsonl}    # chaos.live.user_agents.Program
     election: {ttl_ms: 2000}                       # adds @agent.leader replicas; faults then run one at a time
+    poller: {messages: 1000}                       # like election, but the replicas run the guide's poller
     faults:
       - {kind: kill, target: leader, at: 5s, lasts: 3s}          # once
       - {kind: isolate, target: leader, at: 12s, every: 8s, lasts: 4s}
@@ -47,6 +48,7 @@ from chaos.history import Expectation
 from chaos.live import faults
 from chaos.live.election.replicas import ElectionPlan
 from chaos.live.fault_kinds import SICKNESS_FAULTS
+from chaos.live.poller.pollers import PollerPlan
 from chaos.live.user_agents import Program
 from chaos.live.workload import Workload
 from sidecar.dev.errors import DevError
@@ -105,6 +107,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     workload: Workload = Workload()
     agent: Program | None = None  # the user's own agent, which runs in addition to the load
     election: ElectionPlan | None = None
+    poller: PollerPlan | None = None
     mistake: str = ""  # the mutant that this scenario must catch; see mutants.py
     faults: tuple[FaultPlan, ...] = ()
 
@@ -183,6 +186,8 @@ def _problem(scenario: Scenario) -> str:
     """Check the rules that types cannot express. Return the first violation, or "" if there is none."""
     if scenario.cluster.nodes not in (1, 3, 5, 7):
         return f"cluster.nodes is {scenario.cluster.nodes}; allowed: 1, 3, 5 or 7"
+    if scenario.election and scenario.poller:
+        return "election and poller both add replicas; keep one of them"
     for number, plan in enumerate(scenario.faults):
         place = f"faults[{number}]"
         if bool(plan.kind) == bool(plan.any_of):

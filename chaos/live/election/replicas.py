@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
@@ -29,6 +29,8 @@ class ElectionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Replicas:
     """One replica beside each sidecar. Every second one has a plain function, and the others an async one."""
 
+    lease = ELECTED
+
     def __init__(
         self, plan: ElectionPlan, addresses: Mapping[str, str], store: FencedStore, history: Writer, started_us: int
     ) -> None:
@@ -41,6 +43,10 @@ class Replicas:
         self._plan = plan
         self._addresses = addresses
         self._started_us = started_us
+
+    @property
+    def leader(self) -> str:
+        return self.store.leader
 
     def command(self, name: str, node: str, history: Path) -> list[str]:
         fault_file = self._fault_files[name] = history.with_suffix(".fault").absolute()
@@ -71,15 +77,24 @@ class Replicas:
 
     async def are_settled(self) -> bool:
         """Return whether one replica leads, and every node confirms that all the others wait for the lease."""
-        request = lease_pb2.GetLeaseRequest(tenant="default", name=ELECTED)
-        for address in self._addresses.values():
-            async with grpc.aio.insecure_channel(address) as channel:
-                try:
-                    response = await lease_pb2_grpc.LeaseServiceStub(channel).GetLease(request, timeout=CALL_S)
-                except grpc.aio.AioRpcError:
-                    return False
-            if response.lease.waiter_count != len(self._addresses) - 1:
-                return False
-            self.first_standby = next((each.agent for each in response.lease.waiters), "")
-        self.holder = self.store.leader
+        lease = await read_settled_lease(self._addresses.values(), ELECTED)
+        if lease is None:
+            return False
+        self.first_standby = next((each.agent for each in lease.waiters), "")
+        self.holder = self.leader
         return bool(self.holder)
+
+
+async def read_settled_lease(addresses: Collection[str], name: str) -> lease_pb2.Lease | None:
+    """Return the lease if every node confirms that all replicas but one wait for it."""
+    request = lease_pb2.GetLeaseRequest(tenant="default", name=name)
+    lease = None
+    for address in addresses:
+        async with grpc.aio.insecure_channel(address) as channel:
+            try:
+                lease = (await lease_pb2_grpc.LeaseServiceStub(channel).GetLease(request, timeout=CALL_S)).lease
+            except grpc.aio.AioRpcError:
+                return None
+        if lease.waiter_count != len(addresses) - 1:
+            return None
+    return lease

@@ -20,6 +20,9 @@ from chaos.live.agents import ROOT
         ("replica-frozen", {"stale-write", "token-order"}),
         ("replica-hung", {"no-takeover"}),
         ("replica-failing", {"lost-to-sick-worker"}),
+        ("poller-killed", {"message-twice"}),
+        ("poller-deployed", {"message-lost"}),
+        ("poller-frozen", {"offset-rewound"}),
     ],
 )
 def test_election_checks_catch_mutant(scenario: str, kinds: set[str], tmp_path: Path) -> None:
