@@ -62,6 +62,7 @@ class Shape:
     application: str = "register"
     agents: int = 2  # The number of agents that use leases. The "core" application runs ``agents + clients`` of them.
     workers: int = 0
+    pollers: int = 0  # number of leaders that store checkpoints; they replace the agents of the "core" application
     programs: int = 0  # number of agents that run the real Python client; their sidecars serve the whole API
     route: str = "direct"  # how those agents reach a voter: "direct", "forwarder" or "relay"
     second_cluster: bool = False  # if True, a second cluster takes over the addresses of voters at times
@@ -761,6 +762,15 @@ PROFILES: dict[str, Profile] = {
         ),
         nodes=(1,) * 9 + (3,),
         seconds=(9, 9),
+    ),
+    "checkpoints": Profile(
+        "leaders store checkpoints, also late and out of order, while nodes fail and elections are killed or retired",
+        replace(
+            _CORE,
+            pollers=5,
+            faults=(*NET_FAULTS, *LIFE_FAULTS, ("power", 10), ("power_all", 3), ("transfer", 12), ("snapshot", 8)),
+        ),
+        nodes=(3, 3, 5),
     ),
     "sick-leaders": Profile(
         "real leaders and standbys that hang, fail or return at once, under pauses, transfers and deploys",

@@ -18,6 +18,7 @@ from chaos.sim.actors.agents import LEASES, Agent, populate
 from chaos.sim.actors.claimants import Claimant
 from chaos.sim.actors.members import MemberOperator
 from chaos.sim.actors.operators import JobPopulation
+from chaos.sim.actors.pollers import Poller
 from chaos.sim.actors.workload import RegisterClient
 from chaos.sim.checkers.jobs import JobChecker
 from chaos.sim.checkers.leases import HistoryChecker
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from chaos.sim.restores import RestoredWork
     from chaos.sim.slow_hosts import SlowHosts
 
-_POPULATION = ("clients", "agents", "workers", "programs", "job_count")
+_POPULATION = ("clients", "agents", "workers", "pollers", "programs", "job_count")
 _POLL_US = 100 * MILLISECOND
 # Unix times of a full hour, and of daylight saving changes in New York, Berlin and Lord Howe. See ``_set_epoch``.
 _START_TIMES_S = (
@@ -240,6 +241,10 @@ class Simulation:
     def _populate_with_agents(self) -> None:
         assert self.checker is not None
         self.world.documents = {}
+        if self.shape.pollers:
+            for number in range(self.shape.pollers):
+                Poller(self.world, self.checker, f"a{number + 1}").start()
+            return
         if self.shape.application == "core":
             populate(self.world, self.checker)
             for host in self.world.hosts.values() if self.shape.recovery else ():

@@ -197,6 +197,10 @@ class Administrator(Operator):
         if world.chance(250):
             stop_ms = world.between(1, 2_000)
             yield from self._call(c.TransferLease(**held, to_session=standby, stop_timeout_ms=stop_ms, **self._signed))
+        level = (yield from self._read_state(lambda machine: machine.level)) or 0
+        if level >= Feature.LEASE_CHECKPOINTS and world.chance(300):
+            state = self._new_name("offset").encode()
+            yield from self._call(c.CheckpointLease(**held, session=session, sequence=1, state=state))
         if world.chance(850):
             end = c.TermEnd(world.between(0, c.TermEnd.SHUTDOWN))
             yield from self._call(c.ReleaseLease(**held, session=session, end=end))

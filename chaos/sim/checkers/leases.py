@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from chaos.sim.checkers.election_checkpoints import CheckpointChecker
 from chaos.sim.checkers.jobs import JobChecker
 from chaos.sim.checkers.linearizability import LinearizabilityChecker
 from chaos.sim.checkers.restarts import RestartChecker
@@ -82,6 +83,7 @@ class HistoryChecker:
         self._results: dict[str, list[Result]] = {}  # request name -> the results that applying it produced
         self._leases = LeaseHistory(world.checkers, old=world.shape.release == "0.1.0")
         self._records = RecordHistory(world.checkers, self._leases)
+        self.checkpoints = CheckpointChecker(world, self._leases.is_current)
         self.beliefs: dict[str, list[BeliefLike]] = {}
         self.completed_results: dict[str, bytes] = {}
         self.session_safe: dict[str, Callable[[], int]] = {}  # session -> virtual time until which it is relied on
@@ -136,8 +138,11 @@ class HistoryChecker:
             if machine is not None:
                 self._leases.track_lease_kill(request.command, events, machine)
             self._request(host, stamp, request, result, events)
+            self.checkpoints.on_request(host, request.command, result, events)
             if self.jobs is not None:
                 self.jobs.on_apply(host, stamp, request, result, events)
+        if machine is not None:
+            self.checkpoints.compare(host, machine)
         if self._observer is not None and machine is not None:
             self._observer(host, index, batch, machine)
         if self.jobs is not None and machine is not None:

@@ -19,6 +19,7 @@ from chaos.sim.mutants import (  # noqa: F401
     deploys,
     edges,
     effects,
+    election_checkpoints,
     elections,
     jobs,
     recovery,

@@ -32,7 +32,7 @@ class Process(Protocol):
     def submit(
         self, command: Any, key: RequestKey | None, timeout_ms: int, done: Done, *, patient: bool, recall: bool
     ) -> None: ...
-    def report_holder(self, lease: str, token: int) -> None: ...
+    def report_holder(self, lease: str, token: int, checkpoint: bytes | None) -> None: ...
 
 
 class Services:
@@ -63,10 +63,10 @@ class Services:
         def answer(response: Message | ApiError) -> None:
             nonlocal answered
             answered = True
-            outcome = _to_outcome(response)
-            if isinstance(outcome, LeaseGranted):
-                self._process.report_holder(command.name, outcome.token)
-            done(outcome)
+            if isinstance(response, lease_pb2.AcquireLeaseResponse):
+                checkpoint = response.checkpoint.state if response.checkpoint.HasField("state") else None
+                self._process.report_holder(command.name, response.token, checkpoint)
+            done(_to_outcome(response))
 
         def give_up() -> None:
             # On a stream, ignore a cancellation that arrives after the acquire was answered.

@@ -189,9 +189,10 @@ class CoreProcess(NodeProcess):
             request, on_response, timeout_ms=timeout_ms, key=self._version.from_current(key), **options
         )
 
-    def report_holder(self, lease: str, token: int) -> None:
+    def report_holder(self, lease: str, token: int, checkpoint: bytes | None) -> None:
         """Report to the checker that an agent was told that it holds the lease."""
         self._checker.on_lease_confirmed(self._host.name, lease, token, self._applied_index)
+        self._checker.checkpoints.on_delivery(self._host.name, lease, token, checkpoint)
 
     def renew(self, session: str, connection: str, timeout_ms: int, done: Done) -> None:
         to_current = self._version.to_current

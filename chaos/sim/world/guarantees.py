@@ -55,6 +55,11 @@ _AGENTS = {
     "revision": "event and job revisions have no gaps",
 }
 _ELECTIONS = {
+    "checkpoint-read": "a successor reads the last acknowledged checkpoint or a later one",
+    "checkpoint-stale": "a replaced or killed leader never writes a checkpoint",
+    "checkpoint-order": "a delayed checkpoint never overwrites a later one, and only a later one supersedes it",
+    "checkpoint-lost": "only retiring an election deletes its checkpoint",
+    "wrong-term-end": "a term that its client reports as expired is recorded as expired",
     "lease-taken": "running code keeps its lease until a TTL after a missed heartbeat, or a transfer's deadline",
     "late-leader": "a leader function never starts with a grant that has passed on",
     "leads-twice": "a replica gets no new grant while its leader function still runs",
