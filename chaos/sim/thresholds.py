@@ -27,6 +27,7 @@ CONSTANTS = {
     "coordination.election_health.RECOVERY_MAX_MS": 5_000,
     "coordination.election_health.RECOVERY_MIN_MS": 2_000,
     "coordination.election_health.REMEMBERED_MS": 10_000,
+    "coordination.election_health.STALL_RECOVERY_MAX_MS": 5_000,
     "coordination.elections.ELECTIONS_MAX": 3,
     "coordination.elections.ELECTIONS_PER_TENANT_MAX": 2,
     "coordination.elections.TERMS_MAX": 3,
@@ -128,6 +129,7 @@ LIMITS = {
 }
 # The lowest value is 1, except for these.
 LOWEST = {
+    "coordination.elections.TERMS_MAX": 2,  # a recovery depends on the gap between the last two terms
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick

@@ -37,7 +37,6 @@ class Pollers:
         self._plan = plan
         self._addresses = addresses
         self._inbox = inbox.absolute()
-        self._inbox.touch()
         self._history = history
         self._started_us = started_us
         self._arrived = 0
@@ -47,6 +46,7 @@ class Pollers:
         self._latest = PollerStep(client="", at_us=0, action="fetched", message=0)  # of the newest leader
         self._triggered: set[int] = set()
         self._ran: set[int] = set()
+        self._send(1)  # The first leader finds a message, perhaps before its job is defined.
 
     def command(self, name: str, node: str, history: Path) -> list[str]:
         self._read_bytes[history] = 0

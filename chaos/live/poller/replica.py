@@ -18,7 +18,7 @@ from chaos.live import mutants
 
 PROGRAM = Path(__file__).with_name("program.py")
 PAGE_SIZE = 100
-ANSWER_S = 0.15  # slower than the poller, so that a burst fills the queue
+ANSWER_S = 0.2  # slower than the poller, so that a burst fills the queue
 GAP_S = 0.025
 
 

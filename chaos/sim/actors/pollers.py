@@ -33,6 +33,8 @@ class Poller(Agent):
             return
         held = election | {"session": self._session, "token": token}
         for sequence in range(1, world.between(1, 7)):
+            if world.chance(50):
+                yield from self._disturb(election)
             state = b"" if world.chance(100) else f"{token}.{sequence}".encode()
             yield from self._write(c.CheckpointLease(**held, sequence=sequence, state=state))
         if world.chance(200):
@@ -79,7 +81,7 @@ class Poller(Agent):
         commands = (
             c.RetireElection(**election, **_SIGNED),
             c.SetSwitch(tenant=TENANT, job=election["name"], mode=mode, expires_after_ms=1_000, **_SIGNED),
-            c.AcquireLease(**election, session=self._session, capacity=2),
+            c.AcquireLease(**election, session=self._session, capacity=2, waiter=self._new_name("waiter")),
         )
         result = yield from self._call(self._world.rng.choice(commands))
         if isinstance(result, LeaseGranted):

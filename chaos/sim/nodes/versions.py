@@ -142,6 +142,9 @@ class _MachineProxy:
             return self._target.killed_by(tenant, holder.kill_epoch)
         return self._target.holder_killed_by(tenant, name, self._from_current(holder))
 
+    def election(self, tenant: str, name: str) -> Any:
+        return self._to_current(self._target.election(tenant, name)) if self.level >= 6 else None
+
     def steps_of(self, row: Occurrence | Run) -> Any:
         return self._target.steps_of(self._from_current(row)) if self.level >= 3 else {}
 

@@ -14,6 +14,7 @@ from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason
 from tests.core.budget_world import BudgetWorld
+from tests.core.coordination.campaign import Campaign
 from tests.core.job_world import EPOCH_MS, WHO, World
 
 PAGER = f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}"
@@ -157,3 +158,20 @@ def end_next_run(world, job, command, **how):
     world.do(c.TriggerJob(tenant="t", name=job, **WHO))
     (run,) = world.machine.runs("t", "", 0, 2)
     world.do(command(tenant="t", session=run.session, run=run.run, token=run.token, **how))
+
+
+def test_recovery_of_election_is_bounded() -> None:
+    """Neither a long gap nor a long stalled term delays a recovery beyond its bound."""
+    e = Campaign(level=7)
+    for end, bound_ms in ((c.TermEnd.FAILED, 300_000), (c.TermEnd.STALLED, 3_600_000)):
+        e.a = e.open(end.name.lower())
+        e.lead(end, duration_ms=2_000_000)
+        e.wait(600_000)
+        leader = e.open(f"after{end.value}")
+        e.acquire(leader)
+        e.wait(bound_ms - 1)
+        assert e.row.failed_terms == 1
+        e.do(c.AttachSession(tenant="t", session=leader, connection="c", node="n1", generation=1))
+        e.wait(1)
+        assert e.row.failed_terms == 0
+        e.release()
