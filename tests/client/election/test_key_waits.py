@@ -191,6 +191,7 @@ async def test_cleanup_can_await_a_delayed_key(bot, caplog, monkeypatch, is_kill
 
 @pytest.mark.parametrize("cause", ["loss", "expiry", "kill", "second stop", "close", "earlier deadline"])
 async def test_urgent_stop_ends_the_wait(bot, caplog, monkeypatch, cause):
+    monkeypatch.setattr("tenure._session.connection.connection.TICK_INTERVAL_MAX_S", 0.05)
     async with bot.leading(lambda: bot.send("slow")):
         bot.shut_down()
         await eventually(lambda: WAITS in caplog.text)

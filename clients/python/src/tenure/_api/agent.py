@@ -595,6 +595,7 @@ class Agent(AgentCalls):
 
         The call returns at once. A running function is stopped as at a shutdown, and then its lease is released. The
         agent keeps serving. The name can be registered again at once: its new function waits for the old one to end.
+        An async function that removes itself should wait for its cancellation, which could otherwise hit its cleanup.
 
         Raises ValueError for a name that is not registered, unless its campaign is still ending. The cluster remembers
         the election, so use ``tenure lease retire`` once every replica has removed it.

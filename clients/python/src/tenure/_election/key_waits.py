@@ -65,7 +65,7 @@ class KeyWait:
         return not self.keys.has_drained
 
     async def finish(self) -> None:
-        while self._has_time and not self.keys.has_drained:
+        while self._has_time and not self.keys.has_drained:  # noqa: ASYNC110  a dropped attempt sends no event
             await asyncio.sleep(POLL_S)
 
     async def unblock_cleanup(self) -> None:
