@@ -245,6 +245,11 @@ describe("elections", { concurrency: 4 }, () => {
     assert.equal((await show("brief"))?.election?.problem, ElectionProblem.UNSPECIFIED);
   });
 
+  test("an abort that nobody requested is a failure", async (t) => {
+    candidate(t, "aborted", () => sleep(1, undefined, { signal: AbortSignal.abort() }));
+    assert.match((await hasTerm("aborted", TermEnd.FAILED)).error, /^AbortError/);
+  });
+
   test("an ignored stop is reported in the next session", async (t) => {
     const one = candidate(t, "deaf", "hangs");
     await one.term(0);

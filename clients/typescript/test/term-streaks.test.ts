@@ -19,6 +19,16 @@ test("failures back off up to 30 s, until a term goes well", (t) => {
   assert.equal(secondsAfter(TermEnd.RETURNED), 1);
 });
 
+test("the backoff subtracts the term's length, down to a second", (t) => {
+  t.mock.method(Math, "random", () => 0);
+  const streaks = new TermStreaks();
+  for (let count = 0; count < 7; count++) streaks.add(TermEnd.FAILED, 20_000);
+  assert.deepEqual(
+    [0, 20_000, 50_000].map((termMs) => streaks.backoffMs(termMs)),
+    [30_000, 10_000, 1_000],
+  );
+});
+
 test("only three quick returns in a row are suspicious", () => {
   const streaks = new TermStreaks();
   const found = [0, 0, 5_000, 0, 0, 0].map((durationMs) => {

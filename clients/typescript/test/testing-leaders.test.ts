@@ -19,6 +19,27 @@ test("terms work, clean up and get higher tokens", async () => {
   assert.deepEqual(events, [first, "poller false", second, "poller false"]);
 });
 
+test("a successor continues from the given checkpoints, and from no others", async () => {
+  const seen: unknown[] = [];
+  const count = async (lease: Lease) => {
+    seen.push(lease.lastCheckpoint);
+    await lease.checkpoint(Number(lease.lastCheckpoint ?? 0) + 1);
+  };
+  const checkpoints = [3, 7];
+  for (const options of [{ checkpoints }, { checkpoints }, {}, {}]) await runLeader(count, options);
+  assert.deepEqual(seen, [7, 8, undefined, undefined]);
+  assert.deepEqual(checkpoints, [3, 7, Buffer.from("8"), Buffer.from("9")]);
+  await assert.rejects(runLeader(count, { checkpoints: 7 as never }), /must be an array/);
+});
+
+test("a loop of checkpoints ends with its term", async () => {
+  const checkpoints: unknown[] = [];
+  const count = async (lease: Lease) => {
+    for (let offset = 0; ; offset++) await lease.checkpoint(offset);
+  };
+  await runLeader(count, { checkpoints, until: () => checkpoints.length >= 3 });
+});
+
 test("the condition can advance fake timers", async (t) => {
   t.mock.timers.enable({ apis: ["setTimeout", "setInterval"] });
   let rounds = 0;

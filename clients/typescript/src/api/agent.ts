@@ -25,7 +25,7 @@ import { type Guard, type GuardOptions, openGuard } from "../session/switches.js
 import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
 import { registered, registeredLeaders } from "./registry.js";
 import type { Handler } from "./run.js";
-import { currentContext, durable, election, jobs, serveJobs } from "./wiring.js";
+import { currentContext, currentTerm, durable, election, jobs, serveJobs } from "./wiring.js";
 
 const SLOTS_MAX = 1_000;
 /** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
@@ -69,6 +69,8 @@ export class Agent implements AsyncDisposable {
   readonly #slots: number;
   readonly #jobs = new Map<string, Job>();
   readonly #leaders = new Map<string, Leader>();
+  /** The removed leaders whose campaigns are still ending. */
+  readonly #removedLeaders = new Map<string, Leader>();
   #replica: Replica | undefined;
   /** Settles when the replica has stopped. `#running` also includes the closing that follows. */
   #replicaStopped: Promise<unknown> | undefined;
@@ -133,6 +135,8 @@ export class Agent implements AsyncDisposable {
    *
    * It must stop when `lease.signal` aborts: before the lease can expire, on a kill, a transfer or a missed heartbeat,
    * and at shutdown. Whenever it has ended, the replica releases the lease and campaigns again. It uses no slot.
+   * At a shutdown or a transfer, its running `idempotent` calls first get up to 5 s. New ones then reject without
+   * starting, unless they are nested. Calls after the abort count as cleanup and start, so check the signal before each.
    * Once the agent serves, another call for the same name stops and replaces the function, as a hot reload needs.
    */
   leader<F extends (lease: Lease) => unknown>(name: string, fn: F): F;
@@ -153,9 +157,12 @@ export class Agent implements AsyncDisposable {
     const settings = toLeaderSettings(options);
 
     // Once the agent serves, a second registration is a hot reload. Before that, it is a mistake.
-    const known = this.#leaders.get(key);
+    const known = this.#leaders.get(key) ?? this.#removedLeaders.get(key);
     if (known && !this.#replica) throw new InvalidArgument(`${label} has a function already`);
     if (known) {
+      // A campaign that is still ending continues, so the new function cannot overlap with the old one.
+      this.#removedLeaders.delete(key);
+      this.#leaders.set(key, known);
       known.replace(fn, settings);
     } else {
       const leader = new Leader(this.#connection, key, fn, settings, this.#log);
@@ -164,6 +171,25 @@ export class Agent implements AsyncDisposable {
     }
     registeredLeaders.set(fn, { name: key, settings });
     return fn;
+  }
+
+  /**
+   * Ends this replica's campaign for a name, and stops its function as a shutdown does. The agent keeps serving.
+   *
+   * It does not wait, so the function itself can call it. The name can be registered again at once. The election and
+   * its checkpoint stay until `tenure lease retire`. Throws `InvalidArgument` for an unknown name.
+   */
+  removeLeader(name: string): void {
+    const key = election().leaderName(name);
+    if (this.#removedLeaders.has(key)) return;
+    const leader = this.#leaders.get(key);
+    if (!leader) {
+      const known = [...this.#leaders.keys()].map((each) => JSON.stringify(each)).join(", ") || "none";
+      throw new InvalidArgument(`this agent has no leader ${JSON.stringify(key)}. Its leaders are: ${known}`);
+    }
+    this.#leaders.delete(key);
+    this.#removedLeaders.set(key, leader);
+    leader.remove(() => this.#removedLeaders.delete(key));
   }
 
   /**
@@ -228,7 +254,7 @@ export class Agent implements AsyncDisposable {
     const closed = this.#close();
     // A handler or a leader must not wait for its own end.
     const isInOwnHandler = currentContext()?.connection === this.#connection;
-    const isInOwnLeader = election.loaded?.leadingIn.getStore() === this.#connection;
+    const isInOwnLeader = currentTerm()?.connection === this.#connection;
     return isInOwnHandler || isInOwnLeader ? Promise.resolve() : closed;
   }
 
@@ -338,13 +364,12 @@ export class Agent implements AsyncDisposable {
 
   /** Starts closing, once: ends the handlers and idempotent calls, then the leases, and last the connection. */
   #close(): Promise<void> {
-    const isLeading = () => [...this.#leaders.values()].some((each) => each.working);
-    this.#closing ??= Promise.allSettled([this.#replicaStopped, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
+    this.#closing ??= finishCalls(this.#connection, CLOSE_CLEAN_UP_MS, this.#replicaStopped)
       .then(() => stopLeases(this.#connection))
       // A leader that ignores its signal is still at work, so its lease is left to expire instead of being released.
-      .then(() => this.#connection.close({ releases: !isLeading() }));
+      .then(() => this.#connection.close({ releases: !this.#replica?.isLeading }));
     // This makes `#replicaStopped` settle, which the chain above waits for.
-    this.#replica?.abortAll(CLOSE_CLEAN_UP_MS);
+    this.#replica?.abortRuns(CLOSE_CLEAN_UP_MS);
     return this.#closing;
   }
 }

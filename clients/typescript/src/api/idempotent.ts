@@ -10,7 +10,7 @@ import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup
 import type { Logger } from "../base/log.js";
 import type { Connection } from "../session/connection/types.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "../session/records/records.js";
-import { currentContext } from "./wiring.js";
+import { currentContext, currentTerm } from "./wiring.js";
 
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
 /** The longest wait that the cluster accepts in one request. */
@@ -40,6 +40,11 @@ export interface IdempotentOptions<A extends unknown[] = never> extends ErrorRul
   wait?: Duration;
   /** Returns true for an error that is stored, so that later calls throw `RecordFailed`. */
   isFinal?: (error: unknown) => boolean;
+}
+
+interface Identity {
+  readonly key: string;
+  readonly fingerprint: ReturnType<typeof identify>;
 }
 
 export function idempotent<A extends unknown[], T>(
@@ -72,7 +77,16 @@ export function idempotent<A extends unknown[], T>(
     if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);
     const fingerprint = identify(payload, "pass { payload } to select the arguments to compare");
+    const work = () => fn.apply(this, args);
+    const call = (whyStopped?: () => unknown) => callOnce({ key, fingerprint }, work, whyStopped);
+    return currentTerm()?.keys.during(call) ?? call();
+  };
 
+  async function callOnce(
+    { key, fingerprint }: Identity,
+    work: () => T | PromiseLike<T>,
+    whyStopped?: () => unknown,
+  ): Promise<T> {
     const session = await connection.session();
     const waitUntil = performance.now() + waitMs;
     for (;;) {
@@ -82,14 +96,17 @@ export function idempotent<A extends unknown[], T>(
       const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true });
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
         const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt }, fn);
-        // A handler may still make calls while the agent closes, because the worker waits for it.
-        const closed = closing.has(connection) && !currentContext();
-        const work = () => fn.apply(this, args);
-        const mayStart = !closed && session.remainingMs() > 0;
+        // A handler or a leader may still make calls while the agent closes, because the replica waits for it.
+        const term = currentTerm();
+        const isLeading = term?.connection === connection && term.isRunning;
+        const closed = closing.has(connection) && !currentContext() && !isLeading;
+        const stop = whyStopped?.();
+        const mayStart = !closed && !stop && session.remainingMs() > 0;
         if (mayStart) return track(connection, attempt.perform(work, policy));
 
         // Free the key, because its work will not start.
         await attempt.fail("the caller gave up before it began", "notDone");
+        if (stop) throw stop;
         if (closed) throw new AgentClosed("the agent is being closed", { reason: "CLIENT_CLOSED" });
         throw new SessionLost("the session ended before the function was called", { reason: "SESSION_LOST" });
       }
@@ -97,7 +114,7 @@ export function idempotent<A extends unknown[], T>(
       const asksAgain = isRunningElsewhere && waitUntil - performance.now() > WAIT_MIN_MS;
       if (!asksAgain) return replay(key, begun) as T;
     }
-  };
+  }
 }
 
 /** Fills in the agent's defaults. An option that frees the key without proof keeps its meaning in a strict agent. */
@@ -121,13 +138,22 @@ function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
   return call.finally(() => calls.delete(call));
 }
 
-/** Rejects new calls, and waits for the running ones. Closing the session under them would give their keys away. */
-export async function finishCalls(connection: Connection, timeoutMs: number): Promise<void> {
+/**
+ * Rejects new calls, and waits for the running ones. Closing the session under them would give their keys away.
+ *
+ * Leaders can start further calls until `replicaStopped` settles.
+ */
+export async function finishCalls(
+  connection: Connection,
+  timeoutMs: number,
+  replicaStopped?: Promise<unknown>,
+): Promise<void> {
   closing.add(connection);
   let timer: NodeJS.Timeout | undefined;
   const timeout = new Promise((done) => {
     timer = setTimeout(done, timeoutMs);
   });
+  await Promise.allSettled([replicaStopped]);
   await Promise.race([Promise.allSettled(running.get(connection) ?? []), timeout]);
   clearTimeout(timer);
 }

@@ -45,6 +45,9 @@ export function serveJobs(replica: Replica, served: ReadonlyMap<string, Job>, sl
 /** Returns the run of the calling code. */
 export const currentContext = (): RunContext | undefined => jobs.loaded?.currentRun.getStore()?.context;
 
+/** Returns the leader's term of the calling code. */
+export const currentTerm = () => election.loaded?.currentTerm.getStore();
+
 function part<T>(load: () => T): { (): T; readonly loaded: T | undefined } {
   function get(): T {
     get.loaded ??= withOwnModules(load);

@@ -1,4 +1,4 @@
 /** The entry point of election, for api/wiring.ts. */
 
 export { leaderName, toLeaderSettings } from "./leader-options.js";
-export { Leader, leadingIn } from "./leaders.js";
+export { currentTerm, Leader } from "./leaders.js";

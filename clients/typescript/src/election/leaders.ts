@@ -16,8 +16,10 @@ import type { Connection, Session } from "../session/connection/types.js";
 import type { Declaration, HeldLease, Lease } from "../session/leases/lease.js";
 import { acquireLease, isOutage } from "../session/leases/leases.js";
 import { pause, withAny } from "../session/leases/signals.js";
-import { kills, switchedOff, watchElectionSupport, watchSwitches } from "../session/switches.js";
+import { supports } from "../session/older-sidecars.js";
+import { featureLevelOf, kills, switchedOff, watchElectionSupport, watchSwitches } from "../session/switches.js";
 import type { LeaderSettings } from "./leader-options.js";
+import { KEYS_WAIT_MS, OpenKeys } from "./open-keys.js";
 import { TermStreaks } from "./term-streaks.js";
 
 const RETRY_MS = 200;
@@ -26,6 +28,7 @@ const ERROR_BYTES_MAX = 1_024;
 /** The ends of terms whose function was asked to stop. The cluster knows the other causes itself. */
 const ENDS_BY_CAUSE: Record<string, TermEnd> = {
   closing: TermEnd.SHUTDOWN,
+  expiring: TermEnd.SESSION_EXPIRED,
   stalled: TermEnd.STALLED,
   not_started: TermEnd.NOT_STARTED,
 };
@@ -35,13 +38,25 @@ interface Ending {
   readonly error?: string;
 }
 
-/** The connection of the agent whose leader function the calling code belongs to. */
-export const leadingIn = new AsyncLocalStorage<Connection>();
+interface Term {
+  readonly connection: Connection;
+  readonly lease: HeldLease;
+  readonly keys: OpenKeys;
+  readonly heartbeatMs: number;
+  /** True until the function has ended. Timers and servers that it has started keep its context for longer. */
+  isRunning: boolean;
+}
+
+/** The term whose function the calling code belongs to. */
+export const currentTerm = new AsyncLocalStorage<Term>();
 
 export class Leader {
   readonly #label: string;
   /** Set while the function is running. */
-  #lease: HeldLease | undefined;
+  #term: Term | undefined;
+  #isServing = false;
+  #removal = new AbortController();
+  #onRemoved: (() => void) | undefined;
   readonly #logged = new Set<string>();
   /** The latest message about waiting or a switch since the last term. */
   #status = "";
@@ -60,42 +75,82 @@ export class Leader {
   }
 
   get working(): boolean {
-    return this.#lease !== undefined;
+    return this.#term !== undefined;
   }
 
-  /** Stops the current function, which might otherwise run the old code forever. */
+  /** Stops the current function, which might otherwise run the old code forever. Undoes a pending removal. */
   replace(fn: (lease: Lease) => unknown, settings: LeaderSettings): void {
     this.fn = fn;
     this.settings = settings;
     this.#streaks = new TermStreaks();
-    this.#lease?.lose("closing");
+    if (this.#removal.signal.aborted) this.#removal = new AbortController();
+    this.#onRemoved = undefined;
+    if (this.#isServing) this.#setTerm(this.#term);
+    this.#stopTerm("closing");
   }
 
-  /** Campaigns until `stop` has aborted and the function has ended. Never rejects. */
-  async serve(stop: AbortSignal): Promise<void> {
-    this.#setLease(undefined);
-    while (!stop.aborted) {
+  /** Stops the function gracefully, and leaves the queue. Calls `onRemoved` when the campaign has ended. */
+  remove(onRemoved: () => void): void {
+    if (this.#isServing) this.#onRemoved = onRemoved;
+    else onRemoved();
+    this.#removal.abort();
+    this.#stopTerm("removed");
+  }
+
+  /** Ends a shutdown's wait for open keys. */
+  abort(): void {
+    this.#term?.keys.stop("closing", 0);
+  }
+
+  #stopTerm(cause: string, waitMs = KEYS_WAIT_MS): void {
+    if (!this.#term?.lease.valid) return;
+    const { lease, keys, heartbeatMs } = this.#term;
+    const isFirstStop = !keys.finished;
+    keys.stop(cause, waitMs);
+    // A function whose next key is held back can send no heartbeat.
+    if (isFirstStop && heartbeatMs && lease.valid) lease.setHeartbeatTimeout(heartbeatMs + KEYS_WAIT_MS);
+  }
+
+  /**
+   * Campaigns until a shutdown or a removal, and until the function has ended. Never rejects.
+   *
+   * `stop` starts the shutdown, and `finishMs` limits its wait for open keys.
+   */
+  async serve(stop: AbortSignal, finishMs = KEYS_WAIT_MS): Promise<void> {
+    const close = (): void => {
+      this.#term?.lease.setHeartbeatTimeout(0); // A shutdown has its own deadline for the cleanup.
+      this.#term?.keys.stop("closing", finishMs);
+    };
+    stop.addEventListener("abort", close);
+    this.#isServing = true;
+    this.#setTerm(undefined);
+    while (!stop.aborted && !this.#removal.signal.aborted) {
+      const ends = [stop, this.#removal.signal];
       let delayMs = RETRY_MS;
       try {
-        const session = await this.connection.session({ signal: stop });
-        const lease = await withAny([stop, session.signal], (over) => this.#campaign(session, over));
+        const session = await withAny(ends, ({ signal }) => this.connection.session({ signal }));
+        const lease = await withAny([...ends, session.signal], (over) => this.#campaign(session, over));
         if (lease) delayMs = await this.#lead(session, lease, stop);
       } catch (error) {
-        if (stop.aborted) break;
+        if (ends.some((each) => each.aborted)) continue;
         // The replica reports an outage, and the next campaign reports a switch.
         if (!isOutage(error) && !(error instanceof SwitchedOff)) {
           delayMs = this.#streaks.backoffMs();
           this.#warnOnce(`${this.#label} cannot campaign, retrying: ${describe(error)}`);
         }
       }
-      await pause(delayMs, stop);
+      await withAny([stop, this.#removal.signal], ({ signal }) => pause(delayMs, signal));
     }
+    stop.removeEventListener("abort", close);
+    this.#isServing = false;
     this.connection.watch?.(this, undefined);
+    this.#onRemoved?.();
   }
 
-  #setLease(lease: HeldLease | undefined): void {
-    this.#lease = lease;
-    this.connection.watch?.(this, { kind: "leader", lease: this.name, term: lease?.term?.shared });
+  #setTerm(term: Term | undefined): void {
+    this.#term = term;
+    const { heartbeatMs } = term ?? this.settings;
+    this.connection.watch?.(this, { kind: "leader", lease: this.name, heartbeatMs, term: term?.lease.term?.shared });
   }
 
   /** Waits for the lease. During a switch, it stays out of the queue, and returns nothing once the switch has ended. */
@@ -135,12 +190,8 @@ export class Leader {
 
   /** Serves one term, and returns the delay before the next campaign. */
   async #lead(session: Session, lease: HeldLease, stop: AbortSignal): Promise<number> {
-    const close = (): void => {
-      lease.setHeartbeatTimeout(0); // A shutdown has its own deadline for the cleanup.
-      lease.lose("closing");
-    };
-    if (stop.aborted) close();
-    stop.addEventListener("abort", close);
+    if (stop.aborted) lease.lose("closing");
+    if (this.#removal.signal.aborted) lease.lose("removed");
     // The cluster leaves the lease alone if the kill names a job.
     const unsubscribe = watchSwitches(session, this.name, (applying) => {
       if (applying.some(kills)) lease.lose("killed");
@@ -158,15 +209,17 @@ export class Leader {
     lease.term?.end();
     unsubscribe();
     unwatch();
-    stop.removeEventListener("abort", close);
-    if (hasElections) lease.ending = ending;
+    const isKnownEnd =
+      ending.end !== TermEnd.SESSION_EXPIRED || supports({ featureLevel: featureLevelOf(session) }, "expiredTerms");
+    if (hasElections && isKnownEnd) lease.ending = ending;
     // The name stays taken in this agent until the release is confirmed, so a shutdown need not wait for a sidecar.
     void lease[Symbol.asyncDispose]();
     const isByChoice = causeOf(lease) === "released";
     this.log.info(`${this.#label} steps down: ${isByChoice ? "its function has ended" : causeOf(lease)}`);
-    this.#streaks.add(ending.end, now() - startedAt);
+    const termMs = now() - startedAt;
+    this.#streaks.add(ending.end, termMs);
     if (this.#streaks.keepsReturning) this.#warnOfReturns();
-    return isByChoice || ending.end === TermEnd.STALLED ? this.#streaks.backoffMs() : RETRY_MS;
+    return isByChoice || ending.end === TermEnd.STALLED ? this.#streaks.backoffMs(termMs) : RETRY_MS;
   }
 
   /** Declares the election during a term, if the feature level or the options have changed since the campaign began. */
@@ -190,20 +243,33 @@ export class Leader {
       timer = setTimeout(() => this.log.error(`${problem}. ${remedy}`), STUCK_MS).unref();
     };
     lease.signal.addEventListener("abort", expectEnd);
-    this.#setLease(lease);
+    const term = {
+      connection: this.connection,
+      lease,
+      keys: new OpenKeys(lease, this.log),
+      heartbeatMs,
+      isRunning: true,
+    };
+    this.#setTerm(term);
+    // The other half of a transfer's time is left for the cleanup.
+    lease.onTransfer = (leftMs) => {
+      if (term.isRunning) this.#stopTerm("transferring", leftMs / 2);
+    };
     lease.setHeartbeatTimeout(heartbeatMs);
     this.log.info(`${this.#label} leads with fencing token ${lease.token}`);
     const unlessStopped = (own: Ending) =>
       lease.valid || causeOf(lease) === "released" ? own : endingAfterStop(lease);
     try {
-      await leadingIn.run(this.connection, () => fn(lease));
+      // The release would abort the keys that a stopping function has left open.
+      await currentTerm.run(term, async () => fn(lease)).finally(() => term.keys.finished);
       return unlessStopped({ end: TermEnd.RETURNED });
     } catch (error) {
       if (isStop(error, lease.signal)) return endingAfterStop(lease);
       this.log.error(`the function of ${this.#label} has failed: ${withStack(error)}`);
       return unlessStopped({ end: TermEnd.FAILED, error: summarize(error) });
     } finally {
-      this.#setLease(undefined);
+      term.isRunning = false;
+      this.#setTerm(undefined);
       lease.signal.removeEventListener("abort", expectEnd);
       clearTimeout(timer);
     }

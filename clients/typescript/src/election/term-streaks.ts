@@ -23,7 +23,10 @@ export class TermStreaks {
     return this.#quickReturns >= WARN_AT_RETURNS;
   }
 
-  backoffMs(): number {
-    return Math.min(BACKOFF_MS * 2 ** Math.max(this.#failures - 1, 0) * (1 + Math.random() / 5), BACKOFF_MAX_MS);
+  /** Returns the delay before the next campaign. The term's length counts towards it, but a second always remains. */
+  backoffMs(termMs = 0): number {
+    const shortestMs = BACKOFF_MS * (1 + Math.random() / 5);
+    const fullMs = Math.min(shortestMs * 2 ** Math.max(this.#failures - 1, 0), BACKOFF_MAX_MS);
+    return Math.max(fullMs - termMs, shortestMs);
   }
 }

@@ -23,6 +23,8 @@ const LEVELS = {
   elections: 6,
   stalls: 6,
   doubtfulSuccesses: 7,
+  leaseCheckpoints: 7,
+  expiredTerms: 7,
 };
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));
@@ -50,7 +52,11 @@ export function sendWithFallback<T>(send: (request: object) => Promise<T>, reque
 }
 
 export function effectsNotEnabled(quotedName: string, level: number, feature: "paths" | "jobScope"): TenureError {
-  const problem = `effect ${quotedName} needs feature level ${LEVELS[feature]}, and the cluster has ${level}`;
+  return notEnabled(`effect ${quotedName}`, level, feature);
+}
+
+export function notEnabled(subject: string, level: number, feature: keyof typeof LEVELS): TenureError {
+  const problem = `${subject} needs feature level ${LEVELS[feature]}, and the cluster has ${level}`;
   const message = `${problem}. \`tenure cluster upgrade\` shows how to finish the upgrade`;
   return new TenureError(message, { reason: "NOT_ENABLED_YET" });
 }

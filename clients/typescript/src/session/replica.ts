@@ -18,7 +18,8 @@ export const TIMER_MAX_MS = 2 ** 31 - 1;
 /** A `Leader` (election/leaders.ts). */
 interface Candidate {
   readonly working: boolean;
-  serve(stop: AbortSignal): Promise<void>;
+  serve(stop: AbortSignal, finishMs?: number): Promise<void>;
+  abort(): void;
 }
 
 /** An `Attempt` (jobs/attempt.ts). */
@@ -68,7 +69,12 @@ export class Replica {
 
   /** True while a handler or a leader's function is running. */
   get working(): boolean {
-    return [...this.#runs, ...this.#leaders].some((each) => each.working);
+    return this.isLeading || this.#runs.some((each) => each.working);
+  }
+
+  /** True while a leader's function is running. */
+  get isLeading(): boolean {
+    return [...this.#leaders].some((each) => each.working);
   }
 
   /** True if a run that still arrives is returned without starting. */
@@ -92,10 +98,13 @@ export class Replica {
     }
   }
 
-  /** Lets a leader campaign until `stop`. */
+  /** Lets a leader campaign until `stop`, or until it is removed. */
   addLeader(leader: Candidate): void {
     this.#leaders.add(leader);
-    void this.inCallersContext(() => leader.serve(this.signal)).finally(this.wake);
+    void this.inCallersContext(() => leader.serve(this.signal, this.#finishMs)).finally(() => {
+      this.#leaders.delete(leader);
+      this.wake();
+    });
   }
 
   /** Takes no further runs, stops the leaders, and lets the handlers finish. */
@@ -109,8 +118,14 @@ export class Replica {
     this.worker?.handOver(this.#finishMs);
   }
 
-  /** Stops, and aborts the handlers, which must end within `cleanUpMs`. */
+  /** Like `abortRuns`, but does not let the leaders' open keys finish either. */
   abortAll(cleanUpMs = CLEAN_UP_MS): void {
+    this.abortRuns(cleanUpMs);
+    for (const leader of this.#leaders) leader.abort();
+  }
+
+  /** Stops, and aborts the handlers, which must end within `cleanUpMs`. */
+  abortRuns(cleanUpMs: number): void {
     if (!this.#isAborted) this.#cleanUpMs = cleanUpMs;
     this.#isAborted = true;
     for (const attempt of this.#runs) attempt.abort("stopped");

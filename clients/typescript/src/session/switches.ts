@@ -37,6 +37,16 @@ export function watchElectionSupport(session: Session, listener: (isSupported: b
   return watchLists(session, (list) => listener(supports(list, "elections")));
 }
 
+/** Returns the latest feature level that the session has seen. */
+export function featureLevelOf(session: Session): number {
+  let level = 0;
+  const unsubscribe = watchLists(session, (list) => {
+    level = list.featureLevel;
+  });
+  unsubscribe();
+  return level;
+}
+
 function watchLists(session: Session, listener: (list: SwitchesChanged) => void) {
   return session.subscribe((event) => {
     if (event.case === "switches") listener(event.value);

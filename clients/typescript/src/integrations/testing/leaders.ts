@@ -6,12 +6,14 @@ import { registered, registeredLeaders } from "../../api/registry.js";
 import { checkOptions } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
-import { LeaseLostSchema } from "../../base/generated/tenure/v1/session_pb.js";
+import { LeaseLostSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
 import { type Logger, silent } from "../../base/log.js";
 import { toLeaderSettings } from "../../election/leader-options.js";
-import { isStop, Leader, leadingIn } from "../../election/leaders.js";
+import { currentTerm, isStop, Leader } from "../../election/leaders.js";
 import type { Connection, Session, SessionEvent } from "../../session/connection/types.js";
+import { encodeState } from "../../session/leases/checkpoints.js";
 import type { Lease } from "../../session/leases/lease.js";
+import { LATEST_LEVEL } from "../../session/older-sidecars.js";
 
 /** Twice this fits into the 5 s that Jest and Vitest allow a test. */
 const TIMEOUT_MS = 2_000;
@@ -27,6 +29,11 @@ export interface RunLeaderOptions {
   until?: () => unknown;
   /** The time that the function has to meet the condition, and then again to stop. Defaults to 2 s. */
   timeout?: Duration;
+  /**
+   * The election's checkpoints. The term starts from the last item, and appends the bytes of each of its writes. Pass
+   * the same array again to test a successor.
+   */
+  checkpoints?: unknown[];
   /** By default, nothing is logged. */
   logger?: Logger;
 }
@@ -39,12 +46,12 @@ export interface RunLeaderOptions {
  */
 export async function runLeader(fn: (lease: Lease) => unknown, options: RunLeaderOptions = {}): Promise<bigint> {
   check(fn, options);
-  const { until, timeout = TIMEOUT_MS, logger = silent } = options;
+  const { until, timeout = TIMEOUT_MS, checkpoints = [], logger = silent } = options;
   const timeoutMs = toMs(timeout, "timeout");
   if (!timeoutMs) throw new InvalidArgument("timeout must be longer than 0");
   const { name, settings } = registeredLeaders.get(fn) ?? { name: "test", settings: toLeaderSettings({}) };
   const token = ++lastToken;
-  const { connection, takeLease } = connect(name, token);
+  const { connection, takeLease } = connect(name, token, checkpoints);
   const stop = new AbortController();
   const term: { lease?: Lease; thrown?: [unknown] } = {};
   const watched = async (lease: Lease): Promise<void> => {
@@ -99,7 +106,10 @@ function check(fn: unknown, options: RunLeaderOptions): void {
   if (registered.has(fn) && !registeredLeaders.has(fn)) {
     throw new InvalidArgument("this function is a job's handler, not a leader: test it with runHandler");
   }
-  checkOptions(options, "runLeader", { until: "any", timeout: "any", logger: "object" });
+  checkOptions(options, "runLeader", { until: "any", timeout: "any", checkpoints: "any", logger: "object" });
+  if (options.checkpoints !== undefined && !Array.isArray(options.checkpoints)) {
+    throw new InvalidArgument("checkpoints must be an array, as in checkpoints: [{ offset: 7 }]");
+  }
   if (options.until !== undefined && typeof options.until !== "function") {
     throw new InvalidArgument("until must be a function, as in until: () => writes.length >= 3");
   }
@@ -115,11 +125,19 @@ async function poll(timeoutMs: number, condition: () => boolean | Promise<boolea
   return false;
 }
 
-/** Returns a connection that grants one lease. The campaign's only other call is its release. */
-function connect(name: string, token: bigint): { connection: Connection; takeLease(): void } {
+/** Returns a connection that grants one lease, and stores its checkpoints. */
+function connect(name: string, token: bigint, checkpoints: unknown[]): { connection: Connection; takeLease(): void } {
   const listeners = new Set<(event: SessionEvent) => void>();
   const close = async (): Promise<void> => {};
-  const call = async (kind: string): Promise<unknown> => (kind === "acquireLease" ? { token, ttlMs: 15_000n } : {});
+  const checkpoint = { state: checkpoints.length ? encodeState(checkpoints.at(-1)) : undefined };
+  const call = async (kind: string, request: { state?: Uint8Array }): Promise<unknown> => {
+    if (kind === "checkpointLease") {
+      checkpoints.push(request.state);
+      // As a real write does, this lets timers run, and with them the check of `until`.
+      await new Promise((resolve) => realSetTimeout(resolve, 0));
+    }
+    return kind === "acquireLease" ? { token, ttlMs: 15_000n, checkpoint } : {};
+  };
   const session: Session = {
     id: "test",
     signal: new AbortController().signal,
@@ -128,6 +146,7 @@ function connect(name: string, token: bigint): { connection: Connection; takeLea
     call: call as Session["call"],
     subscribe: (listener) => {
       listeners.add(listener);
+      listener({ case: "switches", value: create(SwitchesChangedSchema, { featureLevel: LATEST_LEVEL }) });
       return () => void listeners.delete(listener);
     },
     close,
@@ -151,7 +170,7 @@ function watchTimers(connection: Connection): { forget(): void; abandon(): void 
   };
   const hook = createHook({
     init(_id, type, _trigger, resource) {
-      if ((type !== "Timeout" && type !== "Immediate") || leadingIn.getStore() !== connection) return;
+      if ((type !== "Timeout" && type !== "Immediate") || currentTerm.getStore()?.connection !== connection) return;
       timers.push(resource as NodeJS.Timeout);
       if (isAbandoned) queueMicrotask(unref); // The timer is still being constructed.
     },

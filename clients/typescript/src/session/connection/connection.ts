@@ -5,6 +5,7 @@ import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, Unavailable } from "../../base/errors.js";
 import { SessionService } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
+import { sendWithFallback } from "../older-sidecars.js";
 import { LateOutcomes } from "./late-outcomes.js";
 import { type ConnectionOptions, type Settings, toSettings } from "./options.js";
 import { timeoutOf } from "./requests.js";
@@ -29,8 +30,8 @@ export class SidecarConnection implements Connection, SessionHost {
   readonly work = new Map<object, Work>();
   readonly calls: UnaryCalls;
   private current: ThreadSession | undefined;
-  /** The sessions that have ended here, but that the cluster may still keep. */
-  private readonly unclosed = new Set<string>();
+  /** The sessions that have ended here, but that the cluster may still keep, and whether each has expired. */
+  private readonly unclosed = new Map<string, boolean>();
   private closing: Promise<void> | undefined;
   private finished = false;
 
@@ -99,7 +100,7 @@ export class SidecarConnection implements Connection, SessionHost {
     this.addressIndex = addressIndex;
     this.calls.moveTo(addressIndex);
     this.sendLate();
-    for (const sessionId of this.unclosed) void this.retire(sessionId);
+    for (const [sessionId, expired] of this.unclosed) void this.retire(sessionId, expired);
   }
 
   reportLate(outcome: LateOutcome): void {
@@ -120,14 +121,14 @@ export class SidecarConnection implements Connection, SessionHost {
   }
 
   /** Closes a session in the cluster (requirement 9). Without an answer, this is repeated after the next attach. */
-  async retire(sessionId: string): Promise<void> {
+  async retire(sessionId: string, expired: boolean): Promise<void> {
     if (this.finished) return;
     this.unclosed.delete(sessionId);
     const request = { sessionId, requestId: `close-${sessionId}` };
-    await this.calls
-      .call(SessionService.method.closeSession, request, { timeoutMs: CLOSE_TIMEOUT_MS })
-      .catch((error) => {
-        if (error instanceof Unavailable || error instanceof Indefinite) this.unclosed.add(sessionId);
-      });
+    const send = (fields: object) =>
+      this.calls.call(SessionService.method.closeSession, fields, { timeoutMs: CLOSE_TIMEOUT_MS });
+    await sendWithFallback(send, request, { expired }).catch((error) => {
+      if (error instanceof Unavailable || error instanceof Indefinite) this.unclosed.set(sessionId, expired);
+    });
   }
 }

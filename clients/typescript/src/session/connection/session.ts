@@ -10,6 +10,7 @@ import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
+import { supports } from "../older-sidecars.js";
 import { Begins } from "./begins.js";
 import { type Failure, isReadOnly, toError } from "./failures.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
@@ -50,8 +51,8 @@ export interface SessionHost {
   attached(addressIndex: number): void;
   reportLate(outcome: LateOutcome): void;
   sendLate(): void;
-  /** Closes a session in the cluster. Never rejects. */
-  retire(sessionId: string): Promise<void>;
+  /** Closes a session in the cluster. With `expired`, its terms do not count as shut down. Never rejects. */
+  retire(sessionId: string, expired: boolean): Promise<void>;
 }
 
 export class ThreadSession implements Session {
@@ -297,7 +298,8 @@ export class ThreadSession implements Session {
     this.closing = Promise.resolve().then(async () => {
       // Without a sidecar, `close` does not wait for one. The session then expires.
       const isLeftToExpire = closed && this.problem !== undefined;
-      const retiring = retire && this.id && !isLeftToExpire ? this.host.retire(this.id) : undefined;
+      const expired = !closed && supports(this.switches, "expiredTerms");
+      const retiring = retire && this.id && !isLeftToExpire ? this.host.retire(this.id, expired) : undefined;
       if (closed) await retiring;
       await this.thread.terminate();
     });

@@ -16,8 +16,11 @@ export interface Stall {
 
 /** Returns the stalls of an agent's work. `blockedSince` is set once its loop has been blocked for a TTL. */
 export function listStalls(all: Work[], blockedSince: number | undefined, ttlMs: number): Stall[] {
-  const blocked = (lease?: string): Stall[] =>
-    blockedSince === undefined ? [] : [{ cause: StallCause.BLOCKED_LOOP, lease, since: blockedSince }];
+  // A longer heartbeat timeout replaces the TTL. A block that exceeds a shorter one shows as a missed heartbeat.
+  const blocked = (lease?: string, heartbeatMs = 0): Stall[] =>
+    blockedSince === undefined || now() - blockedSince < heartbeatMs
+      ? []
+      : [{ cause: StallCause.BLOCKED_LOOP, lease, since: blockedSince }];
   const ofLeaders: Stall[] = [];
   const ofJobs: Stall[] = [];
   const ofStandbys: Stall[] = [];
@@ -25,9 +28,12 @@ export function listStalls(all: Work[], blockedSince: number | undefined, ttlMs:
     if (work.kind === "jobs") {
       ofJobs.push(...blocked(), ...work.stuck.map((each) => ({ cause: StallCause.IGNORED_STOP, ...each })));
     } else if (work.term) {
-      ofLeaders.push(...listOfTerm(work.lease, new TermState(work.term), ttlMs), ...blocked(work.lease));
+      ofLeaders.push(
+        ...listOfTerm(work.lease, new TermState(work.term), ttlMs),
+        ...blocked(work.lease, work.heartbeatMs),
+      );
     } else {
-      ofStandbys.push(...blocked(work.lease));
+      ofStandbys.push(...blocked(work.lease, work.heartbeatMs));
     }
   }
   return [...ofLeaders, ...ofJobs, ...ofStandbys].slice(0, STALLS_MAX);

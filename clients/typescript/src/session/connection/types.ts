@@ -26,7 +26,7 @@ export interface CallOptions {
 
 /** A leader or a worker, as the watchdog sees it. `term` is the memory of a running function's `TermState`. */
 export type Work =
-  | { kind: "leader"; lease: string; term?: BigInt64Array }
+  | { kind: "leader"; lease: string; heartbeatMs: number; term?: BigInt64Array }
   | { kind: "jobs"; announcement: OperationRequest<"serveJobs">; stuck: { job: string; since: number }[] };
 
 /** The outcome of an effect that its own session could not record. */

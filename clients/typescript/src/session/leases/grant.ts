@@ -26,7 +26,7 @@ export async function requestLease(
       else if (value.token === lease.token) lease.lose(value.cause || "lost");
     } else if (kind === "stepDown" && value.name === name) {
       if (!lease) earlyLosses.set(value.token, "transferring");
-      else if (value.token === lease.token) lease.lose("transferring");
+      else if (value.token === lease.token) lease.stepDown(value.deadlineMs);
     } else if (kind === "attached" && value.heldComplete) {
       // After a reconnect, a lease that the sidecar does not list was lost in the meantime.
       const isStillHeld = value.held.some((each) => each.name === name && each.token === lease?.token);
@@ -57,6 +57,7 @@ export async function requestLease(
       onReleased(held);
     };
     const held = new HeldLease(name, grant.token, session, Number(grant.ttlMs), forget, term);
+    held.checkpoints.receive(grant.checkpoint);
     lease = held;
     const cause = earlyLosses.get(grant.token);
     if (cause) held.lose(cause);

@@ -1,10 +1,18 @@
 /** The handle of a lease. */
 
 import { now } from "../../base/clock.js";
-import { Indefinite, LeaseLost, TenureError, Unavailable } from "../../base/errors.js";
+import {
+  Indefinite,
+  InvalidArgument,
+  LeaseLost,
+  SessionLost,
+  SwitchedOff,
+  TenureError,
+  Unavailable,
+} from "../../base/errors.js";
 import type { TermState } from "../connection/term-state.js";
 import type { OperationRequest, Session } from "../connection/types.js";
-import { sendWithFallback } from "../older-sidecars.js";
+import { Checkpoints, encodeState } from "./checkpoints.js";
 import { pause } from "./signals.js";
 
 /** A lease that this agent holds or has held. `agent.lease` and `agent.leader` create it. */
@@ -19,6 +27,18 @@ export interface Lease extends AsyncDisposable {
   /** Shows that a leader makes progress. It is local and cheap, and does nothing without `heartbeatTimeout`. */
   heartbeat(): void;
   /**
+   * The last state that this or an earlier leader has stored with `checkpoint`, or undefined if there is none.
+   * Throws if that is unknown, as for a lease that is no election, or below feature level 7.
+   */
+  readonly lastCheckpoint: unknown;
+  /**
+   * Stores a leader's state for its successors, such as an offset: bytes, text or JSON of at most 16,384 bytes. `null`
+   * and `undefined` are stored as empty bytes. Of concurrent calls, the last one wins.
+   *
+   * It also works during cleanup. It rejects with `LeaseLost` after a loss, a kill or the release.
+   */
+  checkpoint(state: unknown): Promise<void>;
+  /**
    * Releases the lease, and returns whether it was still held. Call it once the work has stopped, also after a loss:
    * until then, the name stays taken within this agent, and after a kill in the cluster too.
    * If it throws `Indefinite`, the release continues in the background.
@@ -30,7 +50,7 @@ export interface Lease extends AsyncDisposable {
 export type Declaration = Pick<OperationRequest<"acquireLease">, "election" | "stepsDown">;
 
 /** The causes of a stop that leave the lease with its holder. */
-const STILL_HELD = ["released", "expiring", "closing", "stalled", "transferring"];
+const STILL_HELD = ["released", "expiring", "closing", "removed", "stalled", "transferring"];
 export const MARGIN_MAX_MS = 2_000;
 /** A disconnect can cut the session to a grace period of a second. Half of that is left for reconnecting. */
 const MARGIN_AFTER_CUT_MS = 500;
@@ -60,6 +80,11 @@ export class HeldLease implements Lease {
   readonly #onReleased: () => void;
   /** The fields that tell the cluster why a leader releases the lease. */
   ending: Pick<OperationRequest<"releaseLease">, "end" | "error"> = {};
+  readonly checkpoints: Checkpoints;
+  /** Stops the holder for a transfer, which takes the lease in `leftMs` at the earliest. */
+  onTransfer = (_leftMs: number): void => this.lose("transferring");
+  /** Why the holder may no longer write, even during its cleanup. */
+  #lostBy: string | undefined;
   #heartbeatMs = 0;
   #declaring: Promise<unknown> = Promise.resolve();
   #renewedUntil = 0;
@@ -78,6 +103,7 @@ export class HeldLease implements Lease {
     readonly term?: TermState,
   ) {
     this.#session = session;
+    this.checkpoints = new Checkpoints(session, name, token);
     this.#marginMs = Math.min(ttlMs / 5, MARGIN_MAX_MS);
     this.#onReleased = onReleased;
     session.signal.addEventListener("abort", this.#onSessionEnd);
@@ -91,6 +117,30 @@ export class HeldLease implements Lease {
   }
 
   readonly heartbeat = (): void => this.term?.expectHeartbeat(this.#heartbeatMs);
+
+  get lastCheckpoint(): unknown {
+    return this.checkpoints.read();
+  }
+
+  readonly checkpoint = async (state: unknown): Promise<void> => {
+    const data = encodeState(state);
+    if (this.#session.remainingMs() <= 0) this.#onSessionEnd();
+    try {
+      if (!this.#lostBy) return await this.checkpoints.write(data);
+    } catch (error) {
+      if (error instanceof SessionLost) this.#onSessionEnd();
+      else if (error instanceof SwitchedOff) this.lose("killed");
+      else if (error instanceof LeaseLost) this.lose("lost");
+      else throw error;
+    }
+    throw this.#toError(this.#lostBy ?? "lost", { cause: this.signal.reason });
+  };
+
+  /** Handles the request to stop for a transfer. Its deadline is in cluster time, or 0 if it is unknown. */
+  stepDown(deadlineMs: bigint): void {
+    const deadline = deadlineMs ? this.#session.localTime(deadlineMs) : undefined;
+    this.onTransfer(deadline === undefined ? 0 : deadline - now());
+  }
 
   /** Expects heartbeats from now on, or none for 0. */
   setHeartbeatTimeout(ms: number): void {
@@ -106,7 +156,8 @@ export class HeldLease implements Lease {
       if (!this.valid) return false;
       // The release must follow the answer, so only the end of the session ends this wait.
       const acquire = () => session.call("acquireLease", { name, waitMs: 0n, ...declaration }, { timeoutMs: Infinity });
-      const token = (await acquire().catch(() => undefined))?.token;
+      const { token, checkpoint } = (await acquire().catch(() => undefined)) ?? {};
+      if (token === this.token) this.checkpoints.receive(checkpoint);
       if (token === undefined || token === this.token) return token === this.token;
       this.lose("lost");
       await retryOrGiveUp(session, () => session.call("releaseLease", { name, token }));
@@ -133,8 +184,13 @@ export class HeldLease implements Lease {
   lose(cause: string): void {
     clearTimeout(this.#timer);
     this.#session.signal.removeEventListener("abort", this.#onSessionEnd);
+    if (cause === "released" || !STILL_HELD.includes(cause)) this.#lostBy ??= cause;
+    this.#stopped.abort(this.#toError(cause));
+  }
+
+  #toError(cause: string, options: ErrorOptions = {}): LeaseLost {
     const message = `lease ${JSON.stringify(this.name)} (token ${this.token}) must not be used any more: ${cause}`;
-    this.#stopped.abort(new LeaseLost(message, { reason: "LEASE_LOST", facts: { cause, token: `${this.token}` } }));
+    return new LeaseLost(message, { ...options, reason: "LEASE_LOST", facts: { cause, token: `${this.token}` } });
   }
 
   release(): Promise<boolean> {
@@ -143,10 +199,12 @@ export class HeldLease implements Lease {
       const message = `the release of lease ${JSON.stringify(name)} is not confirmed yet, and is being retried`;
       const onDelay = (): void => reject(new Indefinite(message, { reason: "CLIENT_TIMEOUT" }));
       // The request is deferred, so that `lose` below stops the holder before the cluster can pass the lease on.
-      // It follows any declaration, which could otherwise acquire the lease again.
-      void this.#declaring.then(async () => {
-        const send = (request: object) => this.#session.call("releaseLease", request);
-        const release = () => sendWithFallback(send, { name, token }, this.ending);
+      // It follows any declaration, which could otherwise acquire the lease again, and any checkpoint.
+      void Promise.all([this.#declaring, this.checkpoints.settled()]).then(async () => {
+        const send = (ending = {}) => this.#session.call("releaseLease", { name, token, ...ending });
+        // An older sidecar may reject the ending's fields, or only its value.
+        const release = () =>
+          send(this.ending).catch((error) => (error instanceof InvalidArgument ? send() : Promise.reject(error)));
         const answer = await retryOrGiveUp(this.#session, release, onDelay);
         // The cluster confirms a release even after a kill.
         // So the lease was held only if this agent itself has ended it.
