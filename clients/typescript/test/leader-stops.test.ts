@@ -124,22 +124,27 @@ describe("leaders", { concurrency: 3 }, () => {
 
   test("each election's own timeout decides whether a blocked loop pages", async (t) => {
     await cluster.candidate(t, "3h").term();
-    const patient = cluster.spawn(t, "rounds.js", "1h", "3h");
+    const leaving = cluster.candidate(t, "4h", obey);
+    await leaving.term();
+    const patient = cluster.spawn(t, "rounds.js", "1h", "3h", "4h");
     const mixed = cluster.spawn(t, "rounds.js", "2h", "4s", "9s", "none");
-    await Promise.all([patient.says("leads with"), cluster.standby("3h")]);
+    await Promise.all([patient.says("leads with"), cluster.standby("4h")]);
     for (const name of ["2h", "4s", "9s", "none"]) await mixed.says(`"${name}" leads with`);
     const sessionId = await cluster.standby("3h");
     for (const { child } of [patient, mixed]) child.kill("SIGUSR2");
+    await patient.says("blocking");
+    await leaving.agent.close();
     for (const name of ["4s", "9s", "none"])
       await eventually(async () => (await cluster.show(name))?.election?.alerting);
     await eventually(async () => !(await cluster.show("3h"))?.waiterCount);
+    assert.notEqual((await cluster.show("4h"))?.election?.terms[0]?.end, TermEnd.NOT_STARTED);
     const { sickReplicas, troubledElections } = await cluster.admin.unary(OverviewService.method.getOverview, {});
     assert.deepEqual(
       troubledElections.filter((each) => /^\dh$/.test(each.name)),
       [],
     );
     assert.deepEqual(
-      sickReplicas.filter((each) => each.sessionId === sessionId),
+      sickReplicas.filter((each) => each.replica?.sessionId === sessionId),
       [],
     );
   });

@@ -23,7 +23,7 @@ async function settle(): Promise<void> {
 
 /** Starts the leaders "busy", which has a key open until `key.open()`, and "idle". Both last until `end.open()`. */
 async function lead(t: TestContext, { finishMs = 20_000, featureLevel = 7, answers = {} as Answers } = {}) {
-  t.mock.timers.enable({ apis: ["setTimeout"] });
+  t.mock.timers.enable({ apis: ["setTimeout", "setInterval"] });
   const time = process.hrtime.bigint();
   t.mock.method(process.hrtime, "bigint", () => time);
   t.mock.method(Date, "now", () => 0);

@@ -15,6 +15,8 @@ export interface LeaderOptions {
   /**
    * Stops the function if it does not call `lease.heartbeat()` for this long. If it has not ended a TTL later and a
    * standby waits, the lease passes on, and only fencing protects against its writes. By default, there is no limit.
+   *
+   * A blocked event loop is reported for this election after a TTL, or after this time if it is longer.
    */
   heartbeatTimeout?: Duration;
   /** The responsible team or person. With one, the election's problems also reach alerts and webhooks. */

@@ -4,13 +4,16 @@
  */
 
 import { once } from "node:events";
-import { readSync } from "node:fs";
+import { readSync, writeSync } from "node:fs";
 import { Agent } from "../../src/index.js";
 
 const [address, ...timeouts] = process.argv.slice(2);
 const agent = new Agent("rounds", { address, ttl: "6s", timeout: "60s" });
 
-process.on("SIGUSR2", () => readSync(0, Buffer.alloc(1)));
+process.on("SIGUSR2", () => {
+  writeSync(2, "blocking\n");
+  readSync(0, Buffer.alloc(1));
+});
 for (const name of timeouts) {
   const heartbeatTimeout = name === "none" ? undefined : name;
   agent.leader(name, { heartbeatTimeout, owner: "a" }, async ({ heartbeat, signal }) => {

@@ -68,10 +68,12 @@ export class Watchdog {
   /** Follows a leader's grant until its function has ended or the lease has passed on. */
   async followGrant(name: string, token: bigint, term: TermState): Promise<void> {
     const label = `leader ${JSON.stringify(name)}`;
-    const startBy = now() + this.ttlMs;
+    const leader = this.#work.filter((each) => each.kind === "leader").find((each) => each.lease === name);
+    const limitMs = Math.max(this.ttlMs, leader?.heartbeatMs ?? 0);
+    const startBy = now() + limitMs;
     while (term.phase === "granted" && now() < startBy) await sleep(CHECK_MS);
     if (term.advance("granted", "not_started")) {
-      this.#warn(`${label} could not start within the TTL, so its lease passes on`);
+      this.#warn(`${label} could not start within ${limitMs / 1_000} s, so its lease passes on`);
       return this.#release(name, token, TermEnd.NOT_STARTED);
     }
 
