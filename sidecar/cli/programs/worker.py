@@ -267,7 +267,7 @@ class CommandWorker:
                 self._target.print_notice(f"tenure worker: no new runs; active runs may take {wait_s:g} s")
                 signals.end_within(wait_s + OWN_GRACE_S + CLEANUP_S, number)
                 self._stopping.set()
-            # The first cancellation is graceful, and the second cancels the runs. A third could interrupt their reports.
+            # The first cancellation is graceful, and the second cancels the runs. A third could interrupt reports.
             if signal_count <= 2:
                 working.cancel()
 
