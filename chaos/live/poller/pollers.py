@@ -27,6 +27,9 @@ class Pollers:
 
     Each fault has an equal share of the messages, so that they last to the end on any machine. Half of a share arrives
     in a burst before its fault, and the rest one by one from then on.
+
+    Every second burst starts with a marked message, at which the leader lingers between its two calls. The other faults
+    hit it at any point.
     """
 
     lease = POLLER
@@ -65,16 +68,16 @@ class Pollers:
         share = (self._plan.messages - self._arrived) // (faults_left + 1)
         self._before_burst = self._arrived
         self._share_end = self._arrived + share
-        self._send(share // 2 if faults_left else share)
+        self._send(share // 2 if faults_left else share, is_marked=faults_left % 2 == 1)
 
     async def send_steadily(self) -> None:
         while self._arrived < self._share_end:
             await asyncio.sleep(INTERVAL_S)
             self._send(1)
 
-    def _send(self, count: int) -> None:
+    def _send(self, count: int, *, is_marked: bool = False) -> None:
         with self._inbox.open("ab") as file:
-            file.write(bytes(count))
+            file.write(bytes(is_marked and place == 0 for place in range(count)))
         self._arrived += count
         self._history.write(
             PollerStep(client="", at_us=self._history.now_us(), action="arrived", message=self._arrived)

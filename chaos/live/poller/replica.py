@@ -18,14 +18,16 @@ from chaos.live import mutants
 
 PROGRAM = Path(__file__).with_name("program.py")
 PAGE_SIZE = 100
-ANSWER_S = 0.2  # slower than the poller, so that a burst fills the queue
-GAP_S = 0.025
+ANSWER_S = 0.03
+SLOW_ANSWER_S = 4.0
+SLOW_MESSAGES = (450, 451, 452, 950, 951, 952)  # They occupy all three replicas, so that the queue fills.
+GAP_S = 0.6
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     ttl_ms: int
-    inbox: str  # the path of a file with one byte for each message that has arrived
+    inbox: str  # the path of a file with one byte for each message that has arrived: 1 if it is marked, or else 0
     history: str
     started_us: int
 
@@ -47,8 +49,8 @@ class RecordingAgent(tenure.Agent):
         self._history.write(step)
 
     async def _widen_gap(self, message: int) -> None:
-        """Delay the second call for a message, so that most faults fall between its trigger and its checkpoint."""
-        if message == self._current_message:
+        """Delay the second call for a marked message, so that a fault falls between its trigger and its checkpoint."""
+        if message == self._current_message and self._inbox.read_bytes()[message - 1]:
             await asyncio.sleep(GAP_S)
         self._current_message = message
 
@@ -94,6 +96,10 @@ def _decorate_around(register: Callable[..., object], around: Callable[..., Awai
     return lambda function: register(functools.partial(around, function))
 
 
+async def _answer(message: dict[str, int]) -> None:
+    await asyncio.sleep(SLOW_ANSWER_S if message["id"] in SLOW_MESSAGES else ANSWER_S)
+
+
 def main(settings: Settings) -> None:
     mutants.apply_selected("replica")
     source = PROGRAM.read_text()
@@ -104,7 +110,7 @@ def main(settings: Settings) -> None:
     program: dict[str, Any] = {"__name__": "poller"}
     with mock.patch.object(tenure, "Agent", lambda name: agent):
         exec(compile(source, PROGRAM, "exec"), program)
-    program.update(fetch_messages=agent.fetch_messages, answer=lambda message: asyncio.sleep(ANSWER_S))
+    program.update(fetch_messages=agent.fetch_messages, answer=_answer)
     agent.run()
 
 

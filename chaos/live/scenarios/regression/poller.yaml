@@ -1,7 +1,7 @@
 about: The election guide's poller must start one occurrence for each of 1,000 messages, through kills, deploys, freezes and partitions.
 duration: 17s
 recovery: 30s
-cluster: {network: proxies, settings: {limits_occurrences_max: 12}}  # so that bursts fill the queue
+cluster: {network: proxies, settings: {limits_occurrences_max: 12}}  # so that slow runs fill the queue
 workload: {rate_per_s: 10, jobs: 0}
 poller: {messages: 1000}
 # These faults run one at a time, so their times give only the order.
