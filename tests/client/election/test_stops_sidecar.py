@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from asyncio.subprocess import PIPE
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import tenure
@@ -102,10 +102,12 @@ async def test_successor_continues_with_the_next_message(sidecar, folder, stop):
 
     async def receive(reader, writer):
         writers.append(writer)
+        connections.callback(writer.close)
         received.append(int(await reader.readline()))
 
     async with (
         await asyncio.start_unix_server(receive, path),
+        AsyncExitStack() as connections,
         tenure.connect(sidecar.address) as client,
         sidecar.channel() as channel,
         python(sidecar, "-c", SENDER, path) as old,
@@ -128,7 +130,6 @@ async def test_successor_continues_with_the_next_message(sidecar, folder, stop):
             assert received == [0, 1]
             assert stop != "transfer" or (await transfer).holder_stopped
             assert await first_end(sidecar) == (pb.TERM_END_TRANSFERRED if stop == "transfer" else pb.TERM_END_SHUTDOWN)
-        writers[1].close()
 
 
 async def test_term_lost_in_an_outage_has_expired(sidecar):
