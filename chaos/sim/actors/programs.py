@@ -138,7 +138,7 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         put(leases, time=time)
         put(lease_state, time=time)
         put(worker, time=time)
-        put(serving, time=time, handle_signals=lambda *_: nullcontext())
+        put(serving, time=time, handle_signals=lambda *_, **__: nullcontext())
         put(Session, on_attach=track_session)
         put(operations, secrets=token)
         put(stream, secrets=token)
