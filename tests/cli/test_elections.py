@@ -25,6 +25,7 @@ from tests.services.overview.sickness import (
     start_replica,
 )
 from tests.services.work import apply, definition
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -145,4 +146,8 @@ async def test_retiring_deletes_checkpoint_and_ends_warning(cluster: Cluster, mo
         text = await tenure(cluster, command)
         assert f"{scope} has 1 of at most 1 elections" in text
     assert "deleted its checkpoint" in await paste(cluster, text, "retire")
-    assert "at most 1 elections" not in await tenure(cluster, "status")
+
+    async def is_quiet():  # A sidecar reuses its overview for a moment.
+        return "at most 1 elections" not in await tenure(cluster, "status")
+
+    await eventually(is_quiet)
