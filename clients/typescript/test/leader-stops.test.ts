@@ -65,7 +65,7 @@ describe("leaders", { concurrency: 3 }, () => {
     });
   }
 
-  test("a key that is granted after the wait is freed without starting", async (t) => {
+  test("a key that is granted after a loss is freed without starting", async (t) => {
     const { opened, open } = gate();
     const options = { key: () => "contended", wait: "1m" };
     const started: string[] = [];
@@ -73,12 +73,16 @@ describe("leaders", { concurrency: 3 }, () => {
     const fail = () => opened.then(() => Promise.reject(new Error("no")));
     const other = assert.rejects(agent.idempotent(() => started.push("other") && fail(), options)());
     await eventually(() => started.length);
-    const one = cluster.candidate(t, "late", (_, own) => own.idempotent(() => started.push("leader"), options)());
+    let call: Promise<unknown> | undefined;
+    const one = cluster.candidate(t, "late", (_, own) => {
+      call ??= own.idempotent(() => started.push("leader"), options)();
+      return call;
+    });
     const lease = await one.term();
-    one.stop.abort();
+    await cluster.release(lease);
     await eventually(() => !lease.valid);
     open();
-    await Promise.all([other, cluster.endOf(lease)]);
+    await Promise.all([other, assert.rejects(async () => call, LeaseLost)]);
     await agent.idempotent(() => started.push("next"), options)();
     assert.deepEqual(started, ["other", "next"]);
   });

@@ -59,7 +59,7 @@ export class OpenKeys {
   /**
    * Makes one idempotent call, from the request for its key until its outcome is recorded.
    *
-   * If `whyStopped` returns an error, the wait has ended before the key was granted, and its work must not start.
+   * If `whyStopped` returns an error, the term was stopped before the key was granted, and its work must not start.
    */
   async during<T>(call: (whyStopped: () => unknown) => Promise<T>): Promise<T> {
     const { signal } = this.lease;
@@ -70,12 +70,12 @@ export class OpenKeys {
       throw signal.reason;
     }
 
+    // A function that has ended by itself was not stopped, so the calls that it has left behind still start.
+    const whyStopped = () => (outer.length || signal.reason?.facts.cause === "released" ? undefined : signal.reason);
     const key = Symbol();
     this.#open.add(key);
     try {
-      return await enclosingKeys.run([...outer, key], call, () =>
-        this.#stop && !outer.length ? signal.reason : undefined,
-      );
+      return await enclosingKeys.run([...outer, key], call, whyStopped);
     } finally {
       this.#open.delete(key);
       void this.#abortIfFinished();
