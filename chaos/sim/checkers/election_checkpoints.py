@@ -30,7 +30,8 @@ class CheckpointChecker:
             key = (event.tenant, event.subject)
             if event.kind is Kind.LEASE_GRANTED:
                 self._readable[event.token] = [self._latest[key].state if key in self._latest else None]
-            elif event.kind is Kind.LEASE_CHANGED and event.cause == "retired" and self._latest.pop(key, None):
+            elif event.kind is Kind.LEASE_CHANGED and event.cause == "retired" and key in self._latest:
+                del self._latest[key]
                 self._world.reach("checkpoint retired")
         if isinstance(command, CloseSession | ReleaseLease) and command.expired:
             own = (each for each in events if each.session == command.session)
