@@ -64,7 +64,7 @@ OBSERVE_CHECK_MS = 2_000
 _REPORTED_ENDS = {
     int(end): name
     for name, end in election_pb2.TermEnd.items()
-    if end <= commands.TermEnd.SHUTDOWN or end == commands.TermEnd.SESSION_EXPIRED
+    if end <= commands.TermEnd.SHUTDOWN or end == election_pb2.TERM_END_SESSION_EXPIRED
 }
 
 

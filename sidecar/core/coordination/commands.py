@@ -279,7 +279,7 @@ class ReleaseLease(Command, frozen=True, tag=22):
     reason: ReasonText = ""
     end: Annotated[TermEnd, Since(Feature.ELECTIONS)] = TermEnd.NONE
     error: Annotated[str, Bound(0, bounds.TERM_ERROR_BYTES_MAX), Since(Feature.ELECTIONS)] = ""
-    # True if the holder has stopped because its session was about to expire. Level 6 rejects that as an ``end``.
+    # True if the holder has stopped because its session was about to expire. Older releases reject that ``end``.
     expired: Annotated[bool, Since(Feature.EXPIRED_TERMS)] = False
 
     def normalized(self) -> Self:
