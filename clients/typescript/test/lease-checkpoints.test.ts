@@ -12,7 +12,7 @@ describe("checkpoints", () => {
   test("each kind of state reaches the next term", async (t) => {
     const one = cluster.candidate(t, "kinds", obey);
     assert.equal((await one.term()).lastCheckpoint, undefined);
-    for (const [index, state] of [0, "", "7", { at: [1] }, Buffer.alloc(0), Buffer.alloc(16_384, 255)].entries()) {
+    for (const [index, state] of [0, "", "7", { at: [1] }, undefined, Buffer.alloc(16_384, 255)].entries()) {
       const lease = await one.term(index);
       await lease.checkpoint(state);
       await assert.rejects(lease.checkpoint("x".repeat(16_385)), { reason: "TOO_LARGE" });

@@ -47,14 +47,14 @@ async def test_rejected_writes_leave_the_checkpoint(sidecar, monkeypatch):
     async with candidate(sidecar.address) as elected:
         lease = await elected()
         monkeypatch.setattr("tenure._session.leases.checkpoints._sequences", iter([2, 1, 3]))
-        await lease.checkpoint(b"")
+        await lease.checkpoint("latest")
         await lease.checkpoint("delayed")
         with pytest.raises(tenure.TooLarge):
             await lease.checkpoint("é" * 8_193)
         await lease.release()
         with pytest.raises(tenure.LeaseLost):
             await lease.checkpoint("replaced")
-        assert lease.last_checkpoint == (await elected()).last_checkpoint == b""
+        assert lease.last_checkpoint == (await elected()).last_checkpoint == b"latest"
 
 
 async def test_unrequested_lease_has_an_unknown_checkpoint(sidecar):
@@ -69,3 +69,5 @@ async def test_unrequested_lease_has_an_unknown_checkpoint(sidecar):
             _ = granted[0].last_checkpoint
         await granted[0].checkpoint(2)
         assert granted[0].last_checkpoint == b"2"
+        await granted[0].checkpoint(None)
+        assert granted[0].last_checkpoint is None

@@ -47,8 +47,7 @@ export class Checkpoints {
       const remedy = "Only elections have one: use agent.leader, and check `tenure status` for the cap on elections";
       throw new TenureError(`${problem}. ${remedy}`, { reason: "ELECTION_NOT_FOUND" });
     }
-    const state = this.#known.state && Buffer.from(this.#known.state);
-    return state?.length ? decodeValue(state) : state;
+    return decodeValue(Buffer.from(this.#known.state ?? []));
   }
 
   async write(state: Uint8Array): Promise<void> {

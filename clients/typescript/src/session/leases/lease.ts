@@ -33,7 +33,7 @@ export interface Lease extends AsyncDisposable {
   readonly lastCheckpoint: unknown;
   /**
    * Stores a leader's state for its successors, such as an offset: bytes, text or JSON of at most 16,384 bytes. `null`
-   * and `undefined` are stored as empty bytes. Of concurrent calls, the last one wins.
+   * and empty bytes are read back as undefined. Of concurrent calls, the last one wins.
    *
    * It also works during cleanup. It rejects with `LeaseLost` after a loss, a kill or the release.
    */

@@ -35,7 +35,7 @@ def read(lease: LeaseState) -> bytes | None:
             "let the error end a term that began before an upgrade"
         )
         raise errors.NotFound(message, reason="ELECTION_NOT_FOUND")
-    return checkpoint.state if checkpoint.HasField("state") else None
+    return checkpoint.state or None
 
 
 def encode_state(state: object) -> bytes:

@@ -91,7 +91,7 @@ class Lease:
 
     @property
     def last_checkpoint(self) -> bytes | None:
-        """The last state that this or an earlier leader stored with `checkpoint`, or None if none is stored.
+        """The last state that this or an earlier leader stored with `checkpoint`, or None if it is absent or empty.
 
         Raises a `Definite` error if the state is unknown, as for a plain lease or with a sidecar before 0.7.0.
         """
