@@ -78,12 +78,9 @@ class SickElection:
     # ---- incidents
 
     async def _sicken_leader(self) -> None:
-        sickness = self._sicken("leader", self._leader)
+        self._sicken("leader", self._leader)
         await self._expect_outcome(self._leader)
-        if sickness in UNSTOPPABLE:
-            # Even a free lease must not return to a replica whose function still runs.
-            self._shut_down(each for each in self._replicas.values() if each is not self._leader)
-            await asyncio.sleep(self._patience_s)
+        await self._leave_alone_if_hung(self._leader)
 
     async def _sicken_standby(self) -> None:
         standby = self._replicas[self._lease.waiters[0].agent]
@@ -96,6 +93,7 @@ class SickElection:
             await self._expect_takeover()
         else:
             await self._expect_outcome(standby)
+            await self._leave_alone_if_hung(standby)
 
     async def _sicken_all(self) -> None:
         replicas = self._replicas.values()
@@ -156,6 +154,12 @@ class SickElection:
     def _shut_down(self, replicas: Iterable[Candidate]) -> None:
         for replica in list(replicas):
             self._replicas.pop(replica.name).shut_down()
+
+    async def _leave_alone_if_hung(self, sick: Candidate) -> None:
+        """Stop the others. Even a free lease must not return to a replica whose function still runs."""
+        if sick.sickness in UNSTOPPABLE:
+            self._shut_down(each for each in self._replicas.values() if each is not sick)
+            await asyncio.sleep(self._patience_s)
 
     def _deploy(self, *replicas: Candidate) -> None:
         self._shut_down(replicas)
