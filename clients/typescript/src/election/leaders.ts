@@ -38,7 +38,7 @@ interface Ending {
   readonly error?: string;
 }
 
-interface Term {
+export interface Term {
   readonly connection: Connection;
   readonly lease: HeldLease;
   readonly keys: OpenKeys;
