@@ -64,6 +64,7 @@ def run_leader(
     raises the function's exception, if any. Do not await it, even for an async function. It needs no sidecar.
 
     ``asyncio.sleep`` and ``lease.wait_cancelled`` take no time, but count against the leader's ``heartbeat_timeout``.
+    The function can trigger any job, but this call runs no handler.
 
     Args:
         function: The function, usually one with ``@agent.leader``.
@@ -96,7 +97,10 @@ def run_leader(
         if checkpoints is not None:
             cluster.sidecar.elections[declared.name] = checkpoints
         stack.enter_context(share_transactions())
-        case = _LeaderCase(function, declared, cluster, loop.current().run(open_client))
+        client = loop.current().run(open_client)
+        cluster.sidecar.manual_sessions.add(client.session_id)
+        stack.callback(cluster.sidecar.manual_sessions.discard, client.session_id)
+        case = _LeaderCase(function, declared, cluster, client)
         stack.callback(case.close)
         return case.run(until, timeout_s)
 

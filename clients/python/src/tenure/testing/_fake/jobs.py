@@ -53,8 +53,8 @@ class FakeJobs(FakeRuns):
         super().__init__(path)
         self.jobs: dict[str, job_pb2.JobSpec] = {}
         self.served: list[tuple[str, tuple[str, ...], int]] = []  # (session id, jobs, slots) of each ServeJobs call
-        # The ids of the sessions that `tenure.testing.run` opened. That function assigns runs to these sessions itself,
-        # so `_dispatch` skips them.
+        # The ids of the sessions that `run` and `run_leader` opened. `run` assigns their runs itself, so `_dispatch`
+        # skips them.
         self.manual_sessions: set[str] = set()
         self._revisions: dict[str, int] = {}
         self._applied_at: dict[str, tuple[int, int]] = {}  # `wall_ms` and `advanced_ms` when each job last changed
@@ -68,7 +68,7 @@ class FakeJobs(FakeRuns):
         check_job_name(name)
         if name in self.jobs:
             return self.jobs[name]
-        # Under `tenure.testing.run`, treat an unknown job as existing, because the handler may use jobs that the test
+        # Under `run` and `run_leader`, treat an unknown job as existing, because the code may use jobs that the test
         # does not define.
         if self.manual_sessions:
             return job_pb2.JobSpec()
