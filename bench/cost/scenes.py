@@ -203,6 +203,7 @@ async def sessions_and_leases(agent: Agent) -> None:
     await node.command(c.RenewSessions(sessions=(other,)))
     token = (await agent.work("AcquireLease", name="lock", election={"owner": "bench"})).token
     await agent.call("ReportStalls", session_id=other, stalls=[{"cause": "STALL_CAUSE_BLOCKED_LOOP", "lease": "lock"}])
+    await agent.work("CheckpointLease", name="lock", token=token, sequence=1, state=b"42")
     await agent.call("CheckLease", name="lock", token=token)
     await agent.call("GetLease", name="lock")
     node.apply(c.AcquireLease(tenant=tenant, name="lock", session=other, waiter="w", wait_ms=1_000))
