@@ -1,8 +1,9 @@
-"""The bot and the stream consumer of the election guide."""
+"""The poller, the bot and the stream consumer of the election guide."""
 
 import asyncio
-from contextlib import nullcontext
+import contextlib
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import tenure
@@ -12,18 +13,26 @@ from tests.docs.page import block
 
 
 def load(code, **names):
-    names |= {"agent": tenure.Agent("shop"), "asyncio": asyncio, "tenure": tenure}
+    names |= {"agent": tenure.Agent("shop"), "asyncio": asyncio, "contextlib": contextlib, "tenure": tenure}
     exec(code, names)
     return names
 
 
-class Bot:
-    """Like a real bot, it receives in a task of its own, and `stop` waits for that task."""
+def test_poller_continues_from_its_offset():
+    poll = load(block("guide/leader-election.md", "fetch_messages"))["poll"]
+    offsets = []
+    run_leader(poll, until=lambda: len(offsets) >= 2, checkpoints=offsets)
+    run_leader(poll, until=lambda: len(offsets) >= 4, checkpoints=offsets)
+    assert offsets == [b"1", b"2", b"3", b"4"]
+
+
+class Updater:
+    """Like the real one, it receives in a task of its own, and `stop` waits for that task."""
 
     def __init__(self, rounds):
         self.rounds, self.is_stopped = rounds, False
 
-    async def start(self):
+    async def start_polling(self):
         self.running = True
         self._task = asyncio.create_task(self._receive())
 
@@ -40,12 +49,16 @@ class Bot:
 
 
 def test_bot_and_its_term_end_together():
-    healthy, dying = bots = Bot(100), Bot(1)
-    chat = load(block("guide/leader-election.md", "bot.start()"), build_bot=iter(bots).__next__)["chat"]
+    healthy, dying = Updater(100), Updater(1)
+    bots = [AsyncMock(updater=each) for each in (healthy, dying)]
+    chat = load(block("guide/leader-election.md", "bot.start()"), build_bot=map(contextlib.nullcontext, bots).__next__)[
+        "chat"
+    ]
     run_leader(chat, until=lambda: healthy.rounds < 95)
     with pytest.raises(RuntimeError, match="the bot has stopped"):
         run_leader(chat)
     assert healthy.is_stopped and dying.is_stopped
+    assert [bot.stop.await_count for bot in bots] == [1, 1]
 
 
 def test_stream_keeps_leading_through_ten_quiet_minutes():
@@ -53,7 +66,7 @@ def test_stream_keeps_leading_through_ten_quiet_minutes():
 
     def connect():
         asyncio.get_running_loop().call_later(600, incoming.put_nowait, "hello")
-        return nullcontext(SimpleNamespace(recv=incoming.get))
+        return contextlib.nullcontext(SimpleNamespace(recv=incoming.get))
 
     consume = load(block("guide/leader-election.md", "stream.recv()"), connect=connect, answer=answered.put)["consume"]
     run_leader(consume, until=answered.qsize)

@@ -28,7 +28,9 @@ export interface Lease extends AsyncDisposable {
   heartbeat(): void;
   /**
    * The last state that this or an earlier leader has stored with `checkpoint`, or undefined if there is none.
-   * Throws if that is unknown, as for a lease that is no election, or below feature level 7.
+   * Throws if that is unknown, as for a lease that is no election, or during an unfinished upgrade.
+   *
+   * It is decoded as a run's is, so a small bigint, or bytes that spell a number, return as a number.
    */
   readonly lastCheckpoint: unknown;
   /**

@@ -93,7 +93,7 @@ class Lease:
     def last_checkpoint(self) -> bytes | None:
         """The last state that this or an earlier leader stored with `checkpoint`, or None if it is absent or empty.
 
-        Raises a `Definite` error if the state is unknown, as for a plain lease or with a sidecar before 0.7.0.
+        Raises a `Definite` error if the state is unknown, as for a plain lease or during an unfinished upgrade.
         """
         return checkpoints.read(self._state)
 
