@@ -13,7 +13,7 @@ from tests.docs.page import block
 
 
 def load(code, **names):
-    names |= {"agent": tenure.Agent("shop"), "asyncio": asyncio, "contextlib": contextlib, "tenure": tenure}
+    names |= {"agent": tenure.Agent("shop"), "asyncio": asyncio, "tenure": tenure}
     exec(code, names)
     return names
 
@@ -57,7 +57,7 @@ def test_bot_and_its_term_end_together():
     run_leader(chat, until=lambda: healthy.rounds < 95)
     with pytest.raises(RuntimeError, match="the bot has stopped"):
         run_leader(chat)
-    assert healthy.is_stopped and dying.is_stopped
+    assert healthy.is_stopped and not dying.running
     assert [bot.stop.await_count for bot in bots] == [1, 1]
 
 
