@@ -22,12 +22,12 @@ from typing import Any
 # The module constants, each with the highest value that a seed draws.
 CONSTANTS = {
     "coordination.election_health.FAILING_TERMS": 2,
+    "coordination.election_health.GAP_RECOVERY_MAX_MS": 5_000,
     "coordination.election_health.NO_LEADER_ALERT_MS": 5_000,
     "coordination.election_health.NO_LEADER_MS": 2_000,
     "coordination.election_health.RECOVERY_MAX_MS": 5_000,
     "coordination.election_health.RECOVERY_MIN_MS": 2_000,
     "coordination.election_health.REMEMBERED_MS": 10_000,
-    "coordination.election_health.STALL_RECOVERY_MAX_MS": 5_000,
     "coordination.elections.ELECTIONS_MAX": 3,
     "coordination.elections.ELECTIONS_PER_TENANT_MAX": 2,
     "coordination.elections.TERMS_MAX": 3,

@@ -62,8 +62,8 @@ NAMED = {
     "chaos/sim/test_rare_thresholds.py::test_loss_names_first_steps": ["coordination.steps.LOST_NAMES_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_new_link_evicts_oldest": ["extensions.approvals.approvals.LINKS_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_recovery_of_election_is_bounded": [
+        "coordination.election_health.GAP_RECOVERY_MAX_MS",
         "coordination.election_health.RECOVERY_MAX_MS",
-        "coordination.election_health.STALL_RECOVERY_MAX_MS",
     ],
     "chaos/sim/test_rare_thresholds.py::test_request_forgets_few_records": [
         "coordination.records.FORGOTTEN_PER_REQUEST_MAX"
