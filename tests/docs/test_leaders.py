@@ -3,13 +3,16 @@
 import asyncio
 import contextlib
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import tenure
 from tenure.testing import run_leader
 
+from tests.cli.console import Console
 from tests.docs.page import block
+from tests.support.sidecars import running
+from tests.support.waiting import eventually
 
 
 def load(code, **names):
@@ -71,3 +74,49 @@ def test_stream_keeps_leading_through_ten_quiet_minutes():
     consume = load(block("guide/leader-election.md", "stream.recv()"), connect=connect, answer=answered.put)["consume"]
     run_leader(consume, until=answered.qsize)
     assert answered.get_nowait() == "hello"
+
+
+async def test_stream_stops_although_a_message_arrives():
+    """On Python 3.11, `asyncio.wait_for` would return the message and swallow the cancellation."""
+    received = []
+
+    async def recv():
+        received.append(asyncio.get_running_loop().create_future())
+        return await received[-1]
+
+    stream = contextlib.nullcontext(SimpleNamespace(recv=recv))
+    answer = AsyncMock(side_effect=AssertionError("the leader has continued after its stop"))
+    names = load(block("guide/leader-election.md", "stream.recv()"), connect=lambda: stream, answer=answer)
+    leading = asyncio.create_task(names["consume"](Mock()))
+    await eventually(lambda: received)
+    received[0].set_result("hello")
+    leading.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await leading
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("switch", ["pause", "kill"])
+async def test_poller_keeps_messages_while_its_job_is_off(tmp_path, monkeypatch, switch):
+    async with running(tmp_path) as node:
+        monkeypatch.setenv("TENURE_ADDRESS", node.address)
+        console = Console(node.address, "default", tmp_path)
+        inbox, offsets, answer = [], [], AsyncMock()
+
+        async def fetch_messages(after):
+            offsets.append(after)
+            return inbox[after:]
+
+        names = load(block("guide/leader-election.md", "fetch_messages"))
+        names.update(fetch_messages=fetch_messages, answer=answer)
+        async with names["agent"].lifespan():
+            await eventually(lambda: len(offsets) >= 2, 30)
+            await asyncio.to_thread(console.tenure, f"{switch} reply --reason test")
+            offsets.clear()
+            inbox += [{"id": 1}, {"id": 2}]
+            await eventually(lambda: len(offsets) >= 2, 30)
+            assert set(offsets) == {0} and not answer.await_count
+            await asyncio.to_thread(console.tenure, "resume reply --reason test")
+            await eventually(lambda: offsets[-1] == 2 and answer.await_count >= 2, 30)
+            assert "failures" not in (await asyncio.to_thread(console.tenure, "lease get poller")).text
+        assert sorted(call.args[0]["id"] for call in answer.await_args_list) == [1, 2]
