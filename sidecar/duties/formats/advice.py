@@ -47,7 +47,8 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
     for row in latest:
         if row.what == NO_LEADER:
             name = row.election if is_plain(row.election) else "NAME"
-            yield "What to do: Start a replica. If the election is no longer needed: ", retire_command(row.tenant, name)
+            advice = "Start a replica. If the election is no longer needed, delete it and any checkpoint"
+            yield f"What to do: {advice}: ", retire_command(row.tenant, name)
     # On a busy job, a recovery follows at once, although the failed occurrence stays failed.
     diagnosed = {row.subject: row for row, found in zip(rows, _read(rows, "diagnosis"), strict=True) if found}
     for row in diagnosed.values():

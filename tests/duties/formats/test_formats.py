@@ -184,6 +184,7 @@ def test_command_keeps_a_plain_name_and_omits_markup(chat):
     facts = b'{"diagnosis": {"advice": ""}}'
     assert "tenure explain 't/_my job' 2027-01-15T08:00:00" in last_line(job="_my job", facts=facts)
     assert "tenure explain t/JOB " in last_line(job=MARKUP, facts=facts)
+    assert "any checkpoint" in last_line(what=kinds.NO_LEADER, election=MARKUP)
     assert "tenure lease retire NAME " in last_line(what=kinds.NO_LEADER, election=MARKUP)
 
 
