@@ -32,7 +32,7 @@ class _TermEndEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TermEnd.Value
     TERM_END_STALLED: _TermEnd.ValueType  # 3
     """The leader missed its heartbeat."""
     TERM_END_NOT_STARTED: _TermEnd.ValueType  # 4
-    """The leader's function could not start within the session's TTL."""
+    """The leader's function could not start within the session's TTL, or its heartbeat timeout if that is longer."""
     TERM_END_SHUTDOWN: _TermEnd.ValueType  # 5
     """The replica shut down or closed its session."""
     TERM_END_RELEASED: _TermEnd.ValueType  # 6
@@ -55,7 +55,7 @@ TERM_END_FAILED: TermEnd.ValueType  # 2
 TERM_END_STALLED: TermEnd.ValueType  # 3
 """The leader missed its heartbeat."""
 TERM_END_NOT_STARTED: TermEnd.ValueType  # 4
-"""The leader's function could not start within the session's TTL."""
+"""The leader's function could not start within the session's TTL, or its heartbeat timeout if that is longer."""
 TERM_END_SHUTDOWN: TermEnd.ValueType  # 5
 """The replica shut down or closed its session."""
 TERM_END_RELEASED: TermEnd.ValueType  # 6
@@ -76,7 +76,7 @@ class _StallCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StallCause
     STALL_CAUSE_UNSPECIFIED: _StallCause.ValueType  # 0
     STALL_CAUSE_MISSED_HEARTBEAT: _StallCause.ValueType  # 1
     STALL_CAUSE_BLOCKED_LOOP: _StallCause.ValueType  # 2
-    """The event loop has been blocked for the session's TTL."""
+    """The event loop has been blocked for the session's TTL, or for a leader's heartbeat timeout if that is longer."""
     STALL_CAUSE_IGNORED_STOP: _StallCause.ValueType  # 3
     """A leader's function or a handler was asked to stop, and is still running."""
 
@@ -85,7 +85,7 @@ class StallCause(_StallCause, metaclass=_StallCauseEnumTypeWrapper): ...
 STALL_CAUSE_UNSPECIFIED: StallCause.ValueType  # 0
 STALL_CAUSE_MISSED_HEARTBEAT: StallCause.ValueType  # 1
 STALL_CAUSE_BLOCKED_LOOP: StallCause.ValueType  # 2
-"""The event loop has been blocked for the session's TTL."""
+"""The event loop has been blocked for the session's TTL, or for a leader's heartbeat timeout if that is longer."""
 STALL_CAUSE_IGNORED_STOP: StallCause.ValueType  # 3
 """A leader's function or a handler was asked to stop, and is still running."""
 Global___StallCause: _TypeAlias = StallCause  # noqa: Y015

@@ -348,7 +348,7 @@ export enum TermEnd {
   STALLED = 3,
 
   /**
-   * The leader's function could not start within the session's TTL.
+   * The leader's function could not start within the session's TTL, or its heartbeat timeout if that is longer.
    *
    * @generated from enum value: TERM_END_NOT_STARTED = 4;
    */
@@ -412,7 +412,7 @@ export enum StallCause {
   MISSED_HEARTBEAT = 1,
 
   /**
-   * The event loop has been blocked for the session's TTL.
+   * The event loop has been blocked for the session's TTL, or for a leader's heartbeat timeout if that is longer.
    *
    * @generated from enum value: STALL_CAUSE_BLOCKED_LOOP = 2;
    */
