@@ -27,6 +27,7 @@ class Visibility(Enum):
 # Each line has the name of a message, followed by names of its fields.
 _TABLE: Mapping[Visibility, str] = {
     Visibility.OMITTED: """
+        JobGroup example_detail
         JobSummary payload_excerpt
         Occurrence payload_excerpt
         Record payload_excerpt
@@ -69,6 +70,7 @@ _TABLE: Mapping[Visibility, str] = {
         JobSummary explanation postponed_by
         Period text
         Story explanation
+        Verdict warnings
     """,
     Visibility.STORED_REASON: """
         Event cause reason

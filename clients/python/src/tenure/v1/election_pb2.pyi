@@ -270,7 +270,9 @@ class Election(_message.Message):
     failed_terms: _builtins.int
     """The number of terms in a row that have failed."""
     forgotten_wall_ms: _builtins.int
-    """The time at which the cluster forgets the election, or 0 while it has a candidate or a checkpoint."""
+    """The time at which the cluster forgets the election, or 0 while it has a candidate or a checkpoint. From
+    feature level 7 on, it is also 0 with an owner.
+    """
     checkpoint_bytes: _builtins.int
     """The size of the checkpoint, if one is stored. Only a holder of the lease receives its content."""
     @_builtins.property

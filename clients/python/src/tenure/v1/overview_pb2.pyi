@@ -37,6 +37,7 @@ class _JobConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_JobCondi
     DESCRIPTOR: _descriptor.EnumDescriptor
     JOB_CONDITION_UNSPECIFIED: _JobCondition.ValueType  # 0
     JOB_CONDITION_FINE: _JobCondition.ValueType  # 1
+    """The job is idle and has no problem. It may still be new (`last_success_wall_ms` is 0), or await approval."""
     JOB_CONDITION_RUNNING: _JobCondition.ValueType  # 2
     JOB_CONDITION_STOPPED: _JobCondition.ValueType  # 3
     """A switch deliberately prevents the job from running."""
@@ -55,6 +56,7 @@ class JobCondition(_JobCondition, metaclass=_JobConditionEnumTypeWrapper): ...
 
 JOB_CONDITION_UNSPECIFIED: JobCondition.ValueType  # 0
 JOB_CONDITION_FINE: JobCondition.ValueType  # 1
+"""The job is idle and has no problem. It may still be new (`last_success_wall_ms` is 0), or await approval."""
 JOB_CONDITION_RUNNING: JobCondition.ValueType  # 2
 JOB_CONDITION_STOPPED: JobCondition.ValueType  # 3
 """A switch deliberately prevents the job from running."""
@@ -199,6 +201,7 @@ class JobSummary(_message.Message):
     RECENT_HELD_FIELD_NUMBER: _builtins.int
     PAYLOAD_EXCERPT_FIELD_NUMBER: _builtins.int
     CAVEAT_FIELD_NUMBER: _builtins.int
+    AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     owner: _builtins.str
@@ -237,6 +240,8 @@ class JobSummary(_message.Message):
     payload_excerpt: _builtins.str
     """Occurrence.payload_excerpt of the occurrence that the problem concerns. Set only in JobGroup.example."""
     caveat: _builtins.str
+    """As in Job."""
+    awaiting_approval: _builtins.int
     """As in Job."""
     @_builtins.property
     def recent(self) -> _containers.RepeatedScalarFieldContainer[_job_pb2.OccurrenceState.ValueType]:
@@ -281,10 +286,11 @@ class JobSummary(_message.Message):
         recent_held: _abc.Iterable[_builtins.bool] | None = ...,
         payload_excerpt: _builtins.str = ...,
         caveat: _builtins.str = ...,
+        awaiting_approval: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "awaiting_approval", b"awaiting_approval", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -316,6 +322,7 @@ class JobGroup(_message.Message):
     QUESTION_FIELD_NUMBER: _builtins.int
     EXAMPLE_ERROR_FIELD_NUMBER: _builtins.int
     SENTENCE_FIELD_NUMBER: _builtins.int
+    EXAMPLE_DETAIL_FIELD_NUMBER: _builtins.int
     group_id: _builtins.str
     """Selects the group in GetOverviewRequest. It is valid on the responding node until that node restarts."""
     count: _builtins.int
@@ -342,6 +349,8 @@ class JobGroup(_message.Message):
     """The start of the error of one failed occurrence, or of one effect in doubt. Hidden from viewers."""
     sentence: _builtins.str
     """The problem in one sentence for people. Its wording can change in any release."""
+    example_detail: _builtins.str
+    """With `doubt`: an excerpt of the detail of the example's effect, such as its customer. Empty for viewers."""
     @_builtins.property
     def example(self) -> Global___JobSummary:
         """The group's first job by name. All jobs of the group have the same tenant, condition and cause as this job."""
@@ -383,10 +392,11 @@ class JobGroup(_message.Message):
         question: _story_pb2.Question | None = ...,
         example_error: _builtins.str = ...,
         sentence: _builtins.str = ...,
+        example_detail: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_detail", b"example_detail", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -826,6 +836,9 @@ class GetOverviewResponse(_message.Message):
     TROUBLED_ELECTIONS_FIELD_NUMBER: _builtins.int
     SICK_REPLICAS_FIELD_NUMBER: _builtins.int
     DOUBTFUL_SUCCESSES_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    LEADERS_FIELD_NUMBER: _builtins.int
+    LEADERS_TOTAL_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
     jobs_total: _builtins.int
     next_page_token: _builtins.str
@@ -838,6 +851,7 @@ class GetOverviewResponse(_message.Message):
     budgets_total: _builtins.int
     shared_limits_total: _builtins.int
     more_leases: _builtins.bool
+    leaders_total: _builtins.int
     @_builtins.property
     def troubled(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobSummary]:
         """At most 200 jobs that need attention, most severe first."""
@@ -870,7 +884,7 @@ class GetOverviewResponse(_message.Message):
 
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
-        """At most 3 cluster-wide limits, fullest first."""
+        """The 3 fullest cluster-wide limits and all that are nearly full, fullest first."""
 
     @_builtins.property
     def waited_for(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
@@ -932,6 +946,14 @@ class GetOverviewResponse(_message.Message):
     def doubtful_successes(self) -> Global___DoubtfulSuccesses:
         """Unset if there are none. They do not count as needing attention."""
 
+    @_builtins.property
+    def verdict(self) -> Global___Verdict:
+        """Unset before release 0.7.0."""
+
+    @_builtins.property
+    def leaders(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
+        """The first 5 elections that have a leader, sorted by tenant and name."""
+
     def __init__(
         self,
         *,
@@ -969,14 +991,47 @@ class GetOverviewResponse(_message.Message):
         troubled_elections: _abc.Iterable[_lease_pb2.Lease] | None = ...,
         sick_replicas: _abc.Iterable[_election_pb2.SickReplica] | None = ...,
         doubtful_successes: Global___DoubtfulSuccesses | None = ...,
+        verdict: Global___Verdict | None = ...,
+        leaders: _abc.Iterable[_lease_pb2.Lease] | None = ...,
+        leaders_total: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["doubtful_successes", b"doubtful_successes", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["doubtful_successes", b"doubtful_successes", "status", b"status", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "doubtful_successes", b"doubtful_successes", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "doubtful_successes", b"doubtful_successes", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leaders", b"leaders", "leaders_total", b"leaders_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "verdict", b"verdict", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetOverviewResponse: _TypeAlias = GetOverviewResponse  # noqa: Y015
+
+@_typing.final
+class Verdict(_message.Message):
+    """The summary that `tenure status` and the dashboard both show. Filters and the caps of lists do not change it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    problems: _builtins.int
+    """One for each unavailable node, troubled election, entry of `sick_replicas`, group of jobs, and exhausted budget
+    that blocks no group, and one for all pending approvals. Switches and warnings are not problems.
+    """
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """All warnings that the caller may see, including those of `status` and `nodes`. Their wording can change."""
+
+    def __init__(
+        self,
+        *,
+        problems: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Verdict: _TypeAlias = Verdict  # noqa: Y015
 
 @_typing.final
 class DoubtfulSuccesses(_message.Message):

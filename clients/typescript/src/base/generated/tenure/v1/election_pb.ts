@@ -226,7 +226,8 @@ export type Election = Message<"tenure.v1.Election"> & {
   failedTerms: number;
 
   /**
-   * The time at which the cluster forgets the election, or 0 while it has a candidate or a checkpoint.
+   * The time at which the cluster forgets the election, or 0 while it has a candidate or a checkpoint. From
+   * feature level 7 on, it is also 0 with an owner.
    *
    * @generated from field: int64 forgotten_wall_ms = 9;
    */
