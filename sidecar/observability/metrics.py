@@ -108,7 +108,10 @@ class Metrics:
         self.counts["records"] = self._gauge("records", "dedup records")
         self.counts["record_bytes"] = self._gauge("record_bytes", "bytes counted against the limit of dedup records")
         self.counts["requests"] = self._gauge("stored_requests", "requests whose results are kept for retries")
-        self.limits_used = self._gauge("limit_used_ratio", "used fraction of each cluster limit", "limit")
+        self.limits_used = self._gauge("limit_used_ratio", "fraction of a cluster limit that cannot give way", "limit")
+        self.quotas_used = self._gauge(
+            "quota_used_ratio", "fraction of a quota that cannot give way", "tenant", "limit"
+        )
         self.revision = self._gauge("revision", "revision of the last event")
         self.cluster_time = self._gauge("cluster_time_seconds", "cluster time as this node estimates it")
 

@@ -308,8 +308,10 @@ class Sampler:
         counts = machine.counts()
         for key, gauge in metrics.counts.items():
             gauge.set(counts[key])
-        for kind, usage in machine.usage.items():
-            metrics.limits_used.labels(kind).set(usage.total / max(1, usage.limit))
+        metrics.quotas_used.clear()
+        for kind, used, limit, tenant, is_quota in machine.fullness(self._runtime.clock.wall_ms()):
+            gauge = metrics.quotas_used.labels(tenant, kind) if is_quota else metrics.limits_used.labels(kind)
+            gauge.set(used / max(1, limit))
         metrics.revision.set(machine.revision)
         metrics.cluster_time.set(proposer.cluster_now_ms() / 1000)
         metrics.in_flight.set(proposer.in_flight)

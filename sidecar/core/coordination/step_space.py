@@ -79,6 +79,7 @@ class StepSpace:
             self._unfinished.add(tenant, growth)
             return
 
+        self.bytes.add_evictable(tenant, growth)
         # The first entry is evicted first: the lowest need, and then the largest size.
         ranking = self._by_size.setdefault(tenant, Sorted())
         if before:
@@ -99,6 +100,15 @@ class StepSpace:
             return None
         what = f"unfinished work has {self._unfinished.total} bytes of steps, of which this job has {used}"
         return self._unfinished.refusal(tenant, growth + headroom, what)
+
+    def headroom(self) -> dict[str, int]:
+        """Return for each tenant the most bytes that one of its jobs must leave free."""
+        found: dict[str, int] = {}
+        if self._context.has(Feature.STEP_EVICTION):
+            for (tenant, need, _), size in self._sizes.items():
+                if need is Need.RUN:
+                    found[tenant] = max(found.get(tenant, 0), size // HEADROOM_PART)
+        return found
 
     def next_to_evict(self, tenant: str, growth: int) -> ProgressKey | None:
         """Return the occurrence whose steps give way next, or None if ``growth`` fits or no steps may be evicted."""

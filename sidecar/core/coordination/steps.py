@@ -106,6 +106,9 @@ class Steps(Part):
     def uses_space(self, occurrence: ProgressKey) -> bool:
         return occurrence in self._table or occurrence in self._journals
 
+    def headroom(self) -> dict[str, int]:
+        return self._space.headroom()
+
     def save(self, step: StoredStep, run: str) -> Rejected | None:
         """Store a step, unless its key already has a result. Return a rejection if it does not fit.
 

@@ -97,7 +97,7 @@ RANKS = Value[list[LastStart]](10, list[LastStart], [], since=Feature.QUOTAS)
 class Usage:
     """The usage of one kind of resource, per tenant and in total, with the checks against its limit and quotas."""
 
-    __slots__ = ("_tenants", "kind", "limit_name", "reason", "total", "used", "what")
+    __slots__ = ("_tenants", "evictable", "kind", "limit_name", "reason", "total", "used", "what")
 
     def __init__(self, tenants: Tenants, kind: str) -> None:
         self._tenants = tenants
@@ -105,6 +105,7 @@ class Usage:
         self.limit_name, self.reason, self.what = KINDS[kind]
         self.total = 0
         self.used: dict[str, int] = {}
+        self.evictable: dict[str, int] = {}  # the part of ``used`` that can give way to new entries (fullness.py)
 
     @property
     def limit(self) -> int:
@@ -135,6 +136,13 @@ class Usage:
             self.used[tenant] = used
         else:
             self.used.pop(tenant, None)
+
+    def add_evictable(self, tenant: str, change: int) -> None:
+        """Add ``change``, which may be negative, to the part of a tenant's usage that can give way."""
+        if evictable := self.evictable.get(tenant, 0) + change:
+            self.evictable[tenant] = evictable
+        else:
+            self.evictable.pop(tenant, None)
 
     def tenant_to_evict(self, tenant: str, growth: int) -> str:
         """Return the tenant that must free capacity before ``tenant`` can grow by ``growth``, or "" if the growth fits.

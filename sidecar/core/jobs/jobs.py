@@ -140,6 +140,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         # A job with an unapproved change stays, or an agent could bypass the approval by creating it again.
         return self.unapproved is None
 
+    @property
+    def is_evictable(self) -> bool:
+        """True if the job gives way to a new one as soon as it has no work left."""
+        return self.is_over and not self.spec.protected
+
 
 class JobRevision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     tenant: str
@@ -204,6 +209,10 @@ class JobCallbacks(Protocol):
         Such work is an unfinished occurrence, or accepted work (such as a trigger) that is held for review.
         """
 
+    @abstractmethod
+    def free_bytes(self, tenant: str, growth: int) -> None:
+        """Drop large results and retry inputs of finished occurrences until ``growth`` bytes fit, or none are left."""
+
 
 class ChangeReview(ABC):
     """The interface through which an extension reviews changes of jobs. See interfaces.py for the others."""
@@ -249,6 +258,7 @@ class Jobs(Part):
         self._bytes = usages["job_bytes"]
         for key, kept in self.revisions.items():
             self._rows.add(key[0], 1)
+            self._rows.add_evictable(key[0], self.table[key].is_evictable)
             self._bytes.add(key[0], sum(size_of(each.spec) for each in kept))
         self._order = SortedKeys(self.table)
         self._over: Sorted[tuple[int, str, str]] = Sorted(
@@ -296,7 +306,9 @@ class Jobs(Part):
                 continue
             if refusal := self._reject_if_behind(job, definition.spec.schedule):
                 return refusal
-        refusal = self._check_capacity(definitions, self._rows, self._bytes, self._callbacks.remove_job_if_idle)
+        refusal = self._check_capacity(
+            definitions, self._rows, self._bytes, self._callbacks.remove_job_if_idle, self._callbacks.free_bytes
+        )
         if refusal is not None:
             return refusal
 
@@ -330,10 +342,20 @@ class Jobs(Part):
                 rows.add(job.tenant, -1)
                 sizes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions[(job.tenant, job.name)]))
 
+        droppable = dict(self._bytes.evictable)
+
+        def free_bytes(tenant: str, growth: int) -> None:
+            """Count the bytes that dropping results would free: those of the largest user, or else the tenant's own."""
+            while largest_user := sizes.tenant_to_evict(tenant, growth):
+                owner = largest_user if largest_user in droppable else tenant
+                if owner not in droppable:
+                    return
+                sizes.add(owner, -droppable.pop(owner))
+
         for definition in definitions:
             if refusal := self._check_definition(definition, by):
                 return refusal
-        return self._check_capacity(definitions, rows, sizes, evict)
+        return self._check_capacity(definitions, rows, sizes, evict, free_bytes)
 
     def growth_of(self, command: ApplyJobs, earlier: Growth) -> Growth:
         """Return ``earlier`` plus the jobs and bytes that the command would add.
@@ -548,6 +570,7 @@ class Jobs(Part):
         self.expected.pop(key, None)
         if job.is_over:
             self._over.remove((job.changed_wall_ms, *key))
+            self._rows.add_evictable(job.tenant, -job.is_evictable)
         self._rows.add(job.tenant, -1)
         self._bytes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions.pop(key)))
         del self.table[key]
@@ -642,8 +665,10 @@ class Jobs(Part):
 
         if before is not None and before.is_over:
             self._over.remove((before.changed_wall_ms, *key))
+            self._rows.add_evictable(job.tenant, -before.is_evictable)
         if job.is_over:
             self._over.add((job.changed_wall_ms, *key))
+            self._rows.add_evictable(job.tenant, job.is_evictable)
         if job.spec.is_expected:
             self.expected[key] = None
         else:
@@ -728,7 +753,12 @@ class Jobs(Part):
         self.revisions[key] = (*kept, revision)
 
     def _check_capacity(
-        self, definitions: Sequence[JobDefinition], used_rows: Usage, used_bytes: Usage, evict: Callable[[Job], None]
+        self,
+        definitions: Sequence[JobDefinition],
+        used_rows: Usage,
+        used_bytes: Usage,
+        evict: Callable[[Job], None],
+        free_bytes: Callable[[str, int], None],
     ) -> Rejected | None:
         """Return a rejection if the definitions do not fit, even after deleting jobs that will not be due again.
 
@@ -752,6 +782,13 @@ class Jobs(Part):
             fits_after_eviction = self._evict_for(rows, named, used_rows, evict)
             if not fits_after_eviction:
                 return refusal
+        if self._context.has(Feature.DEFINITIONS_EVICT) and used_bytes.refusal_of(sizes) is not None:
+            # Each tenant's growth counts while the next one frees its bytes, because all must fit together.
+            for tenant, size in sizes.items():
+                free_bytes(tenant, size)
+                used_bytes.add(tenant, size)
+            for tenant, size in sizes.items():
+                used_bytes.add(tenant, -size)
         return used_bytes.refusal_of(sizes)
 
     def _evict_for(

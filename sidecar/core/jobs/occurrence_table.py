@@ -431,13 +431,15 @@ class OccurrenceTable(Part, ABC):
     def _add_to_history(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         position = (row.ended_ms, row.due_ms, row.sequence)
         self.history_rows += 1
+        self._rows.add_evictable(row.tenant, 1)
         insort(index.history, position)
         if row.is_undone_trigger:
             insort(index.undone.setdefault(row.state, []), position)
         # ``history_count`` spares a row that has the only copy of a payload, so that it can still be retried.
         if not row.has_undone_payload:
             insort(index.counted.setdefault(row.state, []), position)
-        if _has_droppable_bytes(row):
+        if droppable := _droppable_bytes(row):
+            self._bytes.add_evictable(row.tenant, droppable)
             self._large.setdefault(row.tenant, Sorted()).add((row.ended_ms, *key))
         self._arm_expiry(index)
 
@@ -482,6 +484,7 @@ class OccurrenceTable(Part, ABC):
     def _remove_from_history(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         position = (row.ended_ms, row.due_ms, row.sequence)
         self.history_rows -= 1
+        self._rows.add_evictable(row.tenant, -1)
         del index.history[bisect_left(index.history, position)]
         if row.is_undone_trigger:
             undone = index.undone[row.state]
@@ -489,7 +492,8 @@ class OccurrenceTable(Part, ABC):
         if not row.has_undone_payload:
             counted = index.counted[row.state]
             del counted[bisect_left(counted, position)]
-        if _has_droppable_bytes(row):
+        if droppable := _droppable_bytes(row):
+            self._bytes.add_evictable(row.tenant, -droppable)
             self._large[row.tenant].remove((row.ended_ms, *key))
         self._arm_expiry(index)
 
@@ -779,11 +783,10 @@ def _is_special(row: Occurrence) -> bool:
     return was_held_back or row.canary or row.one_shot
 
 
-def _has_droppable_bytes(row: Occurrence) -> bool:
-    """Return whether a finished row has a large result, or keeps a payload or a checkpoint for a retry."""
-    if len(row.result) >= LARGE_BYTES:
-        return True
-    return row.resumable and bool(row.payload or row.checkpoint)
+def _droppable_bytes(row: Occurrence) -> int:
+    """Return the size of a finished row's large result, and of the payload and checkpoint that it keeps for a retry."""
+    large_result = len(row.result) if len(row.result) >= LARGE_BYTES else 0
+    return large_result + (len(row.payload or b"") + len(row.checkpoint) if row.resumable else 0)
 
 
 def _size_of(row: Occurrence) -> int:

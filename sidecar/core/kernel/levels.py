@@ -127,6 +127,7 @@ class Feature(IntEnum):
     ZONE_UPDATES = 6
     STALLS = 6
     # Release 0.7.0
+    DEFINITIONS_EVICT = 7
     DOUBTFUL_SUCCESSES = 7
     EXPIRED_TERMS = 7
     LEASE_CHECKPOINTS = 7

@@ -1,6 +1,7 @@
 """Feature level 6, of release 0.6.0.
 
 Features that level 6 lacks
+  * DEFINITIONS_EVICT: at ``job_bytes_max``, a job definition is rejected although large results could give way.
   * DOUBTFUL_SUCCESSES: the notices of a success are only in the call log, and the overview shows none.
   * EXPIRED_TERMS: an expired term is no failure, and a client cannot report one. After any failure, a term must last
     twice as long as the failed one to reset the count.

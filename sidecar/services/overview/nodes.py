@@ -9,10 +9,10 @@ from tenure.v1 import overview_pb2
 from sidecar.duties.host_warnings import is_host_warning
 from sidecar.duties.vitals import ClusterEvent, PeerReport, Vitals
 from sidecar.runtime import Runtime
-from sidecar.services.overview.election_limits import list_nearly_full
 
 NOTES_MAX = 12
 LIMITS_MAX = 3
+NEARLY_FULL = 0.8
 
 
 class Nodes:
@@ -72,15 +72,21 @@ class Nodes:
         return [overview_pb2.ClusterNote(wall_ms=row.wall_ms, text=row.text, outage=row.outage) for row in rows]
 
     def limits(self, tenants: Collection[str]) -> list[overview_pb2.LimitUse]:
-        """Return the cluster's fullest limits. Each names its largest user, if that is one of ``tenants``."""
-        usages = self._runtime.proposer.machine.usage
-        fraction_used = {kind: usage.total / max(1, usage.limit) for kind, usage in usages.items()}
-        fullest = sorted(usages, key=lambda kind: (-fraction_used[kind], kind))
-        found = []
-        for kind in fullest[:LIMITS_MAX]:
-            usage = usages[kind]
-            largest_user = max(usage.used, key=lambda tenant: (usage.used[tenant], tenant), default="")
-            tenant = largest_user if largest_user in tenants else ""
-            found.append(overview_pb2.LimitUse(limit=kind, used=usage.total, of=usage.limit, tenant=tenant))
-        found += list_nearly_full(self._runtime.proposer.machine.elections(), tenants)
-        return sorted(found, key=lambda each: -each.used / max(1, each.of))
+        """Return the cluster's fullest limits, and every limit or quota of ``tenants`` that is nearly reached."""
+        measured = self._runtime.proposer.machine.fullness(self._runtime.clock.wall_ms())
+        found: list[overview_pb2.LimitUse] = []
+        for kind, used, limit, tenant, is_quota in sorted(
+            measured, key=lambda each: (-each.used / max(1, each.limit), each.kind)
+        ):
+            is_visible = not tenant or tenant in tenants
+            if is_quota and not is_visible:
+                continue
+            # Readers take any entry about elections for a warning.
+            is_among_fullest = len(found) < LIMITS_MAX and not is_quota and kind != "elections"
+            if is_among_fullest or used > NEARLY_FULL * limit:
+                named = tenant if is_visible else ""
+                # Readers divide by the limit, and a quota can be 0.
+                found.append(
+                    overview_pb2.LimitUse(limit=kind, used=used, of=max(1, limit), tenant=named, quota=is_quota)
+                )
+        return found

@@ -722,8 +722,8 @@ Global___ClusterNote: _TypeAlias = ClusterNote  # noqa: Y015
 
 @_typing.final
 class LimitUse(_message.Message):
-    """The usage of a cluster-wide limit. "elections" is listed only when it is nearly full, and with `tenant` it is the
-    limit of that tenant.
+    """How close a limit is to rejecting something. Entries that give way to new ones, such as history, do not count.
+    Quotas and "elections" are listed only when they are nearly full.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -732,11 +732,14 @@ class LimitUse(_message.Message):
     USED_FIELD_NUMBER: _builtins.int
     OF_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
     limit: _builtins.str
     used: _builtins.int
     of: _builtins.int
     tenant: _builtins.str
     """The tenant with the highest usage. Empty if the caller may not see that tenant."""
+    quota: _builtins.bool
+    """True if this is the quota of `tenant`, or of the fleet's own entries if `tenant` is empty."""
     def __init__(
         self,
         *,
@@ -744,10 +747,11 @@ class LimitUse(_message.Message):
         used: _builtins.int = ...,
         of: _builtins.int = ...,
         tenant: _builtins.str = ...,
+        quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "of", b"of", "tenant", b"tenant", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "of", b"of", "quota", b"quota", "tenant", b"tenant", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -884,7 +888,7 @@ class GetOverviewResponse(_message.Message):
 
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
-        """The 3 fullest cluster-wide limits and all that are nearly full, fullest first."""
+        """The 3 fullest limits and all that are over 80% full, fullest first."""
 
     @_builtins.property
     def waited_for(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
