@@ -94,6 +94,7 @@ UNORDERED = {
     # Commands ask only whether any entry meets a condition.
     "Standings._sound", "Standings._sound[]", "Standings.failing", "Standings.failing[]",
     # Only reads iterate over them.
+    "Records.trigger_keys", "Records.trigger_keys[]",
     "Actions._open", "Alerts.by_target", "JobIndex.undone", "Jobs._due_of", "Jobs.expected", "Notifications.outboxes",
     "Occurrences.by_job", "RunCosts._unconfirmed", "RunCosts._unconfirmed[]", "Runs.by_session", "Runs.by_tenant",
 }  # fmt: skip

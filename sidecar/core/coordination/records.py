@@ -144,6 +144,16 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     past_doubts: Annotated[tuple[PastDoubt, ...], Since(Feature.PAST_DOUBTS)] = ()
 
 
+class TriggerEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How the work of a trigger's key ended (trigger_ends.py)."""
+
+    state: int  # an ``OccurrenceState``
+    wall_ms: int
+    why: str = ""  # only the keyword of the reason
+    effects_not_done: int = 0
+    notices: tuple[int, ...] = ()  # those that make a success doubtful
+
+
 class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     tenant: str
     key: str
@@ -173,6 +183,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     of_operator: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
     # True if the owner has reported on this attempt from a later session.
     late: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
+    # Final once ``triggered`` has left the table. Until then, the occurrence itself has the outcome.
+    trigger_end: Annotated[TriggerEnd | None, Since(Feature.TRIGGER_ENDS)] = None
 
     @property
     def has_job_scope(self) -> bool:
@@ -266,6 +278,7 @@ class Records(Part):
         self._path_holds: dict[ProgressKey, dict[RecordKey, None]] = {}
         self.retained: dict[ProgressKey, int] = {}
         self.occurrences: Container[ProgressKey] = ()  # the table of occurrences, once it is constructed
+        self.trigger_keys: dict[tuple[str, str], dict[ProgressKey, RecordKey]] = {}  # by tenant and job
         self.followers: list[RecordFollower] = []
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         for key, row in self.table.items():
@@ -361,6 +374,11 @@ class Records(Part):
         if refusal is None:
             self._put(record)
         return refusal
+
+    def note_trigger_end(self, occurrence: ProgressKey, end: TriggerEnd) -> None:
+        """Store an occurrence's end beside its trigger's key, if it has one. No index or size depends on it."""
+        if record := self.trigger_key_of(occurrence):
+            self.table[record.tenant, record.key] = replace(record, trigger_end=end)
 
     def add_rejection(self, key: str, occurrence: tuple[str, str, int, int], error: str) -> None:
         """Store a person's rejection under an unused key. No limit applies, because a decision must not be lost."""
@@ -608,6 +626,10 @@ class Records(Part):
         record = self.table.get((tenant, key))
         return None if record is None or self._is_expired(record) else record
 
+    def trigger_key_of(self, occurrence: ProgressKey) -> Record | None:
+        key = self.trigger_keys.get(occurrence[:2], {}).get(occurrence)
+        return None if key is None else self.find(*key)
+
     def _is_expired(self, record: Record) -> bool:
         has_expiry = record.expires_ms > 0
         return has_expiry and record.expires_ms <= self._context.now_ms and not self._is_retained(record)
@@ -791,6 +813,8 @@ class Records(Part):
             self._running.setdefault(record.owner, {})[key] = None
         if record.expires_ms:
             self.expiries.arm(key, record.expires_ms)
+        if record.triggered is not None:
+            self.trigger_keys.setdefault(record.triggered[:2], {})[record.triggered] = key
         if record.effect is not None:
             self._effects.setdefault(record.effect.occurrence, {})[key] = None
             if record.state is RecordState.UNKNOWN:
@@ -812,6 +836,8 @@ class Records(Part):
         self._bytes.add(record.tenant, -_size(record))
         self._order[record.state].remove(key)
         self.expiries.disarm(key)
+        if record.triggered is not None:
+            unindex(self.trigger_keys, record.triggered[:2], record.triggered)
         if record.effect is not None:
             for index in (self._effects, self._doubts, self._decorated, self._path_holds):
                 keys = index.get(record.effect.occurrence, {})

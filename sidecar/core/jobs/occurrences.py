@@ -159,6 +159,10 @@ class OccurrenceCallbacks(Protocol):
     def waits_for(self, row: Occurrence) -> Waiting | None:
         """Return the reason why a ready occurrence cannot start."""
 
+    @abstractmethod
+    def keep_trigger_end(self, row: Occurrence) -> None:
+        """Note the outcome of a removed occurrence beside its trigger's key."""
+
 
 class Occurrences(OccurrenceTable):
     """The commands that create occurrences, and the transitions between their states."""
@@ -1033,6 +1037,7 @@ class Occurrences(OccurrenceTable):
                 self.end(row, OccurrenceState.CANCELLED, Why.JOB_DELETED)
 
     def _on_removed(self, row: Occurrence) -> None:
+        self._callbacks.keep_trigger_end(row)
         key = row_key(row)
         for listener in self._listeners:
             listener.on_occurrence_removed(key)

@@ -131,6 +131,8 @@ class Feature(IntEnum):
     DOUBTFUL_SUCCESSES = 7
     EXPIRED_TERMS = 7
     LEASE_CHECKPOINTS = 7
+    LONG_HISTORIES = 7
+    TRIGGER_ENDS = 7
     VOTER_ALERTS = 7
 
 

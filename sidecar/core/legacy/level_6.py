@@ -6,6 +6,8 @@ Features that level 6 lacks
   * EXPIRED_TERMS: an expired term is no failure, and a client cannot report one. After any failure, a term must last
     twice as long as the failed one to reset the count.
   * LEASE_CHECKPOINTS: an election has no checkpoint.
+  * LONG_HISTORIES: ``history_count`` is at most 1,000, and one apply removes all rows that have expired.
+  * TRIGGER_ENDS: a trigger's key does not show how its work ended.
   * VOTER_ALERTS: no webhook is notified of a voter that is lost or has stopped making progress.
 """
 

@@ -16,7 +16,7 @@ from itertools import takewhile
 
 import msgspec
 
-from sidecar.core.coordination.records import Records
+from sidecar.core.coordination.records import Records, TriggerEnd
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.jobs.runs.commands import Call, CallState, Notice
@@ -30,7 +30,7 @@ SHOWN_MS = 24 * 3_600_000
 JOBS_MAX = 10_000
 MARKS_MAX = 3  # of one occurrence, with the same notice and certainty
 # A client gives these notices as soon as a call has run. They mean a loss only if the call is then replayed.
-_NEED_REPLAY = (Notice.STATE_NOT_RESTORED, Notice.IN_TRANSACTION)
+NEED_REPLAY = (Notice.STATE_NOT_RESTORED, Notice.IN_TRANSACTION)
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -107,10 +107,10 @@ class DoubtfulSuccesses(JobListener):
             effect = None if record is None else record.effect
             return not call.keyed and effect is not None and not effect.placement.key_definition
         # OTHER_PROMPT is left out: a prompt with today's date changes in every replay after midnight.
-        return call.notice in (Notice.SKIPPED, Notice.OTHER_ARGUMENTS, *_NEED_REPLAY)
+        return call.notice in (Notice.SKIPPED, Notice.OTHER_ARGUMENTS, *NEED_REPLAY)
 
     def _is_certain(self, run: Run, call: Call) -> bool:
-        if call.notice not in _NEED_REPLAY:
+        if call.notice not in NEED_REPLAY:
             return True
         record = self._records.find(run.tenant, call.key)
         if record and record.effect and (record.effect.run, record.attempt) == (run.run, 1):
@@ -130,6 +130,9 @@ class DoubtfulSuccesses(JobListener):
             if mark.is_certain or mark.attempt < row.attempt:
                 success = DoubtfulSuccess(key, row.ended_ms, row.ended_wall_ms, mark.notice, mark.name, mark.detail)
                 found.setdefault(mark.notice, success)
+        if self._context.has(Feature.TRIGGER_ENDS):
+            end = TriggerEnd(row.state.value, row.ended_wall_ms, notices=tuple(sorted(found)))
+            self._records.note_trigger_end(key, end)
         if not found:
             return
         for earlier in self.of_job(row.tenant, row.job, row.ended_ms):
@@ -157,4 +160,4 @@ def _is_outdated(mark: Mark, call: Call, attempt: int) -> bool:
     """Return whether a later attempt has run the marked call again, or has reached the effect that was skipped."""
     if mark.attempt == attempt or mark.key != call.key:
         return False
-    return mark.notice == Notice.SKIPPED or (mark.notice in _NEED_REPLAY and call.state is CallState.DONE)
+    return mark.notice == Notice.SKIPPED or (mark.notice in NEED_REPLAY and call.state is CallState.DONE)

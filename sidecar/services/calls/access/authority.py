@@ -140,6 +140,7 @@ UNRESTRICTED: Mapping[str, str] = {
         ListJobRevisions: name
         PreviewJob: name schedule count from_wall_ms
         ListOccurrences: job state held_only job_prefix ended_since_wall_ms doubt trigger_key newest_first
+            omit_plain_successes
         DoubtKind: function cause call_hold
         ExplainOccurrence: job due_wall_ms
         GetStory: job due_wall_ms sequence

@@ -152,6 +152,7 @@ _TABLE: Mapping[Visibility, str] = {
         ProgressEntry name key
         Question heading text notes remark
         Record tenant key owner_session_id job name
+        RememberedKey tenant job reason outcome
         Requester identity unverified_actor reason
         ResolveOccurrenceRequest tenant job actor reason request_id
         ResolveRecordRequest tenant key actor reason request_id

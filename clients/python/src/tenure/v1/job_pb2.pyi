@@ -1100,7 +1100,7 @@ class JobSpec(_message.Message):
     estimated_cost_micros: _builtins.int
     mode: Global___JobMode.ValueType
     history_count: _builtins.int
-    """Defaults to 100 for each outcome."""
+    """For each outcome. Defaults to 100; at most 200,000, or 1,000 before level 7."""
     history_age_ms: _builtins.int
     """Defaults to 30 days."""
     pause_after_failures: _builtins.int
@@ -1672,6 +1672,7 @@ class Occurrence(_message.Message):
     RESULT_TYPE_FIELD_NUMBER: _builtins.int
     PAYLOAD_EXCERPT_FIELD_NUMBER: _builtins.int
     EFFECTS_MERGED_FIELD_NUMBER: _builtins.int
+    REMEMBERED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -1744,6 +1745,12 @@ class Occurrence(_message.Message):
     def progress(self) -> Global___Progress:
         """Unset if the occurrence has no steps or effects."""
 
+    @_builtins.property
+    def remembered(self) -> Global___RememberedKey:
+        """Set if the occurrence has left the history, and its trigger's key is still remembered. `state` is then UNSPECIFIED,
+        so that no caller takes the dropped result for an empty one, and `reason` repeats `remembered.outcome`.
+        """
+
     def __init__(
         self,
         *,
@@ -1784,10 +1791,11 @@ class Occurrence(_message.Message):
         result_type: Global___ResultType.ValueType = ...,
         payload_excerpt: _builtins.str = ...,
         effects_merged: _builtins.bool = ...,
+        remembered: Global___RememberedKey | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress", "remembered", b"remembered", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "remembered", b"remembered", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["capped_by_unconfirmed"]  # noqa: Y015
     _WhichOneofArgType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed"]  # noqa: Y015
@@ -1799,6 +1807,64 @@ class Occurrence(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__waits_for_budget) -> _WhichOneofReturnType__waits_for_budget | None: ...
 
 Global___Occurrence: _TypeAlias = Occurrence  # noqa: Y015
+
+@_typing.final
+class RememberedKey(_message.Message):
+    """The facts that last as long as a trigger's key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    DUE_WALL_MS_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    IN_HISTORY_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ENDED_WALL_MS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    EFFECTS_NOT_DONE_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    job: _builtins.str
+    due_wall_ms: _builtins.int
+    """The time of the trigger."""
+    sequence: _builtins.int
+    in_history: _builtins.bool
+    """True while the occurrence itself is kept. Of the following fields, only `state` and `ended_wall_ms` are then set."""
+    state: Global___OccurrenceState.ValueType
+    """UNSPECIFIED if the occurrence left the history before feature level 7."""
+    ended_wall_ms: _builtins.int
+    reason: _builtins.str
+    """The keyword of the occurrence's reason, such as "killed"."""
+    effects_not_done: _builtins.int
+    """With either of these, a success may lack some of its work."""
+    outcome: _builtins.str
+    """The end in words, for people, such as "failed (its attempts are used up)"."""
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedScalarFieldContainer[Global___CallNotice.ValueType]: ...
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        job: _builtins.str = ...,
+        due_wall_ms: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        in_history: _builtins.bool = ...,
+        state: Global___OccurrenceState.ValueType = ...,
+        ended_wall_ms: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        effects_not_done: _builtins.int = ...,
+        notices: _abc.Iterable[Global___CallNotice.ValueType] | None = ...,
+        outcome: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_wall_ms", b"due_wall_ms", "effects_not_done", b"effects_not_done", "ended_wall_ms", b"ended_wall_ms", "in_history", b"in_history", "job", b"job", "notices", b"notices", "outcome", b"outcome", "reason", b"reason", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RememberedKey: _TypeAlias = RememberedKey  # noqa: Y015
 
 @_typing.final
 class Run(_message.Message):
@@ -3122,6 +3188,7 @@ class ListOccurrencesRequest(_message.Message):
     DOUBT_FIELD_NUMBER: _builtins.int
     TRIGGER_KEY_FIELD_NUMBER: _builtins.int
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    OMIT_PLAIN_SUCCESSES_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     job: _builtins.str
@@ -3142,6 +3209,8 @@ class ListOccurrencesRequest(_message.Message):
     """
     newest_first: _builtins.bool
     """Orders by due time across jobs and tenants, and not by tenant and job."""
+    omit_plain_successes: _builtins.bool
+    """Leaves out the successes that have no effects not done and were never retried by command. Since 0.7.0."""
     @_builtins.property
     def doubt(self) -> Global___DoubtKind:
         """Lists only held occurrences that have such effects in doubt, and only those effects."""
@@ -3161,10 +3230,11 @@ class ListOccurrencesRequest(_message.Message):
         doubt: Global___DoubtKind | None = ...,
         trigger_key: _builtins.str = ...,
         newest_first: _builtins.bool = ...,
+        omit_plain_successes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "doubt", b"doubt", "ended_since_wall_ms", b"ended_since_wall_ms", "held_only", b"held_only", "job", b"job", "job_prefix", b"job_prefix", "newest_first", b"newest_first", "page_size", b"page_size", "page_token", b"page_token", "state", b"state", "tenant", b"tenant", "trigger_key", b"trigger_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "doubt", b"doubt", "ended_since_wall_ms", b"ended_since_wall_ms", "held_only", b"held_only", "job", b"job", "job_prefix", b"job_prefix", "newest_first", b"newest_first", "omit_plain_successes", b"omit_plain_successes", "page_size", b"page_size", "page_token", b"page_token", "state", b"state", "tenant", b"tenant", "trigger_key", b"trigger_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3177,6 +3247,7 @@ class ListOccurrencesResponse(_message.Message):
     OCCURRENCES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    REMEMBERED_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     @_builtins.property
     def occurrences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Occurrence]:
@@ -3186,16 +3257,23 @@ class ListOccurrencesResponse(_message.Message):
 
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...
+    @_builtins.property
+    def remembered(self) -> _containers.RepeatedCompositeFieldContainer[Global___RememberedKey]:
+        """The newest 100 triggers whose whole key is `trigger_key` and that pass the filters, also those that have left the
+        history. Only the first page has them, or without `newest_first` each tenant's first page.
+        """
+
     def __init__(
         self,
         *,
         occurrences: _abc.Iterable[Global___Occurrence] | None = ...,
         next_page_token: _builtins.str = ...,
         read: _lease_pb2.ReadInfo | None = ...,
+        remembered: _abc.Iterable[Global___RememberedKey] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "occurrences", b"occurrences", "read", b"read"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "occurrences", b"occurrences", "read", b"read", "remembered", b"remembered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
