@@ -24,6 +24,7 @@ from sidecar.services.calls.errors import Problem, outcome_unknown, problem
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.pages import walk
 from sidecar.services.calls.resource import Resource, is_linearizable
+from sidecar.services.overview.shortened_keys import warn_of_shortened_keys
 from sidecar.services.translate import job_specs, webhooks
 from sidecar.text import durations
 from sidecar.version import VERSION
@@ -123,6 +124,7 @@ class Cluster(Resource):
                 caller_is_local=caller.peer.address.startswith("unix:"),
             ),
         )
+        answer.warnings.extend(warn_of_shortened_keys(machine, caller.peer.access.tenant))
         levels.fill_upgrade_status(runtime, answer)
         return answer
 

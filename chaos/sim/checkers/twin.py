@@ -82,13 +82,14 @@ UNORDERED = {
     "RunCosts._rankings", "Runs._by_job", "ScopeIndex._borrowers", "ScopeIndex._borrowers[]", "ScopeIndex._by_scope",
     "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._cohorts", "StepSpace._sizes",
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
-    "Elections._by_tenant", "Usage.evictable",
+    "Elections._by_tenant", "Usage.evictable", "SpentEffects._extended",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
     "LimitQueues._wakes_ms", "Occurrences.budget_waiters", "Occurrences.budget_waiters[]", "Records._doubts[]",
     "Records._path_holds[]", "Records._running[]", "RunCosts._retired", "RunCosts._unconfirmed[][]",
     "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
+    "RecordSpace.shortened", "RecordSpace.wanting_month", "SpentEffects._succeeded",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]",
     # Commands ask only whether any entry meets a condition.

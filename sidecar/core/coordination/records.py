@@ -14,8 +14,8 @@ Rules
   * The retention starts when an attempt has an outcome. Retryable records expire too. After that, the key's next
     attempt has the number 1 again. Running and unknown records never expire.
   * Records are never evicted early. At a limit, new keys are rejected.
-  * If the caller chose no retention, the record is kept for a month. It is kept for only a day if records already use a
-    quarter of their capacity.
+  * If the caller chose no retention, the record is kept for a month. It is kept for only a day if space is short
+    (record_space.py).
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
   * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes.
@@ -60,6 +60,7 @@ from sidecar.core.coordination.commands import (
     ResolveRecord,
 )
 from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.record_space import Footprint, RecordSpace
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.coordination.tenants import Tenants
@@ -111,6 +112,14 @@ class RecordState(IntEnum):
     FAILED = 3
     UNKNOWN = 4
     RETRYABLE = 5
+
+
+@unique
+class RetentionKind(IntEnum):
+    GIVEN = 0  # by the caller, or by an older release that has not recorded who chose it
+    DEFAULT = 1
+    # The default, for a decorated effect. The placement cannot tell, because a lost step marks any effect as decorated.
+    DECORATED = 2
 
 
 class PastDoubt(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -185,6 +194,29 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     late: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
     # Final once ``triggered`` has left the table. Until then, the occurrence itself has the outcome.
     trigger_end: Annotated[TriggerEnd | None, Since(Feature.TRIGGER_ENDS)] = None
+    retention_kind: Annotated[RetentionKind, Since(Feature.EXTENDED_KEYS)] = RetentionKind.GIVEN
+    # True if a retention of a day was extended (record_space.py). ``counted_until_ms`` is then when the record would
+    # have expired without that, or 0 once it would be gone.
+    extended: Annotated[bool, Since(Feature.EXTENDED_KEYS)] = False
+    counted_until_ms: Annotated[int, Since(Feature.EXTENDED_KEYS)] = 0
+
+    @property
+    def is_counted(self) -> bool:
+        """True if the record counts against limits and quotas."""
+        return not self.extended or self.counted_until_ms > 0
+
+    @property
+    def is_trigger_effect(self) -> bool:
+        """True for an effect on a trigger's recorded path that no other occurrence can use."""
+        if self.effect is None:
+            return False
+        _, _, _, sequence = self.effect.occurrence
+        return sequence > 0 and self.effect.placement.decorated and not self.effect.placement.job_scope
+
+    @property
+    def ends_with_success(self) -> bool:
+        """True if nobody relies on the record once its trigger has finally succeeded."""
+        return self.retention_kind is RetentionKind.DECORATED and self.is_trigger_effect
 
     @property
     def has_job_scope(self) -> bool:
@@ -267,6 +299,7 @@ class Records(Part):
         usages = context.part(Tenants).usage
         self._rows = usages["records"]
         self._bytes = usages["record_bytes"]
+        self.space = RecordSpace(context.part(Tenants))
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
         # ``_effects`` holds the record keys of each occurrence's effects, ``_doubts`` those with an unknown outcome,
@@ -282,7 +315,6 @@ class Records(Part):
         self.followers: list[RecordFollower] = []
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         for key, row in self.table.items():
-            self._rows.add(row.tenant, 1)
             keys_by_state[row.state].append(key)
             self._index(key, row)
         self._order = {state: SortedKeys(keys) for state, keys in keys_by_state.items()}
@@ -318,12 +350,12 @@ class Records(Part):
 
     def _begin_attempt(self, command: BeginRecord, before: Record | None, earlier_tries: int) -> RecordBegun | Rejected:
         """Store a new running attempt. ``before`` is the key's retryable record, or None for a new key."""
-        new_rows = 1 if before is None else 0
+        new_rows = 0 if before is not None and before.is_counted else 1
         refusal = self._rows.refusal(command.tenant, new_rows)
         if refusal is not None:
             return refusal
 
-        keep_long = command.keep_long and self._has_ample_capacity()
+        keep_long = command.keep_long and not self.space.list_past_quarter()
         last_attempt = 0 if before is None else before.attempt
         effect = None
         if before is not None and before.effect is not None:
@@ -338,6 +370,7 @@ class Records(Part):
             fingerprint=command.fingerprint,
             owner_loss=command.owner_loss,
             retention_ms=RETENTION_LONG_MS if keep_long else command.retention_ms,
+            retention_kind=self._retention_kind(command),
             begun_ms=self._context.now_ms,
             fence_lease=command.fence_lease,
             fence_token=command.fence_token,
@@ -352,6 +385,12 @@ class Records(Part):
         revision = self._emit(Kind.RECORD_BEGUN, record)
         return RecordBegun(outcome=BeginOutcome.NEW, attempt=record.attempt, owner=record.owner, revision=revision)
 
+    def _retention_kind(self, command: BeginRecord) -> RetentionKind:
+        if not command.keep_long or not self._context.has(Feature.EXTENDED_KEYS):
+            return RetentionKind.GIVEN
+        is_decorated = command.placement.decorated and not command.placement.after_loss
+        return RetentionKind.DECORATED if is_decorated else RetentionKind.DEFAULT
+
     def add_trigger_key(self, key: str, fingerprint: bytes, occurrence: ProgressKey) -> Rejected | None:
         """Store a trigger's unused key, so that a repeat finds ``occurrence``. Reject a key that does not fit."""
         tenant = occurrence[0]
@@ -364,7 +403,7 @@ class Records(Part):
             owner="",
             fingerprint=fingerprint,
             owner_loss=OwnerLoss.RETRY,
-            retention_ms=RETENTION_LONG_MS if self._has_ample_capacity() else RETENTION_DEFAULT_MS,
+            retention_ms=RETENTION_DEFAULT_MS if self.space.list_past_quarter() else RETENTION_LONG_MS,
             begun_ms=self._context.now_ms,
             triggered=occurrence,
         )
@@ -409,7 +448,12 @@ class Records(Part):
         expires_ms = record.expires_ms
         if expires_ms:  # A record without an outcome never expires.
             expires_ms = max(expires_ms, record.ended_ms + retention_ms)
+        record = _without_extension(record)
         self._put(replace(record, effect=effect, retention_ms=retention_ms, expires_ms=expires_ms))
+
+    def end_extension(self, record: Record) -> None:
+        """Let an extended record expire when it would have without the extension."""
+        self._put(replace(_without_extension(record), expires_ms=record.counted_until_ms or self._context.now_ms))
 
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
@@ -599,7 +643,8 @@ class Records(Part):
     def _forget_first(self) -> bool:
         """Remove the first expired record, or postpone its expiry if its occurrence still needs it.
 
-        Return False if no record has expired.
+        An extended record is also due at its original expiry, and then only stops counting against the limits.
+        Return False if no record is due.
         """
         now_ms = self._context.now_ms
         key = self.expiries.pop(now_ms) if self.expiries.could_be_due(now_ms) else None
@@ -607,7 +652,11 @@ class Records(Part):
             return False
         record = self.table[key]
         if self._is_retained(record):
-            self._put(replace(record, expires_ms=now_ms + RETAINED_MS))
+            until_ms = now_ms + RETAINED_MS
+            counted_until_ms = until_ms if record.counted_until_ms else 0
+            self._put(replace(record, expires_ms=max(record.expires_ms, until_ms), counted_until_ms=counted_until_ms))
+        elif record.expires_ms > now_ms:
+            self._put(replace(record, counted_until_ms=0))
         else:
             self._forget(record)
         return True
@@ -618,7 +667,7 @@ class Records(Part):
 
     def _expires_ms(self, key: RecordKey) -> int | None:
         record = self.table.get(key)
-        return record.expires_ms if record is not None and record.expires_ms else None
+        return None if record is None else record.counted_until_ms or record.expires_ms or None
 
     # ---- reads ---------------------------------------------------------------------------------------------------
 
@@ -743,6 +792,10 @@ class Records(Part):
     def _with_outcome(self, record: Record, state: RecordState, *, result: bytes = b"", error: str = "") -> Record:
         """Return a copy of the record with its outcome. The retention starts now, unless the outcome is unknown."""
         now_ms = self._context.now_ms
+        record = _without_extension(record)
+        if state is not RecordState.UNKNOWN and self._can_extend(record):
+            until_ms = now_ms + record.retention_ms
+            record = replace(record, retention_ms=RETENTION_LONG_MS, extended=True, counted_until_ms=until_ms)
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
         # An effect records when a doubt starts, and keeps a trace of a doubt that ends.
         if state is RecordState.UNKNOWN and record.effect is not None:
@@ -775,14 +828,14 @@ class Records(Part):
         latest = (*effect.past_doubts, doubt)[-PAST_DOUBTS_MAX:]
         return replace(record, effect=replace(effect, past_doubts=latest))
 
-    def _has_ample_capacity(self) -> bool:
-        """Return whether the store is empty enough to give a new record the long retention."""
-        return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
+    def _can_extend(self, record: Record) -> bool:
+        is_short = record.retention_ms < RETENTION_LONG_MS and _has_default_retention(record)
+        return is_short and self._context.has(Feature.EXTENDED_KEYS) and not self.space.list_crowded()
 
     def _check_capacity(self, record: Record, extra: int = 0) -> Rejected | None:
         """Return a rejection if storing the record would exceed the byte limit, even after removing expired records."""
         before = self.table.get((record.tenant, record.key))
-        replaced_size = 0 if before is None else _size(before)
+        replaced_size = _size(before) if before is not None and before.is_counted else 0
         growth = _size(record) + extra - replaced_size
         while True:
             refusal = self._bytes.refusal(record.tenant, growth)
@@ -799,8 +852,6 @@ class Records(Part):
         before = self.table.get(key)
         if before is not None:
             self._unindex(key, before)
-        else:
-            self._rows.add(record.tenant, 1)
         self.table[key] = record
         self._order[record.state].add(key)
         self._index(key, record)
@@ -808,11 +859,11 @@ class Records(Part):
             follower.on_record_stored(record)
 
     def _index(self, key: RecordKey, record: Record) -> None:
-        self._bytes.add(record.tenant, _size(record))
+        self.space.add(_footprint(record), 1)
         if record.state is RecordState.IN_PROGRESS:
             self._running.setdefault(record.owner, {})[key] = None
         if record.expires_ms:
-            self.expiries.arm(key, record.expires_ms)
+            self.expiries.arm(key, record.counted_until_ms or record.expires_ms)
         if record.triggered is not None:
             self.trigger_keys.setdefault(record.triggered[:2], {})[record.triggered] = key
         if record.effect is not None:
@@ -827,13 +878,12 @@ class Records(Part):
     def _remove(self, record: Record) -> None:
         key = (record.tenant, record.key)
         self._unindex(key, record)
-        self._rows.add(record.tenant, -1)
         del self.table[key]
         for follower in self.followers:
             follower.on_record_removed(record)
 
     def _unindex(self, key: RecordKey, record: Record) -> None:
-        self._bytes.add(record.tenant, -_size(record))
+        self.space.add(_footprint(record), -1)
         self._order[record.state].remove(key)
         self.expiries.disarm(key)
         if record.triggered is not None:
@@ -890,6 +940,24 @@ def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:
     """Return whether the attempt's owner can still report its outcome."""
     is_late_outcome = record.orphaned and bool(command.lost_session)
     return record.state is RecordState.IN_PROGRESS or is_late_outcome
+
+
+def _has_default_retention(record: Record) -> bool:
+    return record.retention_kind is not RetentionKind.GIVEN or record.triggered is not None
+
+
+def _without_extension(record: Record) -> Record:
+    if not record.extended:
+        return record
+    return replace(record, retention_ms=RETENTION_DEFAULT_MS, extended=False, counted_until_ms=0)
+
+
+def _footprint(record: Record) -> Footprint:
+    crowds = record.extended or not record.is_trigger_effect
+    wants_month = _has_default_retention(record) and not record.has_job_scope and not record.ends_with_success
+    # A later expiry means that the day is over, and that an occurrence has kept the record.
+    has_only_day = record.expires_ms == record.ended_ms + RETENTION_DEFAULT_MS
+    return Footprint(record.tenant, _size(record), record.is_counted, crowds, wants_month, has_only_day)
 
 
 def _size(record: Record) -> int:

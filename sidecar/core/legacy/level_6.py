@@ -5,6 +5,7 @@ Features that level 6 lacks
   * DOUBTFUL_SUCCESSES: the notices of a success are only in the call log, and the overview shows none.
   * EXPIRED_TERMS: an expired term is no failure, and a client cannot report one. After any failure, a term must last
     twice as long as the failed one to reset the count.
+  * EXTENDED_KEYS: a default retention is a day whenever all records together use a quarter of their capacity.
   * LEASE_CHECKPOINTS: an election has no checkpoint.
   * LONG_HISTORIES: ``history_count`` is at most 1,000, and one apply removes all rows that have expired.
   * TRIGGER_ENDS: a trigger's key does not show how its work ended.

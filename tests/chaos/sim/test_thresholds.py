@@ -164,6 +164,9 @@ NAMED = {
     "core/test_agent_permissions.py::test_only_fleet_operator_overrides_pause_after_restore": [
         "extensions.access.audit.PEOPLE_PARTITION_MAX"
     ],
+    "core/coordination/test_record_space.py::test_large_run_is_shortened_in_batches": [
+        "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX"
+    ],
     "core/testdata/assignment.txt": [
         "jobs.runs.assignment.POLLED_GROUPS_MAX",
         "jobs.runs.assignment._SLACK",
