@@ -57,9 +57,10 @@ class RecordSpace:
         """Return the names of the limits of which all records use at least a quarter."""
         return [usage.limit_name for usage in (self._rows, self._bytes) if usage.total >= usage.limit // 4]
 
-    def list_crowded(self) -> list[str]:
-        """Return the names of the limits that leave no space for an extension."""
-        usages = ((self._rows, self._rows_offset), (self._bytes, self._bytes_offset))
+    def list_crowded(self, without: Footprint | None = None) -> list[str]:
+        """Return the names of the limits that leave no space for an extension, optionally ignoring a stored record."""
+        rows, size = (1, without.size) if without is not None and without.crowds else (0, 0)
+        usages = ((self._rows, self._rows_offset - rows), (self._bytes, self._bytes_offset - size))
         return [usage.limit_name for usage, offset in usages if usage.total + offset >= usage.limit // 4]
 
 

@@ -830,7 +830,10 @@ class Records(Part):
 
     def _can_extend(self, record: Record) -> bool:
         is_short = record.retention_ms < RETENTION_LONG_MS and _has_default_retention(record)
-        return is_short and self._context.has(Feature.EXTENDED_KEYS) and not self.space.list_crowded()
+        if not is_short or not self._context.has(Feature.EXTENDED_KEYS):
+            return False
+        stored = self.table.get((record.tenant, record.key))
+        return not self.space.list_crowded(without=None if stored is None else _footprint(stored))
 
     def _check_capacity(self, record: Record, extra: int = 0) -> Rejected | None:
         """Return a rejection if storing the record would exceed the byte limit, even after removing expired records."""

@@ -4,10 +4,10 @@ import asyncio
 import io
 from collections import Counter
 from contextlib import redirect_stdout
+from dataclasses import replace
 
 import pytest
 import tenure
-from msgspec.structs import replace
 
 from sidecar.cli.app import run
 from sidecar.clock import SystemClock
@@ -98,7 +98,7 @@ async def test_repeated_ticket_is_answered_once(small):
 @pytest.mark.gate
 async def test_status_warns_until_the_remedy_has_worked(small):
     async def write(key, size):
-        async with tenure.Client(small[0].socket) as client:
+        async with tenure.connect(small[0].socket) as client:
 
             @client.idempotent(key=lambda: key)
             async def work():

@@ -2843,7 +2843,7 @@ class TriggerJobOnceRequest(_message.Message):
     traceparent: _builtins.str
     key: _builtins.str
     """1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: for 30 days (one day if
-    records use a quarter of their capacity), and after that until the occurrence leaves the history.
+    GetStatus warns that space is short), and after that until the occurrence leaves the history.
     """
     def __init__(
         self,

@@ -29,7 +29,7 @@ export interface TriggerOptions extends ChangeOptions {
   /**
    * An idempotency key, such as the ID of an order. The occurrence is always queued. A repeat starts nothing: it returns
    * the first occurrence with `repeated` set, or rejects with `RecordMismatch` if the payload differs. A job's keys are
-   * kept for 30 days, or one day if records use a quarter of their capacity.
+   * kept for 30 days, or one day while `tenure status` warns of that.
    */
   key?: string;
   /** Throws an error with the reason SKIPPED if the occurrence will not run. By default, that logs a warning. */

@@ -400,7 +400,7 @@ class JobCalls:
 
         With a ``key``, such as the ID of an order, the occurrence is always queued, and the call needs no session. A
         repeat starts nothing: it returns the first occurrence with ``repeated`` set, or raises RecordMismatch if the
-        payload differs. A job's keys are kept for 30 days, or one day if records use a quarter of their capacity.
+        payload differs. A job's keys are kept for 30 days, or one day while ``tenure status`` warns of that.
 
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.

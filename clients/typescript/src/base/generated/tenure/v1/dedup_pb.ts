@@ -336,7 +336,8 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
 
   /**
    * The time to keep the record after its outcome is known, from 1,000 to 7,776,000,000 ms (90 days). Defaults to 30
-   * days. The default drops to 1 day while more than a quarter of the capacity for records is in use.
+   * days. The default can drop to 1 day while a quarter of the capacity for records is in use: first for the decorated
+   * effects of triggers that have finally succeeded, and then, with a warning in GetStatus, for all without job scope.
    *
    * @generated from field: optional int64 retention_ms = 7;
    */

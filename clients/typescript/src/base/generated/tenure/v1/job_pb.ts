@@ -2801,7 +2801,7 @@ export type TriggerJobOnceRequest = Message<"tenure.v1.TriggerJobOnceRequest"> &
 
   /**
    * 1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: for 30 days (one day if
-   * records use a quarter of their capacity), and after that until the occurrence leaves the history.
+   * GetStatus warns that space is short), and after that until the occurrence leaves the history.
    *
    * @generated from field: string key = 9;
    */
