@@ -24,7 +24,7 @@ from bench.command import (
     run_until_signal,
 )
 from bench.commits import command as commits
-from bench.cost import kill
+from bench.cost import history, kill
 from bench.cost import timing as cost
 from bench.durable import soak
 from bench.etcd_cluster import CLUSTERS
@@ -43,6 +43,7 @@ STANDALONE = {
     "fleet": fleet.main,
     "footprint": footprint.main,
     "jobs": jobs.main,
+    "history": history.main,
     "kill": kill.main,
     "neighbours": neighbours.main,
     "outage": outage.main,
@@ -63,6 +64,7 @@ soak         memory and effects during an hour of agent loops and deploys
 footprint    the code, memory and CPU time of a program with one leader
 spending     the overhead of budgets
 cost         how the cost of each command and read grows with the state
+history      how long commands and reads block the event loop beside a long history
 kill         how long a kill, deletion, pause or resume of many queued occurrences blocks the event loop
 """
 PRODUCTS = ("tenure", "etcd", "redis")

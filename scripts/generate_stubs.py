@@ -14,6 +14,7 @@ import tempfile
 from pathlib import Path
 
 from sidecar.core.jobs import specification as s
+from sidecar.core.kernel.levels import LEVEL
 
 ROOT = Path(__file__).resolve().parent.parent
 PROTO = ROOT / "proto"
@@ -41,7 +42,7 @@ def job_ranges() -> dict[str, tuple[int, int]]:
     parts = {"": s.JobSpec, "retry.": s.Retry, "canary.": s.Canary, "approval.": s.ApprovalPolicy}
     found = {at + name: bound for at, kind in parts.items() for name, bound in s.bounds_of(kind).items()}
     found["schedule.exclude"] = s.bounds_of(s.Schedule)["exclude"]
-    return {path: (bound.low, bound.high) for path, bound in found.items()}
+    return {path: (bound.low, bound.high_at(LEVEL)) for path, bound in found.items()}
 
 
 def python_ranges() -> str:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Annotated
 
 from sidecar.cli.jobs import review
-from sidecar.cli.terminal import calls, job_helpers
+from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.stubs import Channel, job_pb2, story_pb2
@@ -14,11 +14,16 @@ from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
 CHOICES_MAX = 5
-NO_MATCH = "no occurrence in the history has this trigger key; one that has left the history may still have run"
+COUNTED_MAX = 100
+NO_MATCH = "nothing was found for this trigger key; work whose key has expired may still have run"
+WHOLE_KEY = "give the whole key: a part finds only work that is still in the history, and nothing for viewers"
+NOT_KEPT = "it has left the history, so its payload, result and error are no longer kept"
 
 TriggerKey = Annotated[
     str | None,
-    Option("--key", metavar="TEXT", help="Find by trigger key. Except for viewers, a word or number of it is enough."),
+    Option(
+        "--key", metavar="TEXT", help="Find by trigger key. In the history, a word of it is enough, except for viewers."
+    ),
 ]
 
 
@@ -30,44 +35,124 @@ def check_key(key: str) -> str:
 
 
 async def find_one(target: Target, channel: Channel, tenant: str, job: str, key: str) -> job_pb2.Occurrence:
-    """Return the one occurrence that the key finds. An empty ``job`` means all jobs of the tenant."""
+    """Return the ids of the one occurrence that the key finds. An empty ``job`` means all jobs of the tenant.
+
+    The whole key "order-7" wins over "order-7-refund", which only contains it, even after it has left the history.
+    """
     request = job_pb2.ListOccurrencesRequest(tenant=tenant, job=job, trigger_key=check_key(key), newest_first=True)
-    found: list[job_pb2.Occurrence] = await calls.fetch_all(target, request, "occurrences", channel)
+    whole = await fetch_remembered(target, channel, request)
+    if len(whole) == 1:
+        return as_occurrence(whole[0])
+    if whole:
+        lines = ["name the job, such as one of the newest:"]
+        for each in whole[:CHOICES_MAX]:
+            lines.append(f"{each.outcome or display.enum(each, 'state')}:")
+            lines.append(explain_command(as_occurrence(each), key, target.connection_flags))
+        raise UsageError(f"several jobs were triggered with --key {display.pasteable(key)}", todo="\n".join(lines))
+    return await _find_by_words(target, channel, request)
+
+
+async def fetch_remembered(
+    target: Target, channel: Channel, search: job_pb2.ListOccurrencesRequest
+) -> list[job_pb2.RememberedKey]:
+    """Return the triggers that have the whole key of a search. A sidecar before 0.7.0 reports none."""
+    request = job_pb2.ListOccurrencesRequest()
+    request.CopyFrom(search)
+    request.newest_first = True
+    request.page_size = 1
+    request.page_token = ""
+    return list((await calls.send(target, request, channel)).remembered)
+
+
+def as_occurrence(key: job_pb2.RememberedKey) -> job_pb2.Occurrence:
+    """Return the key's occurrence without a state. It has ``remembered`` only if it has left the history."""
+    return job_pb2.Occurrence(
+        tenant=key.tenant,
+        job=key.job,
+        due_wall_ms=key.due_wall_ms,
+        sequence=key.sequence,
+        origin=job_pb2.OCCURRENCE_ORIGIN_TRIGGER,
+        reason=key.outcome,
+        ended_wall_ms=key.ended_wall_ms,
+        remembered=None if key.in_history else key,
+    )
+
+
+def explain_command(occurrence: job_pb2.Occurrence, key: str, flags: str) -> str:
+    job = display.quote(f"{occurrence.tenant}/{occurrence.job}")
+    return f"tenure explain {job} --key {display.pasteable(key)}{flags}"
+
+
+def print_remembered(target: Target, found: job_pb2.RememberedKey, key: str) -> None:
+    """Explain work that has left the history."""
+    if target.json:
+        response = job_pb2.ExplainOccurrenceResponse(explanation=f"{found.outcome}; {NOT_KEPT}")
+        target.print(calls.as_dict(response) | {"remembered": calls.as_dict(found)})
+        return
+    facts = {
+        "key": display.one_line(key),
+        "triggered": job_helpers.format_utc(found.due_wall_ms),
+        "ended": job_helpers.format_utc(found.ended_wall_ms) if found.state else "unknown",
+        "details": NOT_KEPT,
+    }
+    output.line(f"{found.tenant}/{found.job}: {found.outcome}")
+    output.lines([job_helpers.label(name) + text for name, text in facts.items()])
+
+
+async def _find_by_words(
+    target: Target, channel: Channel, request: job_pb2.ListOccurrencesRequest
+) -> job_pb2.Occurrence:
+    key = request.trigger_key
+    found: list[job_pb2.Occurrence] = []
+    async for page in calls.fetch_pages(target, request, "occurrences", channel):
+        found += page
+        if len(found) > COUNTED_MAX:
+            break
+    # An older sidecar reveals a whole key only to a request for one job.
+    jobs = {each.job for each in found} or {request.job}
+    if (
+        len(jobs) == 1
+        and (job := jobs.pop())
+        and (exact := await _find_whole(target, channel, request.tenant, job, key))
+    ):
+        return exact
     if len(found) == 1:
         return found[0]
     if not found:
-        if job:
-            await job_helpers.explain_at(target, channel, tenant, job, 0)  # This reports a mistyped job.
-        raise CliError(NO_MATCH, reason="OCCURRENCE_NOT_FOUND", todo="viewers must give the whole key")
-    # The whole key "order-7" wins over "order-7-refund", which only contains it.
-    if len({each.job for each in found}) == 1 and (exact := await _find_whole(target, channel, found[0], key)):
-        return exact
+        if request.job:
+            await job_helpers.explain_at(
+                target, channel, request.tenant, request.job, 0
+            )  # This reports a mistyped job.
+        raise CliError(NO_MATCH, reason="OCCURRENCE_NOT_FOUND", todo=WHOLE_KEY)
     lines = ["keys are stored only as hashes, so none can be listed; give more of yours, or choose among the newest:"]
     for each in found[:CHOICES_MAX]:
         # A payload never starts a line, where it could pass for a command.
         lines.append(f"{job_helpers.format_outcome(each)}{job_helpers.format_excerpt(each)}:")
         lines.append(review.explain_command(each, target.connection_flags))
-    raise UsageError(f"--key {display.pasteable(key)} matches {len(found)} occurrences", todo="\n".join(lines))
+    count = f"over {COUNTED_MAX}" if len(found) > COUNTED_MAX else len(found)
+    raise UsageError(f"--key {display.pasteable(key)} matches {count} occurrences", todo="\n".join(lines))
 
 
-async def _find_whole(
-    target: Target, channel: Channel, match: job_pb2.Occurrence, key: str
-) -> job_pb2.Occurrence | None:
-    """Return the occurrence of the same job that has exactly this key."""
+async def _find_whole(target: Target, channel: Channel, tenant: str, job: str, key: str) -> job_pb2.Occurrence | None:
+    """Return the job's occurrence that has exactly this key."""
     import grpc
 
     with suppress(grpc.RpcError):
-        request = job_pb2.GetOccurrenceRequest(tenant=match.tenant, job=match.job, key=key)
+        request = job_pb2.GetOccurrenceRequest(tenant=tenant, job=job, key=key)
         exact: job_pb2.Occurrence = (await calls.send(target, request, channel)).occurrence
-        if exact.state:
+        if exact.state or exact.HasField("remembered"):
             return exact
+        known = job_pb2.RememberedKey(tenant=tenant, job=job, due_wall_ms=exact.due_wall_ms, sequence=exact.sequence)
+        known.outcome = "end unknown (a sidecar before 0.7.0 does not keep it)"
+        return as_occurrence(known)
     return None
 
 
 async def match_lines(target: Target, channel: Channel, match: job_pb2.Occurrence, key: str) -> list[str]:
     """Say whether the text is the occurrence's key, or only known to be a part of it."""
-    exact = await _find_whole(target, channel, match, key)
-    is_whole = exact is not None and (exact.due_wall_ms, exact.sequence) == (match.due_wall_ms, match.sequence)
+    is_whole = not match.state  # Only a search for the whole key returns bare ids.
+    if not is_whole and (exact := await _find_whole(target, channel, match.tenant, match.job, key)):
+        is_whole = (exact.due_wall_ms, exact.sequence) == (match.due_wall_ms, match.sequence)
     text = key if is_whole else f"contains {key} (the whole key is stored only as a hash)"
     return [job_helpers.label("key") + display.one_line(text)]
 

@@ -85,7 +85,9 @@ class Explainer:
         changed = ""
         if due_ms <= job.changed_wall_ms:
             changed = f"; or the schedule was different before revision {job.revision} ({utc(job.changed_wall_ms)})"
-        kept = f"history is kept for {age} and up to {count} occurrences, or less while occurrences_max is reached"
+        kept = (
+            f"history is kept for {age} and up to {count} occurrences, or less while the cluster is short of capacity"
+        )
         return f"there is no record of {utc(due_ms)} any more: {kept}{changed}"
 
     def _describe_last_change(self, job: Job) -> str:

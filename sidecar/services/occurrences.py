@@ -27,7 +27,7 @@ from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
 from sidecar.services.progress import describe_loss, list_progress, preview_drop
-from sidecar.services.translate import traces, webhooks
+from sidecar.services.translate import remembered_keys, traces, webhooks
 from sidecar.services.translate.doubtful_successes import explain_evicted
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.trigger_keys import hash_trigger_key, trigger_record_key, words_to_store
@@ -212,11 +212,12 @@ class Occurrences(Resource):
         await self._wait_until_finished(key, until_s)
 
         row = self._machine.recent_occurrence(key)
+        occurrence = self._occurrence_message(*key)
         if row is None:
-            explanation = "it is no longer in the history, so its outcome and result are no longer kept"
+            explanation = remembered_keys.explain_removed(occurrence.remembered)
         else:
             explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
-        return job_pb2.GetOccurrenceResponse(occurrence=self._occurrence_message(*key), explanation=explanation)
+        return job_pb2.GetOccurrenceResponse(occurrence=occurrence, explanation=explanation)
 
     async def _wait_until_finished(self, key: OccurrenceKey, until_s: float) -> None:
         """Return when the occurrence has finished, or at the event loop time ``until_s``."""
@@ -326,11 +327,11 @@ class Occurrences(Resource):
     def _occurrence_message(self, tenant: str, job: str, due_ms: int, sequence: int) -> job_pb2.Occurrence:
         """Build the message for an occurrence in its current state.
 
-        If the occurrence has left the history, the message contains only the ids.
+        If the occurrence has left the history, the message contains only the ids and what its key remembers.
         """
         row = self._machine.recent_occurrence((tenant, job, due_ms, sequence))
         if row is None:
-            return job_pb2.Occurrence(tenant=tenant, job=job, due_wall_ms=due_ms, sequence=sequence)
+            return remembered_keys.describe_removed(self._machine, (tenant, job, due_ms, sequence))
         return self._views.occurrence(row)
 
 

@@ -11,6 +11,7 @@ Both the simulator and the random walks in tests/core use this checker.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -46,6 +47,7 @@ from sidecar.core.commands import (
     SwitchMode,
     TriggerJob,
 )
+from sidecar.core.jobs import long_histories, sweeps
 from sidecar.core.jobs.jobs import BY_CODE
 from sidecar.core.jobs.occurrence_rows import is_canary
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Delivery, JobSpec, Mode, Overlap
@@ -875,7 +877,10 @@ class JobChecker:
         ended = Counter(row.state.name.lower() for row in limited)
         kept = [count for state, count in ended.items() if state not in OPEN]
         most = max(kept, default=0) if machine.level > 1 else sum(kept)
-        if most > model.spec.history_count:
+        # A long history shrinks over several applies, and asks for the next one within a slice.
+        has_tick_soon = (machine.next_deadline_ms() or math.inf) <= machine.stamp.cluster_ms + sweeps.SLICE_MS
+        is_shrinking = machine.level >= 7 and most > long_histories.ORDINARY_ROWS and has_tick_soon
+        if most > model.spec.history_count and not is_shrinking:
             self.violation("history", host, f"job {key[1]} keeps {dict(ended)}, and {model.spec.history_count} of each")
 
 

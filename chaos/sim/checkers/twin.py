@@ -90,6 +90,7 @@ UNORDERED = {
     "Records._path_holds[]", "Records._running[]", "RunCosts._retired", "RunCosts._unconfirmed[][]",
     "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
     "RecordSpace.shortened", "RecordSpace.wanting_month", "SpentEffects._succeeded",
+    "LongHistories._bytes", "LongHistories._rows", "Usage.extra",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]",
     # Commands ask only whether any entry meets a condition.

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from sidecar.cli import explain_summary, trigger_keys
 from sidecar.cli.approval_facts import fact_lines
-from sidecar.cli.jobs import later_effects, review
+from sidecar.cli.jobs import later_effects, retry_selection, review
 from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
 from sidecar.cli.leases import show_lease
 from sidecar.cli.terminal import calls, job_helpers, lease_helpers, output, sidecar_clock
@@ -72,6 +72,9 @@ async def explain(
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
         keyed = None if key is None else await trigger_keys.find_one(target, channel, tenant, name, key)
+        if key and keyed is not None and keyed.HasField("remembered"):
+            trigger_keys.print_remembered(target, keyed.remembered, key)
+            return
         if keyed is not None:
             name = keyed.job
             time = times.rfc3339(keyed.due_wall_ms)
@@ -86,6 +89,11 @@ async def explain(
             due_ms = await resolve_due_time(target, channel, (tenant, name), zone, time)
         response = await job_helpers.explain_at(target, channel, tenant, name, due_ms)
         if keyed is not None:
+            if key and all(each.sequence != keyed.sequence for each in response.occurrences):  # It has just left.
+                gone = await trigger_keys.find_one(target, channel, tenant, name, key)
+                if gone.HasField("remembered"):
+                    trigger_keys.print_remembered(target, gone.remembered, key)
+                    return
             await trigger_keys.keep_only(target, channel, response, keyed)
         flags = target.connection_flags
         approvals = await fetch_approvals(target, channel, response)
@@ -215,8 +223,8 @@ async def fetch_unsettled(
     found: dict[str, list[job_pb2.Occurrence]] = {}
     for kind, fields in filters:
         request = job_pb2.ListOccurrencesRequest(tenant=tenant, job=job, **fields)
-        async for page in calls.fetch_pages(target, request, "occurrences", channel, wanted=_is_unsettled):
-            found.setdefault(kind, []).extend(page)
+        async for page in retry_selection.fetch_notable(target, channel, request):
+            found.setdefault(kind, []).extend(filter(_is_unsettled, page))
             if len(found[kind]) > UNSETTLED_COUNTED_MAX:
                 break
     return found

@@ -80,7 +80,7 @@ async def trigger(
         Option(
             "--wait",
             help="Wait for its outcome. Exit status: 0 succeeded, 1 another outcome, "
-            "3 held for review or no known outcome.",
+            "3 held for review, no known outcome, or a success that has left the history.",
         ),
     ] = False,
     wait_max: Annotated[float, duration("--wait-max", help="Maximum time to wait.")] = 3_600,
@@ -176,8 +176,7 @@ def report_triggered(
     if target.json:
         target.print(calls.as_dict(occurrence) | {"repeated": repeated})
     else:
-        outcome = format_outcome(occurrence) if occurrence.state else "ended"
-        output.line(f"{job}: due {format_utc(occurrence.due_wall_ms)}, {outcome}")
+        output.line(f"{job}: due {format_utc(occurrence.due_wall_ms)}, {format_outcome(occurrence)}")
         if repeated:
             output.line("  this key was used before, so nothing new was started")
         # Omit the explanation while a run is active, or if it only repeats the state.
@@ -187,7 +186,8 @@ def report_triggered(
             output.line(f"  error: {round_quoted(occurrence.error)}")
         if occurrence.result:
             output.line(f"  result: {display.content(occurrence.result)}")
-        output.line(f"  {review.explain_command(occurrence, target.connection_flags)}")
+        if occurrence.state:
+            output.line(f"  {review.explain_command(occurrence, target.connection_flags)}")
     status = exit_status(occurrence, waited=waited)
     if status != DONE:
         raise SystemExit(status)
@@ -195,12 +195,13 @@ def report_triggered(
 
 def exit_status(occurrence: job_pb2.Occurrence, *, waited: bool) -> int:
     """Return the exit status of 'job trigger'. Without --wait, an occurrence with no outcome yet is a success."""
-    has_left_history = not occurrence.state
-    if has_left_history or not has_ended(occurrence):
+    state = occurrence.state or occurrence.remembered.state
+    if not state or not has_ended(occurrence):
         return UNKNOWN if waited else DONE
-    if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
-        return DONE
-    return UNKNOWN if occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN else REFUSED
+    if state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+        # A script that waits reads the result next, and must not take a dropped one for an empty one.
+        return UNKNOWN if waited and not occurrence.state else DONE
+    return UNKNOWN if state == job_pb2.OCCURRENCE_STATE_UNKNOWN else REFUSED
 
 
 @calling
@@ -328,8 +329,12 @@ async def occurrences(
             await sidecar_clock.adopt(target, channel)
             request.ended_since_wall_ms = job_helpers.parse_since(since, zone)
         found = await fetch_occurrences(target, channel, selection, request, limit)
+        if key:
+            whole = await trigger_keys.fetch_remembered(target, channel, request)
+            removed = [each for each in whole if not each.in_history and selection.matches(each.job)]
+            found = [*map(trigger_keys.as_occurrence, removed), *found][: limit or None]
         is_only_key = key and not state and not since
-        empty = trigger_keys.NO_MATCH if is_only_key else "no matching occurrences"
+        empty = f"{trigger_keys.NO_MATCH}; {trigger_keys.WHOLE_KEY}" if is_only_key else "no matching occurrences"
         print_occurrences(target, found, selection, empty=empty)
         if key:  # The footer's command would also retry the work of other keys.
             return

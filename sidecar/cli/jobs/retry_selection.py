@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection, Sequence
 from enum import StrEnum
 
 from sidecar.cli.terminal import calls, job_helpers
+from sidecar.cli.terminal.dry_runs import reason_of
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.options import OneOf
 from sidecar.cli.terminal.patterns import Selection
@@ -58,6 +59,24 @@ def restrict(request: job_pb2.ListOccurrencesRequest, jobs: Selection) -> None:
         request.job = jobs.name
 
 
+async def fetch_notable(
+    target: Target, channel: Channel, request: job_pb2.ListOccurrencesRequest
+) -> AsyncIterator[Sequence[job_pb2.Occurrence]]:
+    """Yield pages without the plain successes, which can be a month's. A sidecar before 0.7.0 includes them."""
+    import grpc
+
+    request.omit_plain_successes = not request.held_only and request.state in (0, job_pb2.OCCURRENCE_STATE_SUCCEEDED)
+    try:
+        async for page in calls.fetch_pages(target, request, "occurrences", channel):
+            yield page
+    except grpc.aio.AioRpcError as error:
+        if reason_of(error) != "UNKNOWN_FIELD":
+            raise
+        request.omit_plain_successes = False
+        async for page in calls.fetch_pages(target, request, "occurrences", channel):
+            yield page
+
+
 async def find_all(
     target: Target, channel: Channel, selection: Selection, outcomes: Collection[Outcome], since_ms: int
 ) -> list[job_pb2.Occurrence]:
@@ -68,7 +87,7 @@ async def find_all(
         number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state}")
         request = job_pb2.ListOccurrencesRequest(state=number, ended_since_wall_ms=since_ms)
         restrict(request, selection)
-        found += await calls.fetch_all(target, request, "occurrences", channel)
+        found += [each async for page in fetch_notable(target, channel, request) for each in page]
     found.sort(key=lambda each: (each.due_wall_ms, each.job, each.sequence))
     selected = (each for each in found if selection.matches(each.job) and has_outcome(each, outcomes))
     # A backfill has the same idempotency key as the occurrence that it repeats. Keep only the later of the two.
@@ -84,8 +103,7 @@ async def find_latest(target: Target, channel: Channel, job: Selection) -> job_p
     """
     request = job_pb2.ListOccurrencesRequest(tenant=job.tenant, job=job.name)
     skipped = None
-    async for page in calls.fetch_pages(target, request, "occurrences", channel):
-        occurrence: job_pb2.Occurrence
+    async for page in fetch_notable(target, channel, request):
         for occurrence in page:
             was_retried = bool(occurrence.retries)
             if was_retried and count_not_done(occurrence):

@@ -107,6 +107,8 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     from sidecar.text.money import round_quoted
     from sidecar.text.reasons import EFFECTS_MERGED, in_words
 
+    if not occurrence.state:  # It has left the history.
+        return occurrence.remembered.outcome or "ended"
     state = "held for review" if occurrence.held else display.enum(occurrence, "state")
     not_done = facts.count_not_done(occurrence)
     why = occurrence.reason

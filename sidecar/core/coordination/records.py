@@ -41,7 +41,7 @@ from __future__ import annotations
 
 import heapq
 from abc import ABC, abstractmethod
-from collections.abc import Container
+from collections.abc import Callable, Container
 from enum import IntEnum, unique
 from itertools import islice
 from typing import Annotated, Any, Protocol
@@ -311,6 +311,7 @@ class Records(Part):
         self._path_holds: dict[ProgressKey, dict[RecordKey, None]] = {}
         self.retained: dict[ProgressKey, int] = {}
         self.occurrences: Container[ProgressKey] = ()  # the table of occurrences, once it is constructed
+        self.is_extra: Callable[[ProgressKey], bool] = lambda _: False  # for a row of that table (long_histories.py)
         self.trigger_keys: dict[tuple[str, str], dict[ProgressKey, RecordKey]] = {}  # by tenant and job
         self.followers: list[RecordFollower] = []
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
@@ -687,7 +688,8 @@ class Records(Part):
         """Return whether an occurrence still needs the record, as an effect or a trigger's key, despite its expiry."""
         if record.effect is None:
             # A trigger's key lasts as long as the occurrence that it created. Other records have no ``triggered``.
-            return record.triggered in self.occurrences
+            triggered = record.triggered
+            return triggered is not None and triggered in self.occurrences and not self.is_extra(triggered)
         if record.effect.occurrence in self.retained:  # The occurrence may run again.
             return True
         return any(follower.needs(record) for follower in self.followers)

@@ -97,13 +97,14 @@ RANKS = Value[list[LastStart]](10, list[LastStart], [], since=Feature.QUOTAS)
 class Usage:
     """The usage of one kind of resource, per tenant and in total, with the checks against its limit and quotas."""
 
-    __slots__ = ("_tenants", "evictable", "kind", "limit_name", "reason", "total", "used", "what")
+    __slots__ = ("_tenants", "evictable", "extra", "kind", "limit_name", "reason", "total", "used", "what")
 
     def __init__(self, tenants: Tenants, kind: str) -> None:
         self._tenants = tenants
         self.kind = kind
         self.limit_name, self.reason, self.what = KINDS[kind]
         self.total = 0
+        self.extra: dict[str, int] = {}  # the part of ``used`` that counts as free (long_histories.py)
         self.used: dict[str, int] = {}
         self.evictable: dict[str, int] = {}  # the part of ``used`` that can give way to new entries (fullness.py)
 
@@ -119,6 +120,7 @@ class Usage:
         copy = Usage(self._tenants, self.kind)
         copy.total = self.total
         copy.used = dict(self.used)
+        copy.extra = dict(self.extra)
         return copy
 
     def most(self, tenant: str) -> int:
@@ -144,15 +146,29 @@ class Usage:
         else:
             self.evictable.pop(tenant, None)
 
+    def add_extra(self, tenant: str, change: int) -> None:
+        self.extra[tenant] = self.extra.get(tenant, 0) + change
+        if not self.extra[tenant]:
+            del self.extra[tenant]
+
+    def _after(self, tenant: str, growth: int) -> tuple[int, int]:
+        """Return the tenant's usage and the total after a growth, without the parts that count as free."""
+        used = self.used.get(tenant, 0) + growth
+        total = self.total + growth
+        if self.extra and self._tenants.has_long_histories:
+            return used - self.extra.get(tenant, 0), total - sum(self.extra.values())
+        return used, total
+
     def tenant_to_evict(self, tenant: str, growth: int) -> str:
         """Return the tenant that must free capacity before ``tenant`` can grow by ``growth``, or "" if the growth fits.
 
         The extra reserve for small tenants is not considered.
         """
         quota = self._tenants.quota(tenant, self.kind)
-        if quota is not None and self.used.get(tenant, 0) + growth > quota:
+        used, total = self._after(tenant, growth)
+        if quota is not None and used > quota:
             return tenant
-        exceeds_cluster_limit = self.total + growth > self.limit
+        exceeds_cluster_limit = total > self.limit
         return self.largest_user() if exceeds_cluster_limit and self.used else ""
 
     def fits(self, tenant: str, growth: int, beside: int = 0) -> bool:
@@ -160,12 +176,12 @@ class Usage:
 
         ``beside`` is the amount by which other tenants grow in the same command.
         """
-        used = self.used.get(tenant, 0) + growth
+        used, total = self._after(tenant, growth)
         quota = self._tenants.quota(tenant, self.kind)
         if quota is not None and used > quota:
             return False
         limit = self.limit
-        total = self.total + growth + beside
+        total += beside
         if total <= limit:
             return True
         # The cluster's limit is exceeded, so only the reserve for small tenants is left.
@@ -236,6 +252,10 @@ class Tenants(Part):
     @property
     def limits(self) -> Limits:
         return self._context.limits
+
+    @property
+    def has_long_histories(self) -> bool:
+        return self._context.has(Feature.LONG_HISTORIES)
 
     @property
     def fairness_enabled(self) -> bool:

@@ -340,6 +340,19 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
         return self.state is OccurrenceState.SUCCEEDED and not self.resumable
 
     @property
+    def effects_not_done(self) -> int:
+        """The number of effects that a success has left undone."""
+        if self.state is not OccurrenceState.SUCCEEDED or not self.reason or self.is_resolved:
+            return 0
+        _, count = reasons.split_not_done(self.reason)
+        return count
+
+    @property
+    def is_plain_success(self) -> bool:
+        """True if the occurrence has succeeded with no effects not done, and was never retried by command."""
+        return self.state is OccurrenceState.SUCCEEDED and not self.retries and not self.effects_not_done
+
+    @property
     def can_continue(self) -> bool:
         """True if a retry, an operator or a backfill may still use the occurrence's steps and effects."""
         if self.state not in ENDED:

@@ -3,6 +3,7 @@
 Rules
   * A job keeps up to ``history_count`` finished occurrences of each outcome, so many successes cannot push out a
     failure. The occurrence that ended first is removed first. Rows also expire after the job's current history age.
+  * A long history gives way to everything else, and shrinks gradually (long_histories.py).
   * Occurrences that are held for review are never removed.
   * ``history_count`` does not apply to unsuccessful occurrences with their own payload, so all of them can be retried.
   * When the table is full, the history row that would expire first is evicted. If no row can be evicted, scheduled
@@ -38,6 +39,7 @@ from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.long_histories import ORDINARY_ROWS, REMOVED_PER_REQUEST_MAX, REMOVED_PER_TICK_MAX, LongHistories
 from sidecar.core.jobs.occurrence_rows import (
     UNFINISHED,
     WAITING,
@@ -51,7 +53,7 @@ from sidecar.core.jobs.occurrence_rows import (
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.seams import OldHistory
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SWEEPS, Backlog, Group, Sweep
+from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, Backlog, Group, Sweep
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
@@ -81,13 +83,14 @@ class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "backlog", "counted", "held", "held_since", "history", "key", "order", "ready", "running",
+        "backlog", "counted", "held", "held_since", "history", "key", "notable", "order", "ready", "running",
         "scheduled", "special", "undone",
     )  # fmt: skip
 
     def __init__(self, key: Key, sweeps: list[Sweep]) -> None:
         self.key = key
         self.order: list[tuple[int, int]] = []  # (due_ms, sequence) of every row, sorted
+        self.notable: list[tuple[int, int]] = []  # like ``order``, without the plain successes
         self.scheduled: list[int] = []  # due_ms of the rows with sequence 0, sorted
         self.held: list[tuple[int, int]] = []  # like ``order``, for the rows that are held for review
         self.history: list[tuple[int, int, int]] = []  # (ended_ms, due_ms, sequence) of finished rows, except held ones
@@ -116,6 +119,7 @@ class OccurrenceTable(Part, ABC):
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
         self._records.occurrences = self.table
+        self._records.is_extra = self._is_extra
         self.trimmed = Trimmed()
         # The jobs that have sweeps, in round-robin order. Each list is shared with the job's ``backlog``.
         self.sweeps: dict[Key, list[Sweep]] = {}
@@ -125,6 +129,7 @@ class OccurrenceTable(Part, ABC):
         self._tenants = context.part(Tenants)
         self._rows = self._tenants.usage["occurrences"]
         self._bytes = self._tenants.usage["job_bytes"]
+        self._long = LongHistories(context)
         self.pending = 0
         self.history_rows = 0  # number of history rows of all jobs
         self.by_job: dict[Key, JobIndex] = {}
@@ -179,16 +184,37 @@ class OccurrenceTable(Part, ABC):
         """Handle an occurrence that has left the table."""
 
     def remove_expired(self, *, is_tick: bool = False) -> None:
-        """Remove expired history rows. This emits no events."""
+        """Remove expired history rows, and the next few that long histories must lose. This emits no events."""
         now_ms = self._context.now_ms
+        left = REMOVED_PER_TICK_MAX if is_tick else REMOVED_PER_REQUEST_MAX
+        while left and (history := self._long.next_to_shorten()):
+            tenant, job, outcome = history
+            positions = self.by_job[tenant, job].counted[outcome]
+            self._trim_oldest((tenant, job), positions)
+            if not self._is_long(len(positions)):
+                self.trim_history((tenant, job))
+            left -= 1
         while self.expiries.could_be_due(now_ms):
             key = self.expiries.pop(now_ms)
             if key is None:
                 break
+            if left <= 0 and self._is_long(len(self.by_job[key].history)):
+                self._arm_expiry(self.by_job[key])
+                break
             self.drop_oldest(key)
+            left -= 1
 
     def next_expiry_ms(self) -> int | None:
-        return self.expiries.next_ms()
+        return None if self._has_expired_rows() else self.expiries.next_ms()
+
+    def next_deadline_ms(self) -> int | None:
+        """Ask for a tick soon while a long history is shrinking."""
+        is_shrinking = self._has_expired_rows() or self._long.next_to_shorten() is not None
+        return self._context.now_ms + SLICE_MS if is_shrinking else None
+
+    def _has_expired_rows(self) -> bool:
+        at_ms = self.expiries.next_ms()
+        return at_ms is not None and at_ms <= self._context.now_ms
 
     def _expires_ms(self, key: Key) -> int | None:
         """Return when the job's oldest history row expires.
@@ -238,15 +264,26 @@ class OccurrenceTable(Part, ABC):
                 found.append(row)
         return found
 
-    def walk(self, tenant: str, job: str, before: tuple[int, int] | None, *, held: bool) -> Iterator[Occurrence]:
+    def walk(
+        self, tenant: str, job: str, before: tuple[int, int] | None, *, held: bool, notable: bool = False
+    ) -> Iterator[Occurrence]:
         """Yield a job's occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
         index = self.by_job.get((tenant, job))
         if index is None:
             return
-        order = index.held if held else index.order
+        order = index.notable if notable else index.order
+        if held:
+            order = index.held
         end = len(order) if before is None else bisect_left(order, before)
         for at in reversed(range(end)):
             yield self.table[(tenant, job, *order[at])]
+
+    def without_extra(self, tenant: str) -> Iterator[Occurrence]:
+        """Yield a tenant's rows, except the plain successes that are extra (long_histories.py). Some come twice."""
+        for key in self.job_order.after(tenant, "", ""):
+            yield from self.walk(*key, None, held=False, notable=True)
+            for _, due_ms, sequence in self.by_job[key].counted.get(OccurrenceState.SUCCEEDED, [])[-ORDINARY_ROWS:]:
+                yield self.table[(*key, due_ms, sequence)]
 
     def longest_held(self, key: Key) -> Occurrence | None:
         index = self.by_job.get(key)
@@ -383,6 +420,11 @@ class OccurrenceTable(Part, ABC):
                 insort(index.scheduled, row.due_ms)
         else:
             self._remove_from_indexes(index, key, before)
+        was_notable = before is not None and not before.is_plain_success
+        if was_notable and row.is_plain_success:
+            del index.notable[bisect_left(index.notable, (row.due_ms, row.sequence))]
+        elif not was_notable and not row.is_plain_success:
+            insort(index.notable, (row.due_ms, row.sequence))
         self.table[key] = row
         self._add_to_indexes(index, key, row)
         self.changed[index.key] = None
@@ -438,6 +480,7 @@ class OccurrenceTable(Part, ABC):
         # ``history_count`` spares a row that has the only copy of a payload, so that it can still be retried.
         if not row.has_undone_payload:
             insort(index.counted.setdefault(row.state, []), position)
+            self._count_extra(index, row, 1)
         if droppable := _droppable_bytes(row):
             self._bytes.add_evictable(row.tenant, droppable)
             self._large.setdefault(row.tenant, Sorted()).add((row.ended_ms, *key))
@@ -490,6 +533,7 @@ class OccurrenceTable(Part, ABC):
             undone = index.undone[row.state]
             del undone[bisect_left(undone, position)]
         if not row.has_undone_payload:
+            self._count_extra(index, row, -1)
             counted = index.counted[row.state]
             del counted[bisect_left(counted, position)]
         if droppable := _droppable_bytes(row):
@@ -558,6 +602,8 @@ class OccurrenceTable(Part, ABC):
         self._rows.add(row.tenant, -1)
         del self.table[key]
         del index.order[bisect_left(index.order, (row.due_ms, row.sequence))]
+        if not row.is_plain_success:
+            del index.notable[bisect_left(index.notable, (row.due_ms, row.sequence))]
         if not row.sequence:
             del index.scheduled[bisect_left(index.scheduled, row.due_ms)]
         if not index.order:
@@ -597,6 +643,23 @@ class OccurrenceTable(Part, ABC):
 
     # ---- capacity ----------------------------------------------------------------------------------------------------
 
+    def _is_long(self, rows: int) -> bool:
+        return rows > ORDINARY_ROWS and self._context.has(Feature.LONG_HISTORIES)
+
+    def _is_extra(self, key: OccurrenceKey) -> bool:
+        row = self.table[key]
+        positions = self.by_job[key[:2]].counted.get(row.state, [])
+        if row.held or row.has_undone_payload or not self._is_long(len(positions)):
+            return False
+        return (row.ended_ms, row.due_ms, row.sequence) < positions[-ORDINARY_ROWS]
+
+    def _count_extra(self, index: JobIndex, row: Occurrence, change: int) -> None:
+        """Count the row that is extra because ``row`` is listed: that row itself, or the one that it displaces."""
+        positions = index.counted[row.state]
+        if len(positions) > ORDINARY_ROWS:
+            _, due_ms, sequence = min((row.ended_ms, row.due_ms, row.sequence), positions[-ORDINARY_ROWS - 1])
+            self._long.count((*index.key, row.state), change, _size_of(self.table[(*index.key, due_ms, sequence)]))
+
     def trim_history(self, key: Key) -> None:
         """Remove the job's oldest history rows until at most ``history_count`` of each outcome remain."""
         if not self._context.has(Feature.HISTORY_BY_OUTCOME):
@@ -614,11 +677,16 @@ class OccurrenceTable(Part, ABC):
         for outcome in self._outcomes_to_trim(index):
             positions = index.counted[outcome]
             while bisect_left(positions, (ended_by_ms + 1,)) > count:
-                _, due_ms, sequence = positions[0]
-                row = self.table[(*key, due_ms, sequence)]
-                self._remove(row)
-                # A caller may still be waiting for the row's result (trimmed.py).
-                self.trimmed.add(row, self._context.now_ms)
+                self._trim_oldest(key, positions)
+                if self._is_long(len(positions)):
+                    break  # ``remove_expired`` continues.
+
+    def _trim_oldest(self, key: Key, positions: list[tuple[int, int, int]]) -> None:
+        _, due_ms, sequence = positions[0]
+        row = self.table[(*key, due_ms, sequence)]
+        self._remove(row)
+        # A caller may still be waiting for the row's result (trimmed.py).
+        self.trimmed.add(row, self._context.now_ms)
 
     def _outcomes_to_trim(self, index: JobIndex) -> list[OccurrenceState]:
         """Return the outcomes in the order of trimming, which decides how forgotten due times merge (repeats.py)."""

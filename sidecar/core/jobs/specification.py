@@ -229,7 +229,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     estimated_cost_micros: Annotated[int, Bound(0, 2**53)] = 0  # per run, in millionths of a dollar
     mode: Mode = Mode.LIVE
     canary: Canary | None = None
-    history_count: Annotated[int, Bound(1, 1_000)] = 100  # finished occurrences to keep per outcome
+    # The finished occurrences to keep per outcome.
+    history_count: Annotated[int, Bound(1, 1_000, later=((Feature.LONG_HISTORIES, 200_000),))] = 100
     history_age_ms: Annotated[int, Bound(60_000, 366 * DAY_MS)] = 30 * DAY_MS
     description: Annotated[str, Bound(0, 1_024)] = ""
     # Pause the job after this many consecutive failed occurrences. 0 never pauses it.

@@ -8,6 +8,7 @@ from typing import get_type_hints
 
 from sidecar.core.jobs import specification as s
 from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.levels import LEVEL
 
 # The API rejects 0 for these fields, but the core has always accepted it unless the overlap policy uses the field.
 _MAY_BE_ZERO = ("buffer_max", "concurrent_max")
@@ -22,7 +23,7 @@ def _checks(kind: type, holds: type) -> tuple[bounds.Check, ...]:
         # ``holds`` selects the fields by their type: ``str`` or ``int``.
         if types[name] is holds:
             low = 0 if name in _MAY_BE_ZERO else bound.low
-            checks.append((name, low, bound.high))
+            checks.append((name, low, bound.high_at(LEVEL)))
     return tuple(checks)
 
 

@@ -185,6 +185,8 @@ class _Layout(NamedTuple):
     fields: tuple[tuple[int, int, object], ...]
     # The positions of fields that may contain a nested struct with ``Since`` fields.
     nested: tuple[int, ...]
+    # For each number whose ``Bound`` was raised: its position, the level of the raise, and the bound before that level.
+    raised: tuple[tuple[int, int, int], ...]
 
 
 @cache
@@ -203,6 +205,7 @@ def _compute_layout(kind: type[msgspec.Struct]) -> _Layout | None:
     defaults = kind.__struct_defaults__
     added_fields = []
     nested = []
+    raised = []
     for position, name in enumerate(names):
         since = [extra.level for extra in getattr(hints[name], "__metadata__", ()) if isinstance(extra, Since)]
         if since:
@@ -212,10 +215,13 @@ def _compute_layout(kind: type[msgspec.Struct]) -> _Layout | None:
             raise TypeError(f"{kind.__name__}.{name} stands after a later field, and has no level")
         if any(_layout(each) is not None for each in _structs_in(hints[name])):
             nested.append(position)
-    if not added_fields and not nested:
+        if getattr(hints[name], "__origin__", None) is int:
+            for extra in hints[name].__metadata__:
+                raised += [(position, level, extra.high_at(level - 1)) for level, _ in getattr(extra, "later", ())]
+    if not added_fields and not nested and not raised:
         return None
     tag = kind.__struct_config__.tag
-    return _Layout(() if tag is None else (tag,), tuple(added_fields), tuple(nested))
+    return _Layout(() if tag is None else (tag,), tuple(added_fields), tuple(nested), tuple(raised))
 
 
 def _structs_in(hint: Any) -> list[type]:
@@ -251,7 +257,7 @@ def omit_added_defaults(value: Any) -> Any:
 
 
 def required_level(value: Any) -> int:
-    """Return the lowest feature level that supports every ``Since`` field that the value uses."""
+    """Return the lowest feature level that supports every ``Since`` field and every number that the value uses."""
     kind: type = type(value)
     if kind is tuple or kind is list:
         return max(map(required_level, value), default=1)
@@ -260,6 +266,7 @@ def required_level(value: Any) -> int:
         return 1
     fields = msgspec.structs.astuple(value)
     own_levels = [level for position, level, default in layout.fields if fields[position] != default]
+    own_levels += [level for position, level, high in layout.raised if fields[position] > high]
     nested_levels = [required_level(fields[position]) for position in layout.nested]
     return max([1, *own_levels, *nested_levels])
 

@@ -21,9 +21,11 @@ from sidecar.services.calls.resource import Resource
 from sidecar.services.progress import list_entries
 from sidecar.services.translate.doubts import DoubtKind, kind_of
 from sidecar.services.translate.job_views import Views
+from sidecar.services.translate.remembered_keys import describe_key
 from sidecar.services.translate.trigger_keys import hash_trigger_key, hash_words, trigger_record_key
 
 DOUBTS_MAX = 200
+REMEMBERED_MAX = 100
 _NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
 
 
@@ -52,12 +54,17 @@ class OccurrenceLists(Resource):
             return occurrence
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
+            tenants = [caller.tenant] if caller.tenant else sorted(caller.tenants)
+            query.look_up_key(tenants)
+            remembered = [] if page.after else query.list_remembered()
             if request.newest_first:
-                rows = query.walk_by_time([caller.tenant] if caller.tenant else sorted(caller.tenants), page.after)
+                rows = query.walk_by_time(tenants, page.after)
             else:
                 rows = query.walk_by_job(caller.tenant, page.after)
             items = page.scan(rows, query.position_of, query.matches, convert)
-            return job_pb2.ListOccurrencesResponse(occurrences=items, next_page_token=page.next_token, read=info)
+            return job_pb2.ListOccurrencesResponse(
+                occurrences=items, next_page_token=page.next_token, read=info, remembered=remembered
+            )
 
         self._read(request, caller, answer, produce)
 
@@ -80,17 +87,46 @@ class _Query:
         self._doubt = _read_doubt(request.doubt) if request.HasField("doubt") else None
         self._held_only = request.held_only or self._doubt is not None
         self._by_time = request.newest_first
+        self._notable = request.omit_plain_successes or self._state not in (None, OccurrenceState.SUCCEEDED)
+        self._keys: dict[tuple[str, str], Record] = {}  # the records of the whole key, by tenant and job
         # Unused filters are left out, so that nodes of earlier releases accept the same page tokens.
         self.scope = [self._job, str(request.state), str(self._held_only)]
         if self._prefix or self._since_ms:
             self.scope += [self._prefix, str(self._since_ms)]
         if self._key_hash or self._doubt or self._by_time:
             self.scope += [self._key_hash, str(self._by_time), *map(str, self._doubt or ())]
+        if request.omit_plain_successes:
+            self.scope.append("notable")
+
+    def look_up_key(self, tenants: Sequence[str]) -> None:
+        """Find the jobs that remember the whole key, including those that have no occurrence left."""
+        if not self._key_hash:
+            return
+        jobs = [(each, self._job) for each in tenants] if self._job else self._machine.jobs_with_trigger_keys()
+        for tenant, job in jobs:
+            if tenant in tenants and job.startswith(self._prefix):
+                record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))
+                if record is not None and record.triggered is not None:
+                    self._keys[tenant, job] = record
+
+    def list_remembered(self) -> list[job_pb2.RememberedKey]:
+        records = filter(self._matches_record, self._keys.values())
+        newest = heapq.nlargest(REMEMBERED_MAX, records, key=lambda each: (each.begun_ms, each.tenant, each.key))
+        return [describe_key(self._machine, each) for each in newest]
+
+    def _matches_record(self, record: Record) -> bool:
+        if record.triggered and (row := self._machine.occurrence(*record.triggered)):
+            return self.matches(row)
+        if self._held_only:
+            return False
+        end = record.trigger_end
+        # An end that was not recorded may be any.
+        return end is None or (self._state in (None, end.state) and end.wall_ms >= self._since_ms)
 
     def matches(self, row: Occurrence) -> bool:
         if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms:
             return False
-        if self._held_only and not row.held:
+        if (self._held_only and not row.held) or (self._notable and row.is_plain_success):
             return False
         if self._words and not self._matches_trigger_key(row):
             return False
@@ -141,7 +177,7 @@ class _Query:
         """Return a job's occurrences before a position. In a search for a whole trigger key, return only its match."""
         wants_whole_key = self._key_hash and not self._words
         if not wants_whole_key:
-            return self._machine.walk_occurrences(tenant, job, before, held=self._held_only)
+            return self._machine.walk_occurrences(tenant, job, before, held=self._held_only, notable=self._notable)
         triggered = self._find_by_whole_key(tenant, job)
         row = self._machine.occurrence(*triggered) if triggered else None
         if row is None:
@@ -150,7 +186,7 @@ class _Query:
         return iter([row] if is_in_range else [])
 
     def _find_by_whole_key(self, tenant: str, job: str) -> OccurrenceKey | None:
-        record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))
+        record = self._keys.get((tenant, job))
         return record.triggered if record else None
 
 

@@ -8,7 +8,7 @@ from itertools import islice
 
 from tenure.v1 import job_pb2, overview_pb2
 
-from sidecar.core.jobs.occurrence_rows import Occurrence, row_key
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, row_key
 from sidecar.core.jobs.runs.commands import Notice
 from sidecar.core.jobs.runs.doubtful_successes import DoubtfulSuccess
 from sidecar.core.machine import Machine
@@ -17,7 +17,7 @@ from sidecar.story.effect_lists import advise_on
 from sidecar.text.display import pluralize
 
 LISTED_JOBS_MAX = 100
-_WORDS: dict[int, str] = {
+NOTICE_WORDS: dict[int, str] = {
     Notice.SKIPPED: "a skipped effect",
     Notice.MERGED: "merged effects",
     Notice.OTHER_ARGUMENTS: "changed arguments",
@@ -42,7 +42,12 @@ def summarize(machine: Machine, tenants: Sequence[str], now_ms: int) -> overview
 def list_calls(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb2.Call]:
     """Return the calls that make a success doubtful. The call log may have lost them."""
     rows = machine.doubtful_successes.of_job(row.tenant, row.job, now_ms)
-    return [_call(each) for each in rows if each.occurrence == row_key(row)]
+    calls = {each.notice: _call(each) for each in rows if each.occurrence == row_key(row)}
+    key = machine.trigger_key_of(row_key(row))
+    if key is not None and key.trigger_end is not None and row.state is OccurrenceState.SUCCEEDED:
+        for notice in map(job_pb2.CallNotice.ValueType, key.trigger_end.notices):
+            calls.setdefault(notice, job_pb2.Call(name="a call whose name is no longer kept", notice=notice))
+    return list(calls.values())
 
 
 def explain_evicted(machine: Machine, tenant: str, job: str, due_ms: int, now_ms: int) -> str:
@@ -52,7 +57,9 @@ def explain_evicted(machine: Machine, tenant: str, job: str, due_ms: int, now_ms
         _, _, its_due_ms, _ = row.occurrence
         if due_ms in (0, its_due_ms) and machine.occurrence(*row.occurrence) is None:
             detail = secret(f" ({row.detail})", instead="") if row.detail else ""
-            sentences.append(f"It succeeded with {_WORDS[row.notice]}: {row.name}{detail}. {advise_on(row.notice)}")
+            sentences.append(
+                f"It succeeded with {NOTICE_WORDS[row.notice]}: {row.name}{detail}. {advise_on(row.notice)}"
+            )
     return " ".join(["the occurrence has left the history.", *sentences]).removesuffix(".") if sentences else ""
 
 
@@ -69,7 +76,7 @@ def _message(machine: Machine, row: DoubtfulSuccess) -> overview_pb2.DoubtfulSuc
         sequence=sequence,
         ended_wall_ms=row.ended_wall_ms,
         notice=job_pb2.CallNotice.ValueType(row.notice),
-        text=_WORDS[row.notice],
+        text=NOTICE_WORDS[row.notice],
         name=row.name,
         detail=row.detail,
         in_history=machine.occurrence(*row.occurrence) is not None,

@@ -22,6 +22,7 @@ from tenure.v1 import job_pb2
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.specification import JobSpec, Retry, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.scheduling import expected, schedules, zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten
@@ -92,7 +93,7 @@ def _plain_reader(field: Any, holds: type, bound: field_bounds.Bound | None) -> 
     if bound is None:
         return lambda value, _: value
     if holds is int:
-        return lambda value, at: check.number(value, at, bound.low, bound.high)
+        return lambda value, at: check.number(value, at, bound.low, bound.high_at(LEVEL))
     if holds is bytes:
         return lambda value, at: check.payload(value, at, bound.high)
     if bound.low:  # a text with a minimum length

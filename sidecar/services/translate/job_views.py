@@ -16,7 +16,7 @@ from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress, describe_loss
-from sidecar.services.translate import budget_views, job_specs, limit_warnings, traces, webhooks
+from sidecar.services.translate import budget_views, history_warnings, job_specs, limit_warnings, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
 from sidecar.services.translate.caveats import describe_caveat, has_merged_effects
 from sidecar.services.translate.excerpts import excerpt_of
@@ -93,6 +93,7 @@ class Views:
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
                 *(() if listed else webhooks.job_warnings(self._runtime, row.tenant, row.name, row.spec)),
                 *webhooks.link_warnings(row, row.spec),
+                *history_warnings.warnings(machine, row.tenant, row.spec),
             ],
             missed_total=row.missed,
             succeeded_total=row.succeeded,
@@ -143,6 +144,7 @@ class Views:
                 *webhooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),
                 *limit_warnings.warnings(self._machine, done.tenant, definition.spec),
+                *history_warnings.warnings(self._machine, done.tenant, definition.spec),
             ],
             schedule_text=job_specs.text_of(definition.spec),
         )

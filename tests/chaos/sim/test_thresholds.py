@@ -37,7 +37,7 @@ NOT_DRAWN = {
     "a weight or a fraction, which applies at every size": """
         *_OVERHEAD_BYTES *.ROW_BYTES *.records.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
         *.estimates.DEFAULT_PART *.spending.SPARE_PART *.call_log.STEP_BYTES_PART *.event_history._EVICTED_PART
-        *.WARNING_PERCENT *.RECOVERY_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
+        *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
@@ -166,6 +166,11 @@ NAMED = {
     ],
     "core/coordination/test_record_space.py::test_large_run_is_shortened_in_batches": [
         "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX"
+    ],
+    "core/jobs/test_long_histories.py::test_lowered_count_applies_in_steps": [
+        "jobs.long_histories.ORDINARY_ROWS",
+        "jobs.long_histories.REMOVED_PER_REQUEST_MAX",
+        "jobs.long_histories.REMOVED_PER_TICK_MAX",
     ],
     "core/testdata/assignment.txt": [
         "jobs.runs.assignment.POLLED_GROUPS_MAX",

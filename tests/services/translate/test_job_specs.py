@@ -147,7 +147,7 @@ CASES: list[tuple[dict[str, Any], str, str, str]] = [
     ({"canary": {"percent": 0, "label": "l"}}, "canary.percent", RANGE, "1 to 99"),
     ({"canary": {"percent": 100, "label": "l"}}, "canary.percent", RANGE, "1 to 99"),
     ({"canary": {"percent": 5}}, "canary.label", MISSING, ""),
-    ({"history_count": 0}, "history_count", RANGE, "1 to 1000"),
+    ({"history_count": 0}, "history_count", RANGE, "1 to 200000"),
     ({"history_age_ms": 59_999}, "history_age_ms", RANGE, "60000"),
 ]
 

@@ -28,7 +28,8 @@ from sidecar.core.extensions.budgets.portions import Booked, Portion
 from sidecar.core.extensions.budgets.run_costs import Charge, Correction, RunCost, RunCosts
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.jobs.jobs import Jobs
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
+from sidecar.core.jobs.long_histories import ORDINARY_ROWS
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Causes, Cost, Unit
@@ -145,7 +146,8 @@ class Corrections(Part):
         """
         run = command.run
         facts = (("run", command.run),)
-        for key, row in self._occurrences.table.items():
+        skips_extra = self._context.has(Feature.LONG_HISTORIES)
+        for row in self._occurrences.without_extra(command.tenant) if skips_extra else self._occurrences.table.values():
             if row.tenant != command.tenant:
                 continue
             if row.run == run and row.state is OccurrenceState.RUNNING:
@@ -162,8 +164,10 @@ class Corrections(Part):
                     "windows hold its cost: raise the budget instead"
                 )
                 return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
-            return RunCost(run, "", key, Charge(), self._context.revision, ended_wall_ms, doubt=NOTHING)
+            return RunCost(run, "", row_key(row), Charge(), self._context.revision, ended_wall_ms, doubt=NOTHING)
         message = f"tenant {command.tenant} has no run {run} in its history: check the run id and the tenant"
+        if skips_extra:
+            message += f". A run without a cost or a budget is found only in a job's last {ORDINARY_ROWS} successes"
         return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
 
     def _correct(self, row: RunCost, amounts: dict[Unit, int]) -> RunCorrected:

@@ -24,12 +24,10 @@ def keep_end(context: Context, row: Occurrence) -> None:
     if record is None or not context.has(Feature.TRIGGER_ENDS):
         return
     notices: tuple[int, ...] = ()
-    not_done = 0
     if row.state is OccurrenceState.SUCCEEDED:
-        _, not_done = reasons.split_not_done(row.reason)
         notices = record.trigger_end.notices if record.trigger_end else _logged_notices(context, row)
     why = reasons.parse(row.reason).why
-    end = TriggerEnd(row.state.value, row.ended_wall_ms, why.value if why else "", not_done, notices)
+    end = TriggerEnd(row.state.value, row.ended_wall_ms, why.value if why else "", row.effects_not_done, notices)
     records.note_trigger_end(row_key(row), end)
 
 

@@ -20,15 +20,17 @@ export async function load(job = '', state = '', key = '', page = '') {
   else request.job = job
   if (state === 'held') request.heldOnly = true
   else if (state) request.state = `OCCURRENCE_STATE_${state.toUpperCase()}`
-  const found = { filter: { job, state, key }, page, rows: [], next: page }
+  const found = { filter: { job, state, key }, page, rows: [], remembered: [], next: page }
   try {
     for (let sent = 0; sent < REQUESTS_MAX && found.rows.length < PAGE_SIZE; sent++) {
       // The API's "unknown" includes held occurrences, which are dropped here. Request full pages to get past them.
       const pageSize = state === 'unknown' ? PAGE_SIZE : PAGE_SIZE - found.rows.length
-      const { occurrences = [], nextPageToken } = await call('JobService.ListOccurrences', { ...request, pageSize, pageToken: found.next })
+      const { occurrences = [], remembered = [], nextPageToken } = await call('JobService.ListOccurrences', { ...request, pageSize, pageToken: found.next })
       found.rows.push(...occurrences.filter(row => state !== 'unknown' || !row.held))
       found.next = nextPageToken
-      if (!nextPageToken) break
+      found.remembered.push(...remembered)
+      // The whole key answers the search, so a long history need not be scanned for its words.
+      if (!nextPageToken || remembered.length) break
     }
   } catch (error) {
     // The form stays, so that the filter can be corrected.
@@ -38,19 +40,35 @@ export async function load(job = '', state = '', key = '', page = '') {
   return found
 }
 
-export function show({ filter, page, rows, next, problem }) {
+export function show({ filter, page, rows, remembered, next, problem }) {
   document.title = 'Occurrences · Tenure'
   const keyHint = canAct()
-    ? 'Only whole words and numbers of a key match. If a part finds nothing, try the whole key. '
+    ? 'Whole words and numbers of a key match only in the history. For older work, enter the whole key. '
     : 'With read-only access, enter the whole key, with any prefix. '
   const none = [filter.key && h('b', null, keyHint),
-    `No occurrence matches${next ? ' so far' : ''}. A job keeps only its recent occurrences, so an older one may still have run.`]
+    `No occurrence matches${next ? ' so far' : ''}. `,
+    filter.key ? 'Work whose key has expired may still have run.' : 'A job keeps only its recent occurrences, so an older one may still have run.']
+  const listed = new Set(rows.map(occurrenceUrl))
+  const unlisted = remembered.filter(key => !listed.has(occurrenceUrl(key)))
   return [h('h1', { tabindex: -1 }, 'Occurrences'), filterForm(filter),
-    problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && h('p', { class: 'pages' }, none),
+    problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && !unlisted.length && h('p', { class: 'pages' }, none),
+    unlisted.length > 0 && h('p', { class: 'soft' }, `Triggered with exactly the key “${filter.key}”:`),
+    unlisted.length > 0 && h('ol', { class: 'due across-jobs card remembered' }, unlisted.map(renderRemembered)),
     rows.length > 0 && filter.key && h('p', { class: 'soft' }, `These have “${filter.key}” in their trigger key.`),
     rows.length > 0 && h('ol', { class: 'due across-jobs card' }, rows.map(row => h('li', { 'data-key': occurrenceUrl(row) },
       outcome(row), summarize(row), h('div', null, jobLink({ tenant: row.tenant, name: row.job })), dueTime(row)))),
     h('p', { class: 'acts pages' }, page && h('a', { href: listUrl(filter) }, 'Newest'), next && h('a', { href: listUrl(filter, next) }, 'Older'))]
+}
+
+// Render what a key shows of its work. The occurrence is on a later page, or has left the history.
+function renderRemembered(key) {
+  const isDoubtful = Boolean(key.effectsNotDone || key.notices?.length)
+  const ended = Number(key.endedWallMs) > 0 && `Ended ${dayAndTime(key.endedWallMs)}. `
+  return h('li', { 'data-key': occurrenceUrl(key) },
+    outcome({ state: key.state ?? 'UNKNOWN', effectsMerged: isDoubtful }),
+    h('div', { class: 'story' }, key.inHistory ? workLink(key) : h('b', { class: isDoubtful ? 'late' : '' }, key.outcome),
+      h('p', { class: 'soft' }, ended, !key.inHistory && 'It has left the history, so its details are no longer kept.')),
+    h('div', null, jobLink({ tenant: key.tenant, name: key.job })), dueTime(key))
 }
 
 function filterForm({ job, state, key }) {

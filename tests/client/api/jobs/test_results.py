@@ -88,8 +88,9 @@ async def test_forgotten_occurrence_is_not_started_again(sidecar: sidecars.Proce
         sidecar.terminate()
         assert await sidecar.ended() == 0
         sidecar.start()
-        assert (await web.trigger_job("brief", key="ann@example.org")).state == "forgotten"
-        with pytest.raises(tenure.ResultNotKept, match="no longer kept"):
+        repeat = await web.trigger_job("brief", key="ann@example.org")
+        assert (repeat.state, repeat.reason) == ("forgotten", "succeeded") and repeat.ended_wall_ms
+        with pytest.raises(tenure.ResultNotKept, match=r"ended at .*: succeeded.*no longer kept"):
             await web.wait_for_result("brief", key="ann@example.org")
         await web.delete_job("brief")
         with pytest.raises(tenure.OccurrenceCancelled):
@@ -101,3 +102,21 @@ async def test_forgotten_occurrence_is_not_started_again(sidecar: sidecars.Proce
     output, _ = await command.communicate()
     assert b"nothing new was started" in output and b"no longer kept" in output and command.returncode == 3
     assert len(runs) == 2
+
+
+async def test_evicted_failure_is_still_a_failure(tmp_path: Path) -> None:
+    def refuse(run: tenure.Run) -> None:
+        raise tenure.Permanent("no such customer")
+
+    async with sidecars.running(tmp_path, limits_occurrences_max=1) as sidecar:
+        async with tenure.connect(sidecar.address, **PATIENT) as client:
+            client.job("ticket")(refuse)
+            await client.apply_job("ticket", **options())
+            async with working(client):
+                for key in ("first", "second"):
+                    with pytest.raises(tenure.OccurrenceFailed, match="no such customer"):
+                        await client.wait_for_result(await client.trigger_job("ticket", key=key))
+            repeat = await client.trigger_job("ticket", key="first")
+            assert (repeat.state, repeat.reason) == ("forgotten", "failed (the error is not retryable)")
+            with pytest.raises(tenure.OccurrenceFailed, match="left the history"):
+                await client.wait_for_result(repeat)

@@ -20,7 +20,7 @@ RANGES = {
     "selector": (0, 8),
     "payload": (0, 65_536),
     "estimated_cost_micros": (0, 9_007_199_254_740_992),
-    "history_count": (1, 1_000),
+    "history_count": (1, 200_000),
     "history_age_ms": (60_000, 31_622_400_000),
     "description": (0, 1_024),
     "pause_after_failures": (0, 1_000),

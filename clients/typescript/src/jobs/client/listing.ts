@@ -6,7 +6,10 @@ import * as pb from "../../base/generated/tenure/v1/job_pb.js";
 import type { Connection } from "../../session/connection/types.js";
 import { pages } from "./pages.js";
 
-/** The state of an occurrence. Only a repeated trigger returns one that is "forgotten": it has left the history. */
+/**
+ * The state of an occurrence. Only a repeated trigger returns one that is "forgotten": it has left the history, and
+ * `reason` and `ended` say how and when it ended.
+ */
 export type OccurrenceState = Lowercase<Exclude<keyof typeof pb.OccurrenceState, "UNSPECIFIED">> | "forgotten";
 
 /** An occurrence of a job and its outcome. */

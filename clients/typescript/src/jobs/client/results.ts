@@ -15,7 +15,7 @@ import {
   type TenureError,
   Unavailable,
 } from "../../base/errors.js";
-import { JobService, type Occurrence as OccurrenceMessage, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
+import { JobService, type Occurrence as OccurrenceMessage, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
 import type { Connection } from "../../session/connection/types.js";
 import { type Occurrence, toOccurrence } from "./listing.js";
 
@@ -84,7 +84,11 @@ export async function waitForResult(
 
 /** Returns the result of an occurrence that has ended, or throws the error for its outcome. */
 function readResult(message: OccurrenceMessage, explanation: string): unknown {
-  const { ref, state, reason: why, error, held } = toOccurrence(message);
+  // A key outlasts its occurrence. A success stays "forgotten", because its result is gone.
+  const { remembered } = message;
+  const isUnsuccessful = remembered && remembered.state > OccurrenceState.SUCCEEDED;
+  const known = isUnsuccessful ? { ...message, state: remembered.state, reason: remembered.reason } : message;
+  const { ref, state, reason: why, error, held } = toOccurrence(known);
   const facts = { ref, state, why, error };
   if (message.resultType === ResultType.NOT_KEPT) {
     throw new ResultNotKept(`occurrence ${ref} has succeeded, but its result was not kept`, {

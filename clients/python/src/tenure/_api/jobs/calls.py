@@ -442,7 +442,8 @@ class JobCalls:
         raises ResultTimeout, which does not affect the occurrence.
 
         Other outcomes raise OccurrenceFailed, OccurrenceCancelled, Skipped or OccurrenceUnknown. Raises ResultNotKept
-        if the result was not stored or the occurrence has left the history, and NotFound if the key is unknown.
+        if the result was not stored or has left the history, and NotFound if the key is unknown. While a trigger's key
+        is remembered, the error says how and when its work ended.
         """
         request = select_occurrence(occurrence, key, self._connection.options.tenant)
         return read_result(await wait_for_outcome(self._connection, request, seconds(timeout, "timeout")))

@@ -173,7 +173,7 @@ class JobOptions(TypedDict, total=False):
     """
     canary: CanaryOptions
     history_count: int
-    """The number of finished occurrences to keep for each outcome. Defaults to 100."""
+    """The number of finished occurrences to keep for each outcome, up to 200,000. Defaults to 100."""
     history_age: Seconds
     """How long finished occurrences are kept. Defaults to 30 days."""
     pause_after_failures: int
@@ -435,7 +435,8 @@ class OccurrenceInfo:
     state: str
     """One of pending, running, retrying, succeeded, failed, skipped, missed, cancelled and unknown.
 
-    It is "forgotten" if a repeated trigger returns an occurrence that has left the history.
+    It is "forgotten" if a repeated trigger returns an occurrence that has left the history. ``reason`` and
+    ``ended_wall_ms`` then say how and when it ended.
     """
     reason: str
     attempt: int

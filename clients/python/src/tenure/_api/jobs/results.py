@@ -89,6 +89,11 @@ async def wait_for_outcome(
 
 def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
     """Return the decoded result of an ended occurrence, or raise the error that stands for its outcome."""
+    # A key outlasts its occurrence. A success stays "forgotten", because its result is gone.
+    remembered = response.occurrence.remembered
+    if remembered.state > job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+        response.occurrence.state = remembered.state
+        response.occurrence.reason = remembered.reason
     found = occurrence_info(response.occurrence)
     kind = response.occurrence.result_type
     facts = {"ref": found.ref, "state": found.state, "why": found.reason, "error": found.error}
