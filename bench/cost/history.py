@@ -51,6 +51,7 @@ def _complete_tickets(node: Node, count: int, result: bytes) -> None:
 async def measure(size: int, result_bytes: int, page_size: int, meter: Meter) -> None:
     with tempfile.TemporaryDirectory() as folder:
         async with running_node(Path(folder)) as node:
+            node.apply(c.SetClusterName(cluster="bench"))
             prepare(node)
             node.apply(_definition(history_count=size))
             _complete_tickets(node, size, bytes(result_bytes))

@@ -154,9 +154,9 @@ async def definitions(agent: Agent) -> None:
     await agent.call("ListJobRevisions", name=agent.job)
     await agent.call("PreviewJob", name=agent.job, count=3)
     await agent.operate("DeleteJob", name=agent.job, dry_run=True)
-    define(node, agent.scope, overlap=Overlap.CANCEL_RUNNING)
+    define(node, agent.scope, overlap=Overlap.CANCEL_RUNNING, history_count=spec.history_count)
     await agent.operate("TriggerJob", "cancelling others", name=agent.job, payload=b"work")
-    define(node, agent.scope)
+    define(node, agent.scope, history_count=spec.history_count)
     await agent.finish_next()
     coded = agent.scope._replace(job=agent.unique("coded"))
     await node.command(

@@ -8,8 +8,9 @@ from playwright.async_api import expect
 from tenure.v1 import job_pb2
 
 from tests.page.test_dashboard import TOKEN, browser, cluster, held_for_doubts, open_dashboard, server
+from tests.page.test_occurrence import polling_agent
 from tests.services.api import DEADLINE_S
-from tests.services.work import BY, apply, definition, polling_agent
+from tests.services.work import BY, apply, definition
 
 __all__ = ["browser", "cluster", "server"]
 

@@ -103,3 +103,21 @@ test("a key and a wait survive a restart of the sidecar", async (t) => {
   serve(t, "restart", () => "done");
   assert.equal(await waiting, "done");
 });
+
+test("a key shows how its work ended after that has left the history", async (t) => {
+  const small = await startSidecar({ limits_occurrences_max: 1 });
+  const web = new Agent("tests", { address: small.address, logger, ...PATIENT });
+  t.after(() => web.close().then(() => small.stop()));
+  let runs = 0;
+  await web.applyJob("ticket", JOB);
+  web.job("ticket", () => {
+    if (++runs === 1) throw new Permanent("no such customer");
+    return "answered";
+  });
+  void web.run({ handleSignals: false });
+  const ask = async (key: string) => web.waitForResult(await web.triggerJob("ticket", { key }));
+  await assert.rejects(ask("bad"), { name: "OccurrenceFailed" });
+  for (const key of ["good", "last"]) assert.equal(await ask(key), "answered");
+  await assert.rejects(ask("bad"), { name: "OccurrenceFailed", message: /left the history/ });
+  await assert.rejects(ask("good"), { name: "ResultNotKept", message: /ended at .*: succeeded/ });
+});

@@ -11,11 +11,16 @@ from sidecar.proposer.proposer import level_of
 from sidecar.services.translate.history_warnings import warnings
 from tests.core.job_world import DAY_MS, WHO, World
 
+LOWERED = {
+    "jobs.long_histories.ORDINARY_ROWS": 2,
+    "jobs.long_histories.REMOVED_PER_REQUEST_MAX": 1,
+    "jobs.long_histories.REMOVED_PER_TICK_MAX": 2,
+}
+
 
 @pytest.fixture(autouse=True)
 def short_steps():
-    lowered = {"ORDINARY_ROWS": 2, "REMOVED_PER_REQUEST_MAX": 1, "REMOVED_PER_TICK_MAX": 2}
-    with thresholds.applied({f"jobs.long_histories.{name}": value for name, value in lowered.items()}):
+    with thresholds.applied(LOWERED):
         yield
 
 
@@ -54,6 +59,16 @@ def test_long_history_shrinks_in_steps(how):
         world.define(history_count=wanted or 62_000, history_age_ms=DAY_MS if wanted else 60_000)
     assert size(world) >= 9
     tick_until(world, wanted)
+
+
+def test_lowered_count_applies_in_steps():
+    with thresholds.applied(LOWERED):  # test_thresholds.py calls this without fixtures.
+        world = World(level=7)
+        succeed(world, 12)
+        world.define(history_count=1)
+        assert size(world) == 10
+        world.wait(1)
+        assert size(world) == 7
 
 
 def test_level_6_shrinks_at_once():

@@ -104,11 +104,15 @@ async def test_forgotten_occurrence_is_not_started_again(sidecar: sidecars.Proce
     assert len(runs) == 2
 
 
-async def test_evicted_failure_is_still_a_failure(tmp_path: Path) -> None:
+async def test_evicted_failure_is_still_a_failure(folder: Path) -> None:
     def refuse(run: tenure.Run) -> None:
         raise tenure.Permanent("no such customer")
 
-    async with sidecars.running(tmp_path, limits_occurrences_max=1) as sidecar:
+    sidecar = sidecars.one(folder, limits_occurrences_max=1)
+    sidecar.start()
+    async with AsyncExitStack() as stack:
+        stack.callback(sidecar.kill)
+        await sidecar.ready()
         async with tenure.connect(sidecar.address, **PATIENT) as client:
             client.job("ticket")(refuse)
             await client.apply_job("ticket", **options())
