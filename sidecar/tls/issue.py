@@ -48,6 +48,9 @@ from sidecar.tls.ownership import (
 NODE_DAYS = 90
 AUTHORITY_DAYS = 365
 RENEW_BEFORE_DAYS = 30
+# ``renew_certificates`` may run only once a month. Whatever it keeps must last for that month, for nine days in which
+# the next files are distributed, and for the 30 days in which sidecars warn.
+MONTHLY_RENEWAL_DAYS = 70
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 ALL_TENANTS = "*"
 NODE_SETTINGS = "tenure.toml"
@@ -141,7 +144,7 @@ def write_development_certificates(directory: Path, nodes: Sequence[str], cluste
 def renew_certificates(
     directory: Path, *, new_authority: bool = False, days: int = NODE_DAYS, now: datetime.datetime | None = None
 ) -> list[Issued]:
-    """Renew the certificates that expire soon, including the CA, in a directory from ``write_certificates``.
+    """Renew the certificates and the CA that expire within 70 days, in a directory from ``write_certificates``.
 
     Certificates of another cluster than the CA's are left alone. With ``new_authority``, replace the CA and all its
     certificates now. All failures raise CertificateError, never OSError.
@@ -160,7 +163,16 @@ def renew_certificates(
             f"{directory}: there are no certificates to renew, or their CA is elsewhere. What to do: name the "
             f"directory that holds ca.key with --out, or name a new cluster and its nodes"
         )
-    return _issue(directory, cluster_id, members, days, now, may_make_authority=True, new_authority=new_authority)
+    return _issue(
+        directory,
+        cluster_id,
+        members,
+        days,
+        now,
+        may_make_authority=True,
+        new_authority=new_authority,
+        margin_days=MONTHLY_RENEWAL_DAYS,
+    )
 
 
 def _read_member(path: Path) -> tuple[str, Member]:
@@ -187,6 +199,7 @@ def _issue(
     *,
     may_make_authority: bool,
     new_authority: bool = False,
+    margin_days: int = RENEW_BEFORE_DAYS,
 ) -> list[Issued]:
     """Create or renew the CA and the members' certificates as needed. Return them all, with the CA first."""
     now = now or datetime.datetime.now(datetime.UTC)
@@ -209,10 +222,14 @@ def _issue(
             uris = members[name].names.get_values_for_type(x509.UniformResourceIdentifier)
             require_replaceable(place / f"{name}.pem", uris, authorities, now)
 
-        authority, renewed = _authority(directory, cluster_id, now, may_make=may_make_authority, replace=new_authority)
+        authority, renewed = _authority(
+            directory, cluster_id, now, margin_days, may_make=may_make_authority, replace=new_authority
+        )
         expires = authority.certificate.not_valid_after_utc
         issued = [Issued("ca", directory / "ca.pem", directory / "ca.key", expires, renewed)]
-        issued += [_member(directory, authority, name, member, days, now) for name, member in members.items()]
+        issued += [
+            _member(directory, authority, name, member, days, margin_days, now) for name, member in members.items()
+        ]
         for each in issued:
             each.key.chmod(0o600)
         for name in copied:
@@ -229,7 +246,7 @@ def copy_to_node_directory(directory: Path, node: str) -> None:
 
 
 def _authority(
-    directory: Path, cluster_id: str, now: datetime.datetime, *, may_make: bool, replace: bool
+    directory: Path, cluster_id: str, now: datetime.datetime, margin_days: int, *, may_make: bool, replace: bool
 ) -> tuple[CertificateAuthority, bool]:
     """Load the CA, or create or rotate it if necessary. Return the CA and whether it is new."""
     path = directory / "ca.pem"
@@ -242,11 +259,11 @@ def _authority(
     current_ca = None
     if key is not None:
         current_ca = next((each for each in known if each.public_key() == key.public_key()), None)
-    if not replace and key is not None and current_ca is not None and _lasts(current_ca, now, RENEW_BEFORE_DAYS):
+    if not replace and key is not None and current_ca is not None and _lasts(current_ca, now, margin_days):
         return CertificateAuthority(current_ca, key, links), False
     if not may_make:
         raise CertificateError(
-            f"{path}: the cluster {cluster_id} has no CA that is valid for {RENEW_BEFORE_DAYS} more days. "
+            f"{path}: the cluster {cluster_id} has no CA that is valid for {margin_days} more days. "
             f"What to do: correct the directory or the cluster id, or renew all certificates with --renew"
         )
 
@@ -290,7 +307,13 @@ def _sign_authority(
 
 
 def _member(
-    directory: Path, authority: CertificateAuthority, name: str, member: Member, days: int, now: datetime.datetime
+    directory: Path,
+    authority: CertificateAuthority,
+    name: str,
+    member: Member,
+    days: int,
+    margin_days: int,
+    now: datetime.datetime,
 ) -> Issued:
     """Keep a node's or client's certificate if it still fits and is not about to expire, or issue a new one."""
     path = directory / f"{name}.pem"
@@ -304,8 +327,8 @@ def _member(
         and certificate.public_key() == key.public_key()
         and signed_by(certificate, authority.certificate)
         and names_of(certificate) == member.names
-        # A short-lived certificate is renewed in the last third of its life, or every call would replace it.
-        and _lasts(certificate, now, min(RENEW_BEFORE_DAYS, days // 3))
+        # A short-lived certificate gets a margin in proportion to its life, or every call would replace it.
+        and _lasts(certificate, now, margin_days * min(1, days / NODE_DAYS))
     )
     if not can_keep or certificate is None:
         key = ec.generate_private_key(ec.SECP256R1())
@@ -385,7 +408,7 @@ def _host(host: str) -> x509.GeneralName:
         raise CertificateError(f"{host!r} is neither an IP address nor a host name in ASCII") from None
 
 
-def _lasts(certificate: x509.Certificate, now: datetime.datetime, days: int) -> bool:
+def _lasts(certificate: x509.Certificate, now: datetime.datetime, days: float) -> bool:
     """Return True if the certificate is valid now and for more than ``days`` further days."""
     left = certificate.not_valid_after_utc - now
     return certificate.not_valid_before_utc <= now and left > datetime.timedelta(days=days)

@@ -12,7 +12,7 @@ import pytest
 from tenure.v1 import session_pb2, session_pb2_grpc
 
 from sidecar.server.cert_reload import CertReload
-from sidecar.tls.contexts import CertificateError, PeerContexts, peer_contexts, read_validities
+from sidecar.tls.contexts import WARN_BEFORE, CertificateError, PeerContexts, peer_contexts, read_validities
 from sidecar.tls.issue import renew_certificates, write_certificates
 from sidecar.tls.ownership import certificates_in, uris_of
 from tests.tls.test_contexts import shake_hands
@@ -118,3 +118,17 @@ def test_client_certificate_carries_role_and_tenant(tmp_path: Path) -> None:
         write_certificates(tmp_path, "prod", {}, clients={"ann": ("*", "admin")})
     with pytest.raises(CertificateError, match="'a/b' cannot be the name of a tenant"):
         write_certificates(tmp_path, "prod", {}, clients={"bob": ("a/b", "agent")})
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("every_days", [1, 7, 19, 28, 30, 31])
+def test_regular_renewal_precedes_the_warning_by_a_week(tmp_path: Path, every_days: int) -> None:
+    start = datetime.datetime(2027, 1, 1, tzinfo=datetime.UTC)
+    write_certificates(tmp_path, "prod", {"n1": ()}, now=start)
+    files = {"peer_tls_cert": tmp_path / "n1.pem", "peer_tls_ca": tmp_path / "ca.pem"}
+    renewed = []
+    for day in range(every_days, 750, every_days):
+        now = start + day * DAY
+        assert all(each.ends - now > WARN_BEFORE + 7 * DAY for each in read_validities(files).values()), day
+        renewed += [each.name for each in renew_certificates(tmp_path, now=now) if each.renewed]
+    assert renewed.count("ca") == 2 and renewed.count("n1") < 40

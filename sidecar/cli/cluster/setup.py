@@ -42,7 +42,7 @@ def certs(
     out: Annotated[Path, Option("--out", help="The output directory.")] = Path("certs"),
     days: Annotated[int, Option("--days", help="Validity of node and client certificates, in days.")] = 90,
     renew: Annotated[
-        bool, Option("--renew", help="Renew all certificates in the directory that expire soon, including the CA.")
+        bool, Option("--renew", help="Renew the certificates and the CA that expire within 70 days. Run it monthly.")
     ] = False,
     new_authority: Annotated[
         bool, Option("--new-authority", help="With --renew: replace the CA now, and all certificates that it signed.")
@@ -51,7 +51,7 @@ def certs(
 ) -> None:
     """Create a certificate authority (CA) and a certificate for each node and client.
 
-    Run the command again to renew certificates that expire soon. All other certificates are kept. Files of another
+    Run the command again to add names, or with --renew. Certificates that last long enough are kept. Files of another
     cluster or CA are never replaced.
     """
     from sidecar.tls.contexts import CertificateError
