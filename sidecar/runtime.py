@@ -113,6 +113,7 @@ class Runtime:
             disk = DiskSpace(0, 0, low=True)
         write_ms = round(self.node.write_s() * 1000)
         found = [warning for each in self.warnings for warning in each()]
+        found += self.scheduler.warnings_for_peers()
         found += warn_of_disks({self.settings.node_id: write_ms})
         if self.node.is_leader():
             found += warn_of_clocks(self.clock_offsets_ms())

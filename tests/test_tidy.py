@@ -123,6 +123,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.text.money",
             "sidecar.text.reasons",
             "sidecar.text.sentences",
+            "sidecar.text.warnings",
             "sidecar.stream_quotas",
             "sidecar.text.redacted",
             "sidecar.observability",
@@ -147,6 +148,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.text.money",
             "sidecar.text.reasons",
             "sidecar.text.sentences",
+            "sidecar.text.warnings",
         ),
     ),
     (
@@ -197,6 +199,8 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     (
         "sidecar.text",
         (
+            "tenure.v1.cluster_pb2",
+            "tenure.v1.overview_pb2",
             "sidecar.text",
             "sidecar.core.jobs.reasons",
             "sidecar.core.kernel.costs",

@@ -49,7 +49,7 @@ def measure(context: Context, wall_ms: int) -> Iterator[Fullness]:
             yield from _measure_store(context, usage, stored=usage.used, pinned=_count_pinned(context, usage))
 
     # An abandoned election makes way only for one of its own tenant, so it still counts for the cluster.
-    elections = context.part(Elections).table.values()
+    elections = [row for row in context.part(Elections).table.values() if not row.is_outdated]
     yield Fullness("elections", len(elections), ELECTIONS_MAX, "")
     kept = Counter(row.tenant for row in elections if not row.is_abandoned)
     yield from _fixed_quotas("elections", kept, ELECTIONS_PER_TENANT_MAX)

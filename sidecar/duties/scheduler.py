@@ -39,6 +39,7 @@ from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.misfires import Plan, plan
 from sidecar.scheduling.schedules import compile_schedule
 from sidecar.scheduling.zones import tzdata_version
+from sidecar.text.warnings import warn_of_paused_scheduling, warn_of_zone_rules
 
 log = logging.getLogger("tenure.scheduling")
 
@@ -341,17 +342,21 @@ class Scheduler:
 
     def warnings(self) -> list[str]:
         """Return the scheduler's warnings for the operator of this node."""
-        found = []
-        has_other_tzdata = self.other_rules()
-        if has_other_tzdata:
-            rules = f"{tzdata_version()}, but the cluster computes due times with {self._machine.tzdata}"
-            found.append(f"this node has time-zone rules {rules}. Install the same tzdata on every node")
+        found = self._warn_of_rules()
         if self.held_reason:
-            found.append(f"scheduling is paused: {self.held_reason}")
+            found.append(warn_of_paused_scheduling(self.held_reason))
         if self._refused:
             tenant, name = min(self._refused)
             found.append(f"{len(self._refused)} jobs (such as {tenant}/{name}) cannot be scheduled: see the log")
         return found
+
+    def warnings_for_peers(self) -> list[str]:
+        """Return the lasting warnings, without job names. Peers find a wrong clock themselves."""
+        refused = [f"{len(self._refused)} jobs cannot be scheduled: see its log"] if self._refused else []
+        return self._warn_of_rules() + refused
+
+    def _warn_of_rules(self) -> list[str]:
+        return [warn_of_zone_rules(tzdata_version(), self._machine.tzdata)] if self.other_rules() else []
 
 
 def _median_offset_ms(offsets: dict[str, int]) -> int:

@@ -26,6 +26,7 @@ from sidecar.services.calls.pages import walk
 from sidecar.services.calls.resource import Resource, is_linearizable
 from sidecar.services.overview.shortened_keys import warn_of_shortened_keys
 from sidecar.services.translate import job_specs, webhooks
+from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.text import durations
 from sidecar.version import VERSION
 
@@ -69,6 +70,7 @@ class Cluster(Resource):
     def _set_up(self) -> None:
         self._job_warnings: list[str] = []
         self._job_warnings_at_ms = 0
+        self._named_jobs: list[Job] = []  # the jobs that those warnings name
         self._saving = asyncio.Lock()
 
     async def get_status(self, _: cluster_pb2.GetStatusRequest, caller: Caller) -> cluster_pb2.GetStatusResponse:
@@ -125,6 +127,7 @@ class Cluster(Resource):
             ),
         )
         answer.warnings.extend(warn_of_shortened_keys(machine, caller.peer.access.tenant))
+        answer.warnings.extend(warn_of_tokens(machine.tokens(), caller.peer, answer.wall_ms))
         levels.fill_upgrade_status(runtime, answer)
         return answer
 
@@ -141,7 +144,7 @@ class Cluster(Resource):
 
     def _warn_undelivered(self) -> list[str]:
         """Return one warning with the latest failed notification and the number of other failures."""
-        found = webhooks.list_undelivered(self._runtime.proposer.machine)
+        found = [row for row in webhooks.list_undelivered(self._machine) if webhooks.needs_repair(self._machine, row)]
         if not found:
             return []
         *others, latest = found
@@ -149,14 +152,20 @@ class Cluster(Resource):
         return [f"{warning}; and {len(others)} others" if others else warning]
 
     def _warn_about_jobs(self) -> list[str]:
-        """Return the warnings that need a scan of all jobs. The scan runs at most once a minute."""
+        """Return the warnings that need a scan of all jobs. It is repeated after a minute, or after a repair."""
         wall_ms = self._runtime.clock.wall_ms()
-        if abs(wall_ms - self._job_warnings_at_ms) >= WARNINGS_EVERY_MS:
+        is_old = abs(wall_ms - self._job_warnings_at_ms) >= WARNINGS_EVERY_MS
+        if is_old or any(map(self._has_changed, self._named_jobs)):
+            self._named_jobs = []
             self._job_warnings_at_ms = wall_ms
-            self._job_warnings = [*self._settled_ahead(wall_ms), *self._old_flags(wall_ms)]
+            self._job_warnings = [*self._warn_settled_ahead(wall_ms), *self._warn_of_old_flags(wall_ms)]
         return self._job_warnings
 
-    def _settled_ahead(self, wall_ms: int) -> list[str]:
+    def _has_changed(self, row: Job) -> bool:
+        current = self._machine.job(row.tenant, row.name)
+        return current is None or (current.revision, current.created_wall_ms) != (row.revision, row.created_wall_ms)
+
+    def _warn_settled_ahead(self, wall_ms: int) -> list[str]:
         """Warn about jobs whose future due times were already processed, because a node's clock was ahead.
 
         Such a job is not due again until the real time passes the last processed due time.
@@ -165,18 +174,21 @@ class Cluster(Resource):
         if not ahead:
             return []
         last = max(ahead, key=lambda row: row.settled_ms)
+        self._named_jobs.append(last)
         return [
             f"{len(ahead)} jobs are already scheduled up to a future time (job {last.tenant}/{last.name}: "
             f"{durations.utc(last.settled_ms)}) and not due until then: a clock was ahead, or this node's is behind. "
             "Repair NTP, and delete and reapply a job that cannot wait"
         ]
 
-    def _old_flags(self, wall_ms: int) -> list[str]:
+    def _warn_of_old_flags(self, wall_ms: int) -> list[str]:
         """Warn about jobs that have been in shadow mode or had a canary for a long time."""
         found = []
         for row in self._jobs():
             if warning := job_specs.flag_warning(row.spec, wall_ms, row.flag_since_ms):
                 found.append(f"job {row.tenant}/{row.name}: {warning}")
+                if len(found) <= FLAGS_SHOWN_MAX:
+                    self._named_jobs.append(row)
         if len(found) <= FLAGS_SHOWN_MAX:
             return found
         return [*found[:FLAGS_SHOWN_MAX], f"and {len(found) - FLAGS_SHOWN_MAX} more jobs"]

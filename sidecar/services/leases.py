@@ -292,6 +292,11 @@ class Leases(Resource):
         rows.sort(key=lambda row: (not row.alerting, row.problem_since_wall_ms, row.key))
         return [self._find_row(*row.key) for row in rows]
 
+    def select_led(self, tenants: Sequence[str]) -> list[Lease]:
+        """Return the elections that have a holder, by name."""
+        keys = sorted(row.key for tenant in tenants for row in self._machine.elections(tenant) if row.current_term)
+        return [self._find_row(*key) for key in keys]
+
     def select_notable(self, tenants: Sequence[str], limit: int) -> list[Lease]:
         """Return the leases for an overview: stopped ones, those with the longest queues, elections, then others."""
         stopped = (row for tenant in tenants for row in self._walk_stopped(tenant))

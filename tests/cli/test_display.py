@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tenure.v1 import cluster_pb2, job_pb2, switch_pb2
 
-from sidecar.cli.cluster import status, upgrade
+from sidecar.cli.cluster import status, upgrade, verdict
 from sidecar.cli.jobs import commands, explain
 from sidecar.cli.switches import kills
 from sidecar.story.story import build_story
@@ -118,18 +118,14 @@ def test_status_shows_items_needing_attention(capsys: pytest.CaptureFixture[str]
         tzdata_version="2026.6", cluster_tzdata_version="2026.5",
     )  # fmt: skip
     status.print_work(response)
-    shown = capsys.readouterr().out
+    shown = capsys.readouterr().out + str(verdict.format_warnings(response, None))
     for text in (
-        "3 jobs", "2 ACTIVE", "kill epoch 5", "schedules HELD BACK: the clock is 20 s ahead of the others",
-        "this node has tzdata 2026.6, the cluster uses 2026.5",
+        "3 jobs", "2 ACTIVE", "kill epoch 5", "scheduling is paused: the clock is 20 s ahead of the others",
+        "this node has time-zone rules 2026.6, but the cluster computes due times with 2026.5",
     ):  # fmt: skip
         assert text in shown
-    status.print_work(
-        cluster_pb2.GetStatusResponse(schedule_lag_ms=61_000, tzdata_version="1", cluster_tzdata_version="1")
-    )
-    shown = capsys.readouterr().out
-    assert "schedules 61.0 s behind" in shown
-    assert "zones" not in shown
+    late = cluster_pb2.GetStatusResponse(schedule_lag_ms=61_000, tzdata_version="1", cluster_tzdata_version="1")
+    assert verdict.format_warnings(late, None) == ["WARNING   schedules are 61.0 s behind"]
 
 
 def upgrading(*levels: int) -> cluster_pb2.GetStatusResponse:

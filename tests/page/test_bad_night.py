@@ -78,7 +78,7 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         night.nodes["n3"].start()
         await night.nodes["n3"].ready()
 
-        await expect(page.locator("h1")).to_have_text("All jobs are healthy")
+        await expect(page.locator("h1")).to_have_text("Nothing needs attention")
         await expect(rows).to_have_count(0)
         await expect(page.locator(".log")).to_contain_text("settled 30 calls")
         await expect(page.locator(".log")).not_to_contain_text("trigger", ignore_case=True)

@@ -105,7 +105,7 @@ async def test_jobs_that_need_attention_are_listed_and_markup_is_escaped(
     browser: Browser, server: DashboardServer
 ) -> None:
     page = await open_dashboard(browser, server, TOKEN)
-    await expect(page.get_by_role("heading", level=1)).to_have_text("2 jobs need attention")
+    await expect(page.get_by_role("heading", level=1)).to_have_text("2 problems need attention")
     await expect(page.locator("li.problem").first).to_contain_text(HOSTILE)
     await expect(page.locator("li.problem").nth(1)).to_contain_text("other/nobody")
     assert "#token" not in page.url and not await page.locator("main img").count()
@@ -128,7 +128,7 @@ async def test_dashboard_is_read_only_without_token(
     pause = switch_pb2.SWITCH_MODE_PAUSE
     await set_switch(cluster.stubs(), job, pause, tenant="default", job="well")
     page = await open_dashboard(browser, server)
-    await expect(page.get_by_role("heading", level=1)).to_have_text("1 job needs attention")
+    await expect(page.get_by_role("heading", level=1)).to_have_text("1 problem needs attention")
     await expect(page.locator("#who")).to_have_text("read only")
     await expect(page.locator("main")).to_contain_text("Stopped by a switch")
     assert await page.locator("header button:visible, .need button, .problem button").count() == 0
@@ -170,7 +170,7 @@ async def test_dashboard_reports_when_updates_stop(browser: Browser, server: Das
     await expect(page.locator("#live")).to_have_text("Live")
     await server.stop()
     await expect(page.locator("#live")).to_contain_text("Not updating", timeout=60_000)
-    await expect(page.get_by_role("heading", level=1)).to_have_text("1 job needs attention")
+    await expect(page.get_by_role("heading", level=1)).to_have_text("1 problem needs attention")
 
 
 async def confirm(page: Page, act: str, reason: str) -> None:

@@ -427,5 +427,5 @@ async def test_restore_needs_one_answer_for_all_effects(cluster, browser, server
         await page.get_by_label("Select all").check()
         await confirm(page, "Settle", "the mail log is empty")
         await eventually(lambda: len(sent) == 6, 60)
-        await expect(page.locator("h1")).to_have_text("All jobs are healthy")
+        await expect(page.locator("h1")).to_have_text("Nothing needs attention")
     assert sorted(sent) == [(to, number) for to in ("ann", "bob") for number in range(3)]

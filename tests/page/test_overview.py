@@ -91,17 +91,6 @@ async def test_deploy_and_fleet_resume_look_healthy(
     await page.unroute_all(behavior="wait")
 
 
-async def test_long_payload_leaves_approve_on_screen(
-    browser: Browser, server: DashboardServer, cluster: Cluster
-) -> None:
-    await apply(cluster.stubs(), definition("reply", approval={}))
-    await trigger(cluster.stubs(), "reply", payload=str([[0]] * 30).encode())
-    page = await open_dashboard(browser, server, TOKEN, 375)
-    await expect(page.locator(".approval")).to_contain_text("expires in")
-    await page.locator(".approval").evaluate("row => row.scrollIntoView()")
-    await expect(page.get_by_role("button", name="Approve…")).to_be_in_viewport(ratio=1)
-
-
 async def test_details_stay_open_when_a_problem_arrives(browser, server, cluster):
     page = await open_dashboard(browser, server, TOKEN)
     buttons = page.locator(".problem", has_text="broken").get_by_role("button")

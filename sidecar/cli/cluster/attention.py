@@ -73,6 +73,8 @@ def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
         yield f"example {display.quote(job.name)}: {job.explanation}"
     if job.payload_excerpt:
         yield f"work    {display.one_line(job.payload_excerpt)}"
+    if group.example_detail:
+        yield f"call    {display.one_line(f'{group.doubt.function} ({group.example_detail})')}"
     yield f"if not handled: {job.otherwise}"
     if job.runbook_url:
         yield f"runbook {job.runbook_url}"

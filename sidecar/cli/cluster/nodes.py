@@ -18,6 +18,11 @@ def is_unavailable(node: overview_pb2.NodeSummary) -> bool:
     return not node.connected or node.cannot_vote or node.not_ready_reason not in ("", "draining")
 
 
+def is_own_unavailable(now: overview_pb2.GetOverviewResponse) -> bool:
+    """Return True if the responding node is itself a problem. The status's first line then stands for its entry."""
+    return any(is_unavailable(node) for node in now.nodes if node.node_id == now.status.node_id)
+
+
 def lacks_voter(now: overview_pb2.GetOverviewResponse) -> bool:
     """Return True if a voter cannot vote, or has been unreachable for longer than a restart takes."""
     started_ms = next((each.started_wall_ms for each in now.nodes if each.node_id == now.status.node_id), 0)

@@ -9,10 +9,10 @@ from sidecar.cli.approvals import print_approvals
 from sidecar.cli.budgets import print_budgets
 from sidecar.cli.cluster import doubtful_successes, nodes
 from sidecar.cli.cluster.attention import print_attention
+from sidecar.cli.cluster.problems import Problems
 from sidecar.cli.cluster.replicas import print_sickness
 from sidecar.cli.cluster.totals import print_leases, print_totals
-from sidecar.cli.cluster.verdict import print_verdict
-from sidecar.cli.cluster.warnings import list_warnings
+from sidecar.cli.cluster.verdict import format_total, format_warnings, print_verdict
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.failures import REFUSED
 from sidecar.cli.terminal.options import OutputFormat
@@ -46,8 +46,10 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     flags = target.connection_flags
     if not status.ready:
         output.line(f"{status.node_id} is NOT READY: {status.not_ready_reason}")
-    headline = _headline(now)
-    print(headline)
+    total = Problems(target, now).count()
+    if total:
+        print(format_total(total))
+    print(_count_jobs(now))
     print_totals(now)
     _print_unavailable_nodes(now)
     print_sickness(target, now)
@@ -74,13 +76,13 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     # The offsets are from the leader's clock, which may be the wrong one.
     median_ms = round(median([each.clock_offset_ms for each in now.nodes if each.HasField("clock_offset_ms")] or [0]))
     target.print_table(headings, (_node_row(node, median_ms) for node in now.nodes))
-    output.lines(list_warnings(status, now))
+    output.lines(format_warnings(status, now))
     # On a short terminal, the first lines have scrolled away by now.
-    if (now.troubled_total or now.troubled_elections or now.sick_replicas) and sys.stdout.isatty():
-        print(f"\n{headline}; see above")
+    if total and sys.stdout.isatty():
+        print(f"\n{format_total(total)} See above.")
 
 
-def _headline(now: overview_pb2.GetOverviewResponse) -> str:
+def _count_jobs(now: overview_pb2.GetOverviewResponse) -> str:
     needs = "needs" if now.troubled_total == 1 or now.jobs_total == 1 else "need"
     jobs = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
     kinds = (overview_pb2.ATTENTION_KIND_ELECTIONS, overview_pb2.ATTENTION_KIND_REPLICAS)

@@ -37,6 +37,13 @@ class Problems:
         self._flags = target.connection_flags
         self._now = now
 
+    def count(self) -> int:
+        if self._now.HasField("verdict"):
+            return self._now.verdict.problems
+        # A sidecar before release 0.7.0 sends no count.
+        others = sum(len(entries) + max(0, unlisted) for entries, unlisted in self.by_kind())
+        return others + nodes.is_own_unavailable(self._now)
+
     def by_kind(self) -> Iterator[tuple[list[Entry], int]]:
         """Yield the entries of each kind in the order of repair, with the number that the sidecar has left out."""
         now = self._now
@@ -122,7 +129,8 @@ class Problems:
 
     def _group(self, group: overview_pb2.JobGroup) -> Entry:
         job = group.example
-        work = ": ".join(filter(None, (job.name if group.count > 1 else "", job.payload_excerpt)))
+        call = group.example_detail and f"{group.doubt.function or 'an effect'} ({group.example_detail})"
+        work = ": ".join(filter(None, (job.name if group.count > 1 else "", job.payload_excerpt, call)))
         note = f"{'For' if group.occurrences == 1 else 'Such as'} {work}" if work else ""
         if others := [name for name in group.names if name != job.name]:
             unnamed = group.count - 1 - len(others)
@@ -168,15 +176,16 @@ class Problems:
             return
         first = self._now.approvals[0]
         count = self._now.approvals_total
-        work = f"{first.function or 'a run'} of {self._name(first.tenant, first.job)}"
+        job = self._name(first.tenant, first.job)
+        work = f"call of {first.function} in {job}" if first.function else f"run of {job}"
         outcome = "approved" if display.enum(first, "otherwise") == "approve" else "rejected"
         end = f"is {outcome} unless you decide by {display.wall(first.deadline_wall_ms)[:16]} UTC"
         if count > 1:
-            sentence = f"{count} approvals are pending; the first, for {work}, {end}."
+            sentence = f"{count} approvals are pending; the first, for a {work}, {end}."
             yield Entry(sentence, f"tenure approval ls --all-tenants{self._flags}")
         else:
             command = f"tenure approval show {self._name(first.tenant, first.approval_id)}{self._flags}"
-            yield Entry(f"A request to approve {work} {end}.", command)
+            yield Entry(f"A {work} awaits approval, and {end}.", command)
 
     def _switch(self, switch: switch_pb2.Switch) -> Entry:
         if switch.job:

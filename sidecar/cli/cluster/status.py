@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from sidecar.cli.cluster.totals import ENTRIES_MAX, fetch_overview, show_totals
-from sidecar.cli.cluster.warnings import list_schedule_warnings
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -51,17 +50,18 @@ async def status(
         await show_all(target)
         return
     now = await get_status(target)
+    overview = await fetch_overview(target)
     if target.json:
         document = calls.as_dict(now)
-        overview = await fetch_overview(target)
+        if overview is not None and overview.HasField("verdict"):
+            document["verdict"] = calls.as_dict(overview.verdict)
         if overview is not None and overview.HasField("doubtful_successes"):
             document["doubtful_successes"] = calls.as_dict(overview.doubtful_successes)
         target.print(document)
         return
-    if target.output is not OutputFormat.WIDE:
-        from sidecar.cli.cluster.verdict import print_verdict
+    from sidecar.cli.cluster.verdict import format_warnings, print_verdict
 
-        overview = await fetch_overview(target)
+    if target.output is not OutputFormat.WIDE:
         # Readiness can change between the two calls, and the output must not contradict itself.
         if overview is not None and not now.ready:
             overview.status.ready = False
@@ -71,7 +71,8 @@ async def status(
         return
 
     _print_node_status(now)
-    await show_totals(target)
+    output.lines(format_warnings(now, overview))
+    show_totals(target, overview)
 
     leads = now.role == cluster_pb2.NODE_ROLE_LEADER
     rows = (_peer_row(peer, leads=leads) for peer in now.peers)
@@ -102,10 +103,6 @@ def _print_node_status(now: cluster_pb2.GetStatusResponse) -> None:
     output.line(
         f"process   version {now.version}, up {rounded_duration(now.uptime_ms)}, wall clock {display.wall(now.wall_ms)}"
     )
-    if now.open_access:
-        output.line(f"access    {now.open_access}; docs/operate/access.md explains how to set up roles")
-    for warning in now.warnings:
-        output.line(f"WARNING   {warning}")
 
 
 def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...]:
@@ -127,12 +124,11 @@ def format_releases(now: cluster_pb2.GetStatusResponse) -> str:
 
 
 def print_work(now: cluster_pb2.GetStatusResponse) -> None:
-    """Print the job counts, the active switches, and any problems of the scheduler."""
+    """Print the job counts and the active switches."""
     kept = display.pluralize(now.occurrences, "occurrence")
     output.line(f"jobs      {display.pluralize(now.jobs, 'job')}, {now.runs} running, {kept} kept")
     stopped = f"{now.switches} ACTIVE; see 'tenure switch ls'" if now.switches else "none active"
     output.line(f"switches  {stopped}; kill epoch {now.kill_epoch}")
-    output.lines(list_schedule_warnings(now))
 
 
 @calling

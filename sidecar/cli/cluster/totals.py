@@ -29,13 +29,14 @@ async def fetch_overview(target: Target) -> overview_pb2.GetOverviewResponse | N
     return now
 
 
-async def show_totals(target: Target) -> None:
-    now = await fetch_overview(target)
+def show_totals(target: Target, now: overview_pb2.GetOverviewResponse | None) -> None:
     if now is None:
         output.line("attention not known; try 'tenure status --all'")
         return
     print_leases(target, now)
     doubtful_successes.print_line(target, now)
+    if now.verdict.problems:
+        output.line(f"problems  {now.verdict.problems}")
     if now.attention:
         print_totals(now)
     elif now.troubled_total:  # A sidecar before release 0.5.0 counts only jobs.

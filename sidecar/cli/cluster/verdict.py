@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from sidecar.cli.cluster import doubtful_successes
+from sidecar.cli.cluster import doubtful_successes, nodes
 from sidecar.cli.cluster.problems import Problems
-from sidecar.cli.cluster.warnings import list_schedule_warnings, list_warnings
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.stubs import cluster_pb2, overview_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.warnings import list_warnings
 
 
 def print_verdict(
@@ -22,11 +22,11 @@ def print_verdict(
     """Print up to ``limit`` problems of each kind. ``now`` is None if the overview could not be fetched."""
     known = now or overview_pb2.GetOverviewResponse()
     problems = Problems(target, known)
-    kinds = list(problems.by_kind())
-    shown = [entry for entries, _ in kinds for entry in entries[:limit]]
-    total = sum(len(entries) + max(0, unlisted) for entries, unlisted in kinds)
+    shown = [entry for entries, _ in problems.by_kind() for entry in entries[:limit]]
+    total = problems.count()
+    unlisted = total - len(shown) - nodes.is_own_unavailable(known)
     switches = problems.switches()
-    warnings = list(_warning_lines(status, known))
+    warnings = format_warnings(status, now)
 
     node = status.node_id
     if not status.ready:
@@ -34,20 +34,22 @@ def print_verdict(
     if now is None:
         output.line(f"What needs attention is not known: tenure status --all{target.connection_flags}")
     elif total:
-        output.line(f"{display.pluralize(total, 'problem')} {'needs' if total == 1 else 'need'} attention.")
+        output.line(format_total(total))
     elif status.ready and (switches or warnings):
         output.line(f"{node} is ready, but {'some work is switched off' if switches else 'there are warnings'}.")
     elif status.ready:
         output.line(f"Nothing needs attention. {node} is ready: {_count(now)}.")
+    if status.ready and not total:
+        output.lines(map(display.one_line, _describe_leaders(target, known)))
 
     for entry in (*shown, *switches):
         output.lines(["", display.one_line(entry.sentence)])
         if entry.note:
             output.line(f"  {display.one_line(entry.note)}")
         output.line(f"    {entry.command}")
-    if total > len(shown):
+    if unlisted > 0:
         rest = "status --all" if limit else "dashboard --all-tenants"
-        output.lines(["", f"and {total - len(shown)} more: tenure {rest}{target.connection_flags}"])
+        output.lines(["", f"and {unlisted} more: tenure {rest}{target.connection_flags}"])
     if warnings:
         output.lines(["", *warnings])
     if known.doubtful_successes.latest and (shown or switches or warnings):
@@ -61,8 +63,24 @@ def _count(now: overview_pb2.GetOverviewResponse) -> str:
     return ", ".join(display.pluralize(count, noun) for noun, count in counts.items()) + deferred
 
 
-def _warning_lines(status: cluster_pb2.GetStatusResponse, now: overview_pb2.GetOverviewResponse) -> Iterator[str]:
-    yield from list_schedule_warnings(status)
-    if status.open_access:
-        yield f"access    {status.open_access}"
-    yield from list_warnings(status, now)
+def _describe_leaders(target: Target, now: overview_pb2.GetOverviewResponse) -> Iterator[str]:
+    leases = now.leaders if now.HasField("verdict") else [each for each in now.leases if each.HasField("election")]
+    for lease in leases:
+        name = f"{lease.tenant}/{lease.name}" if target.tenant_flag(lease.tenant) else lease.name
+        for holder in lease.holders:
+            process = f"pid {holder.pid}" if holder.pid else f"session {holder.session_id}"
+            state = "is stopping in" if holder.killed_by else "is led by"
+            yield f"{name} {state} {holder.agent or 'an agent'} on {holder.host or 'an unknown host'} ({process})."
+    if now.leaders_total > len(leases):
+        yield f"and {now.leaders_total - len(leases)} more: tenure lease ls --all-tenants{target.connection_flags}"
+
+
+def format_total(total: int) -> str:
+    return f"{display.pluralize(total, 'problem')} {'needs' if total == 1 else 'need'} attention."
+
+
+def format_warnings(status: cluster_pb2.GetStatusResponse, now: overview_pb2.GetOverviewResponse | None) -> list[str]:
+    """Return a line for each warning. ``status`` is used only if there is no overview."""
+    now = now or overview_pb2.GetOverviewResponse(status=status)
+    found = now.verdict.warnings if now.HasField("verdict") else list_warnings(now.status, now.nodes, now.limits)
+    return [f"WARNING   {warning}" for warning in found]

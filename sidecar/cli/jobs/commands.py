@@ -297,12 +297,19 @@ def format_next_due(job: job_pb2.Job, now_ms: int) -> str:
     return f"{format_utc(job.next_due_wall_ms)} ({format_relative(job.next_due_wall_ms, now_ms)}{mode})"
 
 
+def _format_caveat(job: job_pb2.Job) -> str:
+    approvals = f"{job.awaiting_approval} awaiting approval" if job.awaiting_approval else ""
+    return ", ".join(filter(None, (job.caveat, approvals)))
+
+
 def format_last_outcome(job: job_pb2.Job, now_ms: int) -> str:
+    caveat = _format_caveat(job)
     if not job.recent:
-        return job.caveat or "-"
+        has_outcome = job.succeeded_total or job.failed_total or job.missed_total or job.skipped_total
+        return caveat or ("-" if has_outcome else "none yet")
     last = job.recent[0]
-    if job.caveat:
-        return job.caveat if last.held else f"{job.caveat}; last {display.enum(last, 'state')}"
+    if caveat:
+        return caveat if last.held else f"{caveat}; last {display.enum(last, 'state')}"
     return f"{format_outcome(last)}, due {format_relative(last.due_wall_ms, now_ms)}"
 
 
@@ -329,8 +336,8 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     output.line(f"{line('job')}{job.tenant}/{job.name}, revision {job.revision}{mode}")
     if spec.description:
         output.line(f"{line('')}{spec.description}")
-    if job.caveat:
-        output.line(f"{line('attention')}{job.caveat}")
+    if caveat := _format_caveat(job):
+        output.line(f"{line('attention')}{caveat}")
     output.line(f"{line('owner')}{spec.owner}")
     output.line(f"{line('runbook')}{spec.runbook_url}")
 

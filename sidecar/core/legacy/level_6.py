@@ -8,6 +8,8 @@ Features that level 6 lacks
   * EXTENDED_KEYS: a default retention is a day whenever all records together use a quarter of their capacity.
   * LEASE_CHECKPOINTS: an election has no checkpoint.
   * LONG_HISTORIES: ``history_count`` is at most 1,000, and one apply removes all rows that have expired.
+  * OWNED_ELECTIONS: an election is forgotten a week after its last candidate has left, even if it has an owner.
+  * RECOVERED_TARGETS: an abandoned notification does not record that its target works again.
   * TRIGGER_ENDS: a trigger's key does not show how its work ended.
   * VOTER_ALERTS: no webhook is notified of a voter that is lost or has stopped making progress.
 """

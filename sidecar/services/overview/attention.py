@@ -10,6 +10,7 @@ from tenure.v1 import overview_pb2 as pb
 
 from sidecar.core.coordination.lease_rows import Lease
 from sidecar.duties.vitals import DRAINING
+from sidecar.services.overview.groups import Group
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.display import pluralize
 
@@ -54,6 +55,17 @@ def list_attention(
         _total(pb.ATTENTION_KIND_APPROVALS, approvals, "approval", "pending"),
     )
     return [each for each in totals if each.count]
+
+
+def count_problems(attention: Iterable[pb.Attention], groups: Sequence[Group], replica_signs: int) -> int:
+    """Return the number of entries that ``tenure status`` and the dashboard would show if their lists had no caps."""
+    totals = Counter({each.kind: each.count for each in attention})
+    # A budget that blocks jobs is shown in their entry.
+    blocking = {shortage.budget.key for group in groups if (shortage := group.members[0].shortage) is not None}
+    idle_budgets = totals[pb.ATTENTION_KIND_BUDGETS] - len(blocking)
+    approvals = min(1, totals[pb.ATTENTION_KIND_APPROVALS])
+    nodes = totals[pb.ATTENTION_KIND_NODES]
+    return nodes + totals[pb.ATTENTION_KIND_ELECTIONS] + replica_signs + len(groups) + idle_budgets + approvals
 
 
 def _is_unavailable(node: pb.NodeSummary) -> bool:

@@ -19,6 +19,7 @@ from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.jobs.reasons import without_advice
 from sidecar.services.overview.health import JobHealth
 from sidecar.services.overview.sentences import state_problem
+from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.story.doubts import ask_group
 from sidecar.story.path_holds import OF_ONE_CALL
 from sidecar.text.brief_errors import error_with_remedy
@@ -87,6 +88,8 @@ class Group(NamedTuple):
         )
         if first.doubt is not None:
             message.example_error = error_with_remedy(without_advice(first.error))
+            detail = excerpt_of(first.effect_detail.encode())
+            message.example_detail = "" if detail in example.payload_excerpt else detail
             message.doubt.function = first.doubt.function
             message.doubt.cause = first.doubt.cause
             if first.doubt.cause in OF_ONE_CALL:

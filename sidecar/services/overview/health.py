@@ -76,6 +76,8 @@ class JobHealth(NamedTuple):
     error: str = ""
     # True if a kill switch keeps the failed or missed occurrences from being retried.
     killed: bool = False
+    # The detail of the effect in doubt, such as its customer.
+    effect_detail: str = ""
 
     @property
     def troubled(self) -> bool:

@@ -16,7 +16,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
 from sidecar.services.overview.health import JobHealth, describe_reason
-from sidecar.services.translate.doubts import DoubtKind, kind_of
+from sidecar.services.translate.doubts import DoubtKind, cause_of, kind_of
 from sidecar.story.doubts import describe_cause
 
 _NO_SPEC = JobSpec(owner="", runbook_url="", schedule=Schedule(kind=ScheduleKind.MANUAL))
@@ -51,6 +51,7 @@ class JobHolds:
             else:
                 doubt = kind
                 detail = f"{kind.function or 'an effect'}: {describe_cause(kind.cause)}"
+            record = next((each for each in self._machine.doubts_of(row) if kind_of(each) == kind), None)
             yield JobHealth(
                 self._job,
                 JobCondition.JOB_CONDITION_HELD,
@@ -60,14 +61,9 @@ class JobHolds:
                 detail,
                 occurrences=self._counts[kind],
                 doubt=doubt,
-                error=self._find_error(row, kind),
+                error=record.error if record and cause_of(record) == DOUBT_CAUSE_ERROR else "",
+                effect_detail=record.effect.detail if record and record.effect else "",
             )
-
-    def _find_error(self, row: Occurrence, kind: DoubtKind | str) -> str:
-        """Return the error that has put an effect of this kind in doubt, or "" if the hold has another cause."""
-        if isinstance(kind, str) or kind.cause != DOUBT_CAUSE_ERROR:
-            return ""
-        return next((each.error for each in self._machine.doubts_of(row) if kind_of(each) == kind), "")
 
 
 def _deleted_job(tenant: str, name: str) -> Job:

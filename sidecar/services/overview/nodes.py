@@ -9,10 +9,10 @@ from tenure.v1 import overview_pb2
 from sidecar.duties.host_warnings import is_host_warning
 from sidecar.duties.vitals import ClusterEvent, PeerReport, Vitals
 from sidecar.runtime import Runtime
+from sidecar.text.warnings import NEARLY_FULL
 
 NOTES_MAX = 12
 LIMITS_MAX = 3
-NEARLY_FULL = 0.8
 
 
 class Nodes:

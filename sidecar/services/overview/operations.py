@@ -28,7 +28,7 @@ from sidecar.services.cluster import Cluster
 from sidecar.services.explain import Explainer, describe_default_decision, describe_deferral
 from sidecar.services.leases import Leases
 from sidecar.services.limits import Limits
-from sidecar.services.overview.attention import list_attention
+from sidecar.services.overview.attention import count_problems, list_attention
 from sidecar.services.overview.changes import list_changes
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
 from sidecar.services.overview.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
@@ -39,8 +39,10 @@ from sidecar.services.translate import approval_views, budget_views, doubtful_su
 from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS, describe_caveat
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
+from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.story import path_holds
 from sidecar.text.durations import duration, utc
+from sidecar.text.warnings import list_warnings
 
 SCAN_INTERVAL_S = 1.0
 # After a scan, wait at least this many times as long as the scan took. This bounds the share of CPU time for scans.
@@ -54,6 +56,7 @@ HOLDERS_MAX = 3
 LOST_MAX = 10
 RECENT_MAX = 12
 LEASES_MAX = 10
+LEADERS_MAX = 5
 ELECTIONS_MAX = 50
 COSTLIEST_MAX = 10
 SICK_MAX = 50
@@ -96,9 +99,10 @@ class Overviews(Resource):
         check.text(request.search, "search", SEARCH_BYTES_MAX)
         check.text(request.group_id, "group_id", SEARCH_BYTES_MAX)
         await self._refresh()
-        # A response depends on the request and on the tenants that the caller may see.
-        tenants = map(str.encode, (caller.peer.access.tenant, *caller.tenants))
-        cache_key = b"\n".join((request.SerializeToString(deterministic=True), *tenants))
+        # A response depends on the request and on the tenants and access tokens that the caller may see.
+        of_tokens = warn_of_tokens(self._machine.tokens(), caller.peer, self._runtime.clock.wall_ms())
+        visible = map(str.encode, (caller.peer.access.tenant, *caller.tenants, *of_tokens))
+        cache_key = b"\n".join((request.SerializeToString(deterministic=True), *visible))
         answer = self._answers.get(cache_key)
         if answer is None:
             status = await self._cluster.get_status(cluster_pb2.GetStatusRequest(), caller)
@@ -217,7 +221,8 @@ class Overviews(Resource):
         leases = self._leases.select_notable(tenants, LEASES_MAX + 1)  # The extra one shows that there are more.
         elections = self._leases.select_troubled(tenants)
         shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
-        return overview_pb2.GetOverviewResponse(
+        leaders = self._leases.select_led(tenants)
+        answer = overview_pb2.GetOverviewResponse(
             troubled=[self._summary(health) for health in shown_troubled],
             troubled_total=len(troubled),
             switches=[self._views.switch(row) for row in switches[:SHOWN_MAX]],
@@ -258,7 +263,12 @@ class Overviews(Resource):
             doubtful_successes=doubtful_successes.summarize(self._machine, tenants, self._views.now_ms()),
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),
+            leaders=[self._leases.lease_message(row, 1) for row in leaders[:LEADERS_MAX]],
+            leaders_total=len(leaders),
         )
+        answer.verdict.problems = count_problems(answer.attention, groups, len(sick))
+        answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
+        return answer
 
     def _costliest(self, scan: Iterable[JobHealth]) -> list[JobHealth]:
         """Return the jobs with the highest total cost: by money, then by model tokens."""
@@ -319,6 +329,7 @@ class Overviews(Resource):
             recent=[job_pb2.OccurrenceState.ValueType(row.state) for row in reversed(recent)],
             recent_held=[row.held for row in reversed(recent)],
             caveat=describe_caveat(self._machine, job, recent, self._views.now_ms()),
+            awaiting_approval=self._machine.count_approvals((job.tenant,), job.name),
             revision=job.revision,
             cost=budget_views.job_cost(self._machine, job),
             cause=health.cause,

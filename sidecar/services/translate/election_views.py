@@ -7,7 +7,7 @@ import re
 from tenure.v1 import election_pb2 as pb
 from tenure.v1 import lease_pb2
 
-from sidecar.core.coordination.election_health import describe_cause, forgotten_ms, recovery_ms
+from sidecar.core.coordination.election_health import describe_cause, forgotten_ms, is_kept_for_owner, recovery_ms
 from sidecar.core.coordination.elections import Election, ElectionProblem, Term
 from sidecar.core.kernel.levels import Feature
 from sidecar.text.durations import rounded_duration
@@ -16,7 +16,7 @@ from sidecar.text.elections import advise_retiring
 
 def election_message(row: Election, now_ms: int, wall_ms: int, level: int) -> pb.Election:
     """Build an election's message. ``now_ms`` is the cluster time at ``wall_ms``."""
-    ends_ms = forgotten_ms(row)
+    ends_ms = None if is_kept_for_owner(row, level) else forgotten_ms(row)
     message = pb.Election(
         spec=pb.ElectionSpec(owner=row.spec.owner, runbook_url=row.spec.runbook_url),
         terms=[_term_message(term, now_ms) for term in row.terms],

@@ -1,7 +1,7 @@
 """Makes one short line from a payload, so that a person can tell which work an occurrence is.
 
 Rules
-  * An excerpt is as secret as its payload. Put it only into a field named ``payload_excerpt``, which viewers never get.
+  * An excerpt is as secret as its payload. Put it only into a field that viewers never get (visibility.py).
   * A text is masked before it is cut, because half a credential is no longer recognized.
   * Apart from parsing JSON, the work does not grow with the payload.
 """

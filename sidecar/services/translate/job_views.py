@@ -87,6 +87,7 @@ class Views:
             flag_age_ms=max(0, wall_ms - row.flag_since_ms) if row.flag_since_ms else 0,
             runs=[self.run(run, listed=True) for run in runs],
             recent=[self.occurrence(each, listed=True, with_excerpt=not listed) for each in recent],
+            awaiting_approval=machine.count_approvals((row.tenant,), row.name),
             caveat=describe_caveat(machine, row, recent, self.now_ms()),
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),

@@ -115,6 +115,19 @@ def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[
     return sorted((row for row in rows if row.trouble), key=lambda row: row.number)
 
 
+def needs_repair(machine: Machine, row: Notification) -> bool:
+    """Return whether an undelivered notification's target is still in use, and has accepted nothing since."""
+    if row.target_recovered:
+        return False
+    defaults = (machine.default_webhooks.get(tenant) for tenant in (row.tenant, ""))
+    targets = [target for scope in defaults if scope is not None for target in scope.hooks]
+    if job := machine.job(row.tenant, row.job):
+        targets += (*job.spec.hooks, notify_of(job.spec))
+    if budget := machine.budgets.table.get((row.tenant, row.budget)):
+        targets.append(budget.spec.notify)
+    return row.target in targets
+
+
 def _notifications_about(machine: Machine, tenant: str, job: str) -> Iterator[Notification]:
     """Yield the notifications about a job and about the budgets that cover it."""
     found = machine.job(tenant, job)

@@ -26,13 +26,8 @@ const budgetName = (tenant, name) => tenant ? `${tenant}/${name}` : name
 const budgetOf = group => group.budget && budgetName(group.fleetBudget ? '' : group.example.tenant, group.budget)
 
 // `showJobs(group)` restricts the table of all jobs to one group.
-export function attentionList({ attention = [], groups = [], groupsTotal, nodes = [], budgets = [], troubledElections = [], sickReplicas = [], status }, showJobs, reload) {
-  const totalOf = kind => attention.find(each => each.kind === `ATTENTION_KIND_${kind}`)
-  const named = kind => totalOf(kind)?.names ?? []
-  function unlisted(kind, listed, noun) {
-    const more = number(totalOf(kind)?.count) - listed.length
-    return more > 0 ? [h('li', { class: 'soft pages', 'data-key': kind }, `and ${pluralize(more, noun)}`)] : []
-  }
+export function attentionList({ attention = [], groups = [], verdict, approvals, nodes = [], budgets = [], troubledElections = [], sickReplicas = [], status }, showJobs, reload) {
+  const named = kind => attention.find(each => each.kind === `ATTENTION_KIND_${kind}`)?.names ?? []
   const findBudget = name => budgets.find(each => budgetName(each.tenant, each.name) === name)
   // A budget that blocks a group of jobs is shown in that group's row.
   const hasGroup = name => groups.some(group => budgetOf(group) === name)
@@ -40,22 +35,22 @@ export function attentionList({ attention = [], groups = [], groupsTotal, nodes 
     ...nodes.filter(node => named('NODES').includes(node.nodeId)).map(node => nodeRow(node, nodes, status)),
     ...named('BUDGETS').filter(name => !hasGroup(name)).map(name => budgetRow(name, findBudget(name), reload)),
     ...troubledElections.map(lease => electionRow(lease, reload)),
-    ...unlisted('ELECTIONS', troubledElections, 'other election'),
     ...sickReplicas.map(replicaRow),
-    ...unlisted('REPLICAS', sickReplicas, 'other replica'),
     ...groups.map((group, index) => groupRow(group, index, findBudget(budgetOf(group)), showJobs, reload)),
   ]
-  const hidden = Number(groupsTotal) > groups.length && h('span', { class: 'soft' }, `${groups.length} of ${pluralize(Number(groupsTotal), 'cause')}. The table of all jobs has the rest.`)
+  // The approvals are one problem, and have their own section.
+  const unlisted = number(verdict?.problems) - rows.length - (approvals ? 1 : 0)
+  const hidden = unlisted > 0 && h('span', { class: 'soft' }, `${pluralize(unlisted, 'more problem')} not shown. See the lists of jobs, leases and budgets.`)
   return rows.length > 0 && section('Needs attention', hidden, h('ul', { class: 'attention' }, rows))
 }
 
 const soft = (...text) => h('div', { class: 'soft' }, text)
 
-// Render a problem as one sentence, the work that it concerns, and one action. The rest is folded.
+// Render a problem as one sentence, its error, the work that it concerns, and one action. The rest is folded.
 // Without a `repair` button, the action is the `guide` to the on-call page.
-const row = ({ key, kind = '', status, sentence, work, repair, guide, details, others }) => h('li', { class: `problem ${kind}`, 'data-key': key },
+const row = ({ key, kind = '', status, sentence, error, work, repair, guide, details, others }) => h('li', { class: `problem ${kind}`, 'data-key': key },
   status,
-  h('div', null, h('p', { class: 'sentence' }, sentence), work && h('p', { class: 'work' }, work)),
+  h('div', null, h('p', { class: 'sentence' }, sentence), evidence(error), work && h('p', { class: 'work' }, work)),
   h('div', { class: 'primary' }, repair || guide),
   h('details', null, h('summary', null, 'Details'), h('div', { class: 'more' }, details, h('div', { class: 'acts' }, others, repair && guide))))
 
@@ -95,7 +90,7 @@ const budgetRow = (name, budget, reload) => row({
   others: budgetsLink(),
 })
 
-const withCommand = text => text.split(/`(tenure .*)`$/).map((part, index) => index === 1 ? h('code', null, part) : part)
+export const withCommands = text => text.split(/`(tenure .*?)`(?=$|, )/).map((part, index) => index % 2 ? h('code', null, part) : part)
 const evidence = text => text && h('p', { class: 'error' }, text)
 
 // Return what to do about an election's problem, and the button for that if there is one.
@@ -122,11 +117,11 @@ export function electionRow(lease, reload) {
     key: `election ${lease.tenant}/${lease.name}`,
     status: problemState(lease),
     sentence: ['The election ', leaseLink(lease), ` ${ELECTION_PROBLEMS[problemOf(lease)]}.`],
+    error: stall ? withoutHidden(stall).detail : failed?.error,
     work: [h('span', null, spec.owner ? `owner ${spec.owner}` : 'no owner'), since(problemSinceWallMs)],
     repair: canAct() && action,
     guide: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
-    details: [h('p', null, withCommand(capitalize(explanation))), failed && h('div', null, 'Last failure: ', replica(failed.replica)),
-      evidence(stall ? withoutHidden(stall).detail : failed?.error), soft(advice)],
+    details: [h('p', null, withCommands(capitalize(explanation))), failed && h('div', null, 'Last failure: ', replica(failed.replica)), soft(advice)],
     others: link(spec.runbookUrl, 'Election runbook'),
   })
 }
@@ -139,9 +134,10 @@ function replicaRow(sick) {
     key: `replica ${sick.replica.sessionId} ${sick.handler ?? stall?.lease ?? job}`,
     status: stall ? state('late', 'Stuck') : state('failing', 'Failing'),
     sentence: `Replica ${sick.replica.agent || sick.replica.sessionId} on ${sick.replica.host || 'an unknown host'} ${stall ? 'is stuck' : 'keeps failing'}.`,
+    error: error ?? withoutHidden(stall)?.detail,
     work: [work ?? h('span', null, tenant), since(sick.sinceWallMs)],
     guide: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
-    details: [h('p', null, sick.explanation), h('p', null, replica(sick.replica)), evidence(error ?? withoutHidden(stall)?.detail),
+    details: [h('p', null, sick.explanation), h('p', null, replica(sick.replica)),
       soft(stall ? 'Restart that process, which may need SIGKILL.' : "Fix the error's cause, or stop that process.")],
   })
 }
@@ -170,13 +166,15 @@ function groupRow(group, index, budget, showJobs, reload) {
   const { exampleError } = withoutHidden(group)
   // The job's explanation is about one occurrence, so omit it where it would bury an error that many have in common.
   const hasSharedError = exampleError && group.occurrences > 1
+  const effect = group.exampleDetail && `${group.doubt.function ?? 'an effect'} (${group.exampleDetail})`
+  const payloadExcerpt = [job.payloadExcerpt, effect].filter(Boolean).join(': ')
   const owners = group.owners > 1 ? `${group.owners} owners` : job.owner && `Owner: ${job.owner}`
   return row({
     key: group.groupId,
     kind: count > 1 ? 'group' : '',
     status: condition(job),
     sentence: renderTimes(group.sentence),
-    work: [h('span', null, job.dueWallMs && [workLink({ ...job, job: job.name }), ' in '], jobLink(job), andMore((number(group.occurrences) || count) - 1)), since(group.sinceWallMs)],
+    work: [h('span', null, job.dueWallMs && [workLink({ ...job, job: job.name, payloadExcerpt }), ' in '], jobLink(job), andMore((number(group.occurrences) || count) - 1)), since(group.sinceWallMs)],
     repair,
     guide: runbookLink(job),
     details: [count > 1 && h('p', null, 'Jobs: ', jobLink(job), group.names.slice(1).map(name => [', ', jobLink({ ...job, name })]), andMore(count - group.names.length)),

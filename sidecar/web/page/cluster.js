@@ -66,7 +66,7 @@ const USAGE_HIGH = 0.8
 const hasReported = node => node.connected && node.heardWallMs
 
 // Return one line, which names every value that the folded tables highlight.
-export function summarizeCluster({ nodes = [], limits: [fullest] = [], teams: all = [], status }) {
+export function summarizeCluster({ nodes = [], limits: [fullest] = [], teams: all = [], status, verdict }) {
   function concernsOf(node) {
     if (!node.connected) return [`${node.nodeId} is unreachable`]
     if (node.notReadyReason) return [`${node.nodeId} is not ready`]
@@ -75,7 +75,7 @@ export function summarizeCluster({ nodes = [], limits: [fullest] = [], teams: al
   }
   const concerns = nodes.flatMap(concernsOf)
   if (ratio(fullest?.used ?? 0, fullest?.of) > USAGE_HIGH) concerns.push(`close to its limit of ${fullest.limit.replaceAll('_', ' ')}`)
-  if (!status.ready || [status, ...nodes].some(each => each.warnings)) concerns.push('see the warning above')
+  if (!status.ready || verdict?.warnings) concerns.push('see the warning above')
   const agents = all.reduce((sum, team) => sum + Number(team.agents ?? 0), 0)
   return [concerns.length ? state('late', `Cluster: ${concerns.join(', ')}`) : state('fine', 'Cluster healthy'),
     h('span', { class: 'soft' }, ` ${pluralize(nodes.length, 'node')}, ${pluralize(agents, 'agent')}`)]
@@ -90,7 +90,7 @@ export function cluster({ nodes = [], limits = [], status }, reload) {
   })
   const [fullest] = limits
   const usage = ratio(fullest?.used ?? 0, fullest?.of)
-  const largestUser = fullest?.tenant ? `, largest user: ${fullest.tenant}` : ''
+  const largestUser = fullest?.tenant ? `, ${fullest.quota ? 'the quota of' : 'largest user:'} ${fullest.tenant}` : ''
   const full = fullest && `Fullest limit: ${fullest.limit.replaceAll('_', ' ')}, ${Math.round(100 * usage)} %${largestUser}.`
   return [
     table([[''], ...nodes.map(node => [node.nodeId])], rows, 'nodes'),

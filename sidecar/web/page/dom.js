@@ -139,10 +139,18 @@ export const problemState = lease => problemOf(lease) && state(...PROBLEMS[probl
 export const HELD = 'Held for review'
 const BLOCKING = /AUTOMATIC_PAUSE|BUDGET/
 
+// A job without a problem is fine only once it has succeeded, and while it waits for nobody.
+function idleState({ awaitingApproval, caveat, lastSuccessWallMs, recent: outcomes }) {
+  if (awaitingApproval) return state('held', 'Needs approval')
+  if (caveat) return state('missed', capitalize(caveat))
+  if (lastSuccessWallMs || outcomes?.includes('OCCURRENCE_STATE_SUCCEEDED')) return state('fine', 'Fine')
+  return state('skipped', outcomes ? 'No success yet' : 'New')
+}
+
 export function condition(job) {
   if (BLOCKING.test(job.cause ?? '')) return state('late', 'Blocked')
   const name = word(job.condition, 'JOB_CONDITION_')
-  if (name === 'fine' && job.caveat) return state('missed', capitalize(job.caveat))
+  if (name === 'fine') return idleState(job)
   return state(name, name === 'held' ? HELD : capitalize(name))
 }
 

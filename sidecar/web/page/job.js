@@ -38,7 +38,7 @@ async function loadJob(tenant, name) {
     call('ApprovalService.ListApprovals', { tenant, job: name }),
     listAll('JobService.ListOccurrences', { tenant, job: name, heldOnly: true }, 'occurrences'),
   ])
-  const summary = overview.jobs?.find(each => each.name === name) ?? { ...of, revision: job.revision, condition: 'JOB_CONDITION_FINE' }
+  const summary = overview.jobs?.find(each => each.name === name) ?? { ...of, revision: job.revision, recent: job.recent?.map(each => each.state).reverse(), condition: 'JOB_CONDITION_FINE' }
   return { job, occurrences, hasOlder, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], waitingTotal: Number(pending.total ?? 0), held }
 }
 
@@ -62,12 +62,11 @@ export function show({ job, occurrences, hasOlder, revisions, runs, next, summar
   // Do not offer a trigger or a backfill while an occurrence is held, because either could repeat its effects.
   const mayRun = canAct() && !held.length && !occurrences.some(doubtCount)
   const runButtons = mayRun && [button('Backfill a period…', () => backfill(job, reload)), button('Run now…', () => trigger(job, reload))]
-  const onlyNeedsApproval = waiting.length > 0 && summary.condition === 'JOB_CONDITION_FINE'
   return [
     h('p', null, h('a', { href: '#/' }, 'All jobs'), ` / ${job.tenant}`),
     h('div', { class: 'job-head' },
       h('div', { class: 'top' },
-        h('div', null, h('div', { class: 'title' }, h('h1', { tabindex: -1 }, job.name), onlyNeedsApproval ? state('held', 'Needs approval') : condition(summary)),
+        h('div', null, h('div', { class: 'title' }, h('h1', { tabindex: -1 }, job.name), condition({ ...summary, awaitingApproval: waitingTotal })),
           spec.owner && h('p', { class: 'soft' }, `Owner: ${spec.owner}`)),
         facts(totals)),
       summary.explanation && describeProblem(summary),

@@ -3,7 +3,7 @@
 import { resume, stopButton } from './actions.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
-import { attentionList } from './attention.js'
+import { attentionList, withCommands } from './attention.js'
 import { changeList, timelineMarks } from './changes.js'
 import { cluster, countMissingAgents, events, summarizeCluster, teams } from './cluster.js'
 import { button } from './dialog.js'
@@ -28,22 +28,24 @@ export async function load() {
   return call('OverviewService.GetOverview', { search: filter.search, conditions, pageToken: filter.page, groupId: filter.group?.groupId, omitTroubled: true })
 }
 
-function headline(now, troubled, total) {
+const describeProblems = count => `${pluralize(count, 'problem')} ${count === 1 ? 'needs' : 'need'} attention`
+
+// The cases and their order are those of `tenure status`.
+function headline(now, problems, jobs) {
   if (!now.status.ready) return 'Tenure is not ready'
-  if (troubled) return `${pluralize(troubled, 'job')} ${troubled === 1 ? 'needs' : 'need'} attention`
-  const otherProblem = now.attention?.[0].text
-  if (otherProblem != null) return otherProblem
-  if (total) return 'All jobs are healthy'
-  return now.leases ? 'Nothing needs attention' : 'No jobs yet'
+  if (problems) return describeProblems(problems)
+  if (now.switches) return 'Some work is switched off'
+  if (now.verdict.warnings) return 'There are warnings'
+  return jobs || now.leases ? 'Nothing needs attention' : 'No jobs yet'
 }
 
 export function show(now, reload) {
-  const troubled = Number(now.troubledTotal ?? 0)
+  // During an upgrade, a proxy can pass the call to an older node, which sends no verdict.
+  now.verdict ??= { problems: now.attention?.length, warnings: now.status.warnings }
+  const problems = Number(now.verdict.problems ?? 0)
   const pending = Number(now.approvalsTotal ?? 0)
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0)
-  const title = headline(now, troubled, total)
-  const badge = now.attention ? `(${troubled || now.attention[0].count}) ` : ''
-  document.title = `${badge}Tenure`
+  document.title = problems ? `(${problems}) Tenure` : 'Tenure'
   const showJobs = async group => {
     Object.assign(filter, { search: '', conditions: [], page: '', group })
     await reload()
@@ -51,8 +53,8 @@ export function show(now, reload) {
   }
   const lately = timeline(now.teams ?? [], timelineMarks(now))
   return [
-    h('h1', { tabindex: -1 }, title),
-    summary(now, title),
+    h('h1', { tabindex: -1 }, headline(now, problems, total)),
+    summary(now, problems),
     now.doubtfulSuccesses && doubtfulSuccesses(now.doubtfulSuccesses),
     !total && !now.leases && h('p', { class: 'soft' }, 'Define a job in a file and run ', h('code', null, 'tenure job apply -f jobs.yaml'), '.'),
     attentionList(now, showJobs, reload),
@@ -67,18 +69,18 @@ export function show(now, reload) {
 }
 
 // Summarize the state of the fleet in a few sentences.
-function summary(now, title) {
+function summary(now, problems) {
   const totals = (now.attention ?? []).map(each => each.text).join(', ')
   const switches = Number(now.switchesTotal ?? 0)
   const missing = (now.teams ?? []).reduce((sum, team) => sum + countMissingAgents(team), 0)
-  const warnings = new Set([...now.status.warnings ?? [], ...(now.nodes ?? []).flatMap(node => node.warnings ?? [])])
   return [
     !now.status.ready && h('p', { class: 'wrong' }, now.status.notReadyReason),
     h('p', { class: 'say' }, [
-      totals && totals !== title && `${totals}. `,
+      !now.status.ready && problems > 0 && `${describeProblems(problems)}: `,
+      totals && `${totals}. `,
       switches > 0 && `${switches.toLocaleString('en')} ${switches === 1 ? 'switch is' : 'switches are'} active. `,
       missing > 0 && h('b', null, `${pluralize(missing, 'agent')} recently lost.`)]),
-    [...warnings].map(text => h('p', { class: 'warning' }, text)),
+    now.verdict.warnings?.map(text => h('p', { class: 'warning' }, h('b', null, 'Warning: '), withCommands(text))),
   ]
 }
 

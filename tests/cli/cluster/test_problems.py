@@ -53,7 +53,7 @@ CASES = {
     "no_slot": ("No agent has a free slot for mail.", "slot", "JOB_CAUSE_NO_FREE_SLOT"),
     "waiting": ("has waited for over a minute", "waits for the occurrence", "JOB_CAUSE_WAITING"),
     "overdue": ("mail is overdue", "should have succeeded", "JOB_CAUSE_OVERDUE"),
-    "approval": ("a run of mail is rejected unless", "ann", "ATTENTION_KIND_APPROVALS"),
+    "approval": ("A run of mail awaits approval, and is rejected unless", "ann", "ATTENTION_KIND_APPROVALS"),
     "approvals": ("2 approvals are pending", "ann", ""),
     "failing_terms": ("3 terms in a row", "KeyError", "ELECTION_PROBLEM_FAILING ATTENTION_KIND_ELECTIONS"),
     "no_leader": ("there is no leader", "tenure lease retire", "ELECTION_PROBLEM_NO_LEADER"),

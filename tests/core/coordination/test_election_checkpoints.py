@@ -84,8 +84,8 @@ def test_only_retiring_deletes_a_checkpoint(world, state, monkeypatch):
     world.wait(2 * REMEMBERED_MS)
     assert world.row.checkpoint.state == state
     world.do(c.RetireElection(**X, **BY))
-    world.acquire(world.open("c"))
+    world.acquire(world.open("c"), election=c.ElectionSpec())
     assert world.row.checkpoint is None
     world.release()
     world.wait(REMEMBERED_MS)
-    assert not world.machine.elections()
+    assert world.machine.election("t", "x") is None

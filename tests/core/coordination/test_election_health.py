@@ -7,9 +7,10 @@ import pytest
 from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.commands import SwitchMode, TermEnd
-from sidecar.core.coordination.election_health import describe_cause
+from sidecar.core.coordination import elections
+from sidecar.core.coordination.election_health import REMEMBERED_MS, describe_cause
 from sidecar.core.jobs.restored import Restored
-from tests.core.coordination.campaign import HOUR_MS, SPEC, WALL_MS, Campaign
+from tests.core.coordination.campaign import BY, HOUR_MS, SPEC, WALL_MS, Campaign, X
 
 
 def test_abandoned_election_alerts_and_is_forgotten() -> None:
@@ -114,3 +115,31 @@ def test_restore_keeps_election_and_ends_stall() -> None:
     assert (e.leader, e.state, e.row.spec, e.row.failed_terms) == ("", "none", SPEC, 0)
     e.wait(1)
     assert e.state == "no_leader"
+
+
+@pytest.mark.parametrize("level", [6, 7])
+def test_owned_election_alerts_until_it_is_retired(level: int) -> None:
+    e = Campaign(level)
+    e.acquire(e.a)
+    e.acquire(e.a, name="unowned", election=c.ElectionSpec())
+    e.close(e.a)
+    e.wait(HOUR_MS)
+    e.do(c.SetLevel(level=7, release="0", actor="ann"))
+    e.wait(60 * REMEMBERED_MS)
+    assert e.state == "no_leader, alerting" and e.machine.elections() == [e.row]
+    e.do(c.RetireElection(**X, **BY))
+    assert not e.machine.elections()
+
+
+@pytest.mark.parametrize(("limit", "tenant"), [("ELECTIONS_PER_TENANT_MAX", "t"), ("ELECTIONS_MAX", "u")])
+def test_owned_election_gives_way_only_after_a_week(monkeypatch: pytest.MonkeyPatch, limit: str, tenant: str) -> None:
+    monkeypatch.setattr(elections, limit, 1)
+    e = Campaign(7)
+    e.lead(TermEnd.SHUTDOWN)
+    e.wait(REMEMBERED_MS)
+    e.acquire(e.open("back"))
+    e.release()
+    for wait_ms, name, kept in ((REMEMBERED_MS - 1, "y", "x"), (1, "z", "z")):
+        e.wait(wait_ms)
+        e.acquire(e.open(name, tenant=tenant), tenant=tenant, name=name)
+        assert [row.name for row in e.machine.elections()] == [kept]

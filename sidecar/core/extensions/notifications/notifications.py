@@ -92,6 +92,8 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     ends: Annotated[str, Since(Feature.ALERTS)] = ""  # for the end of an alert, the ``what`` that opened it
     election: Annotated[str, Since(Feature.ELECTIONS)] = ""  # if it is set, ``job`` is empty
     node: Annotated[str, Since(Feature.VOTER_ALERTS)] = ""  # a voter; if it is set, ``tenant`` and ``job`` are empty
+    # True if it was abandoned, and its target has accepted another notification since.
+    target_recovered: Annotated[bool, Since(Feature.RECOVERED_TARGETS)] = False
 
     @property
     def is_ending(self) -> bool:

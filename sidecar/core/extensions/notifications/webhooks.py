@@ -217,6 +217,7 @@ class Notifications(JobListener):
                 self._record_failure(row, command.trouble)
             else:
                 self._remove(row)
+                self._mark_recovered(row)
         return self._done_result()
 
     def record_message(self, command: RecordMessage) -> Done:
@@ -224,6 +225,7 @@ class Notifications(JobListener):
 
         A delivered message also abandons the older notifications that would now arrive out of order.
         """
+        sent = [row for number, _, _ in command.sent if (row := self.notifications.get(number))]
         for number, tries, times_sent in command.sent:
             row = self.notifications.get(number)
             # Another number of tries means that this attempt's outcome is already recorded.
@@ -239,7 +241,17 @@ class Notifications(JobListener):
         if is_delivered:
             for number in command.overtaken:
                 self._abandon_overtaken(number)
+            if sent:
+                self._mark_recovered(sent[0])
         return self._done_result()
+
+    def _mark_recovered(self, delivered: Notification) -> None:
+        """Note in the tenant's abandoned notifications that their target works again."""
+        if not self._context.has(Feature.RECOVERED_TARGETS):
+            return
+        for row in list(self.outboxes.get(delivered.tenant, {}).values()):
+            if row.next_ms == _ABANDONED and row.target == delivered.target and not row.target_recovered:
+                self._put(replace(row, target_recovered=True))
 
     def _abandon_overtaken(self, number: int) -> None:
         row = self.notifications.get(number)

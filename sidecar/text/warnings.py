@@ -1,0 +1,83 @@
+"""Collects the warnings of ``tenure status`` and the dashboard.
+
+The sidecar sends this list in its overview. The CLI builds it itself only if it gets none, as from an older release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from sidecar.text.display import pluralize
+from sidecar.text.durations import rounded_duration
+
+if TYPE_CHECKING:
+    from tenure.v1.cluster_pb2 import GetStatusResponse
+    from tenure.v1.overview_pb2 import LimitUse, NodeSummary
+
+NEARLY_FULL = 0.8
+LIMITS_SHOWN_MAX = 10
+# The delay between a due time and its Raft log entry is shown only above this value. A smaller delay is normal.
+SCHEDULE_LAG_SHOWN_MS = 2_000
+
+
+def list_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary], limits: Iterable[LimitUse]) -> list[str]:
+    found = (*_warn_of_node(status), *status.warnings, *_list_peer_warnings(status, nodes), *_warn_of_limits(limits))
+    return list(dict.fromkeys(found))
+
+
+def warn_of_paused_scheduling(reason: str) -> str:
+    return f"scheduling is paused: {reason}"
+
+
+def warn_of_zone_rules(own: str, of_cluster: str) -> str:
+    return (
+        f"this node has time-zone rules {own}, but the cluster computes due times with {of_cluster}. "
+        "Install the same tzdata on every node"
+    )
+
+
+def _warn_of_node(status: GetStatusResponse) -> Iterator[str]:
+    """Yield the warnings that follow from the status's fields, which a caller in one tenant also gets."""
+    if status.schedule_held_reason:
+        yield warn_of_paused_scheduling(status.schedule_held_reason)
+    elif status.schedule_lag_ms > SCHEDULE_LAG_SHOWN_MS:
+        yield f"schedules are {rounded_duration(status.schedule_lag_ms)} behind"
+    if status.cluster_tzdata_version not in ("", status.tzdata_version):
+        yield warn_of_zone_rules(status.tzdata_version, status.cluster_tzdata_version)
+    if status.open_access:
+        yield f"{status.open_access}; docs/operate/access.md explains how to set up roles"
+
+
+def _list_peer_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary]) -> list[str]:
+    """Return the warnings that only other nodes have, each after the names of those nodes."""
+    reporters: dict[str, list[str]] = {}
+    for node in nodes:
+        for warning in node.warnings:
+            # A health report has only the start of a long warning.
+            if node.node_id != status.node_id and not any(each.startswith(warning) for each in status.warnings):
+                reporters.setdefault(warning, []).append(node.node_id)
+    return [f"{', '.join(names)}: {warning}" for warning, names in reporters.items()]
+
+
+def _warn_of_limits(limits: Iterable[LimitUse]) -> Iterator[str]:
+    nearly_full = [limit for limit in limits if limit.used > NEARLY_FULL * limit.of]
+    yield from map(_warn_of_limit, nearly_full[:LIMITS_SHOWN_MAX])
+    if rest := nearly_full[LIMITS_SHOWN_MAX:]:
+        yield f"and {pluralize(len(rest), 'more limit')}: `tenure tenant ls`"
+
+
+def _warn_of_limit(limit: LimitUse) -> str:
+    scope = f"tenant {limit.tenant}" if limit.tenant else "the cluster"
+    if limit.limit == "elections":
+        return (
+            f"{scope} has {limit.used} of at most {limit.of} elections, and further leaders get no "
+            "checkpoint and no alerts. Retire unused elections: see `tenure lease retire --help`"
+        )
+    percent = 100 * limit.used // max(1, limit.of)
+    if limit.quota:
+        is_fixed = not limit.tenant or limit.limit in ("budgets", "shared_limits")
+        remedy = "remove those that are unused" if is_fixed else "see docs/operate/access.md#tenant-quotas"
+        return f"{scope} uses {percent} % of its quota of {limit.limit}; {remedy}"
+    most = f", most of it by {limit.tenant}" if limit.tenant else ""
+    return f"the limit of {limit.limit} is {percent} % full{most}; see docs/operate/runbook-sidecars.md#memory-and-disk"

@@ -1,0 +1,87 @@
+"""The dashboard agrees with ``tenure status``, and shows the facts before its buttons."""
+
+import json
+
+import pytest
+from playwright.async_api import expect
+
+from sidecar.services.overview import groups, operations
+from tests.cli.cluster.test_problems import paste
+from tests.cli.cluster.test_problems import scene as scene
+from tests.cli.cluster.test_verdict import cause_six_problems
+from tests.cli.cluster.test_warnings import do, list_shown
+from tests.page.test_dashboard import browser as browser
+from tests.page.test_dashboard import open_dashboard
+from tests.page.test_dashboard import server as server
+from tests.services.work import trigger
+
+
+@pytest.fixture
+def cluster(scene):
+    return scene.cluster
+
+
+@pytest.fixture
+async def token(scene):
+    return (await do("auth token create ann --role operator --all-tenants --reason test")).strip()
+
+
+@pytest.mark.parametrize("width", [375, 1_280])
+async def test_count_and_rows_match_status(scene, browser, server, token, width):
+    await cause_six_problems(scene)
+    await scene.define("fresh")
+    page = await open_dashboard(browser, server, token, width)
+    headline = (await do("status")).partition(".")[0]
+    await expect(page.locator("h1")).to_have_text(headline)
+    await expect(page).to_have_title("(6) Tenure")
+    for text in ("KeyError", "mail.py:7", "send (to ann)"):
+        await expect(page.locator(".attention").get_by_text(text)).to_be_visible()
+    await expect(page.locator(".jobs .state")).to_have_text(["New", "Held for review", "Needs approval", "Blocked"])
+
+    scene.patch.setattr(groups, "GROUPS_MAX", 1)
+    scene.patch.setattr(operations, "ELECTIONS_MAX", 0)
+    await page.reload()
+    await expect(page.get_by_text("more problems not shown")).to_be_visible()
+    await expect(page.locator("h1")).to_have_text(headline)
+
+
+async def test_warnings_and_switches_are_not_calm(scene, browser, server, token):
+    page = await open_dashboard(browser, server, token, 375)
+    await expect(page.locator("h1")).to_have_text("Nothing needs attention")
+    await expect(page.locator(".jobs .state")).to_have_text("Fine")
+    runtime = scene.cluster[0].runtime
+    scene.patch.setattr(runtime.clock, "wall_ms", lambda read=runtime.clock.wall_ms: read() + 89 * 86_400_000)
+    scene.patch.setattr(runtime.scheduler, "lag_ms", lambda: 3_000)
+    lag, expiry = await list_shown()
+    await expect(page.locator(".warning")).to_have_text([f"Warning: {each}".replace("`", "") for each in (lag, expiry)])
+    await expect(page.locator("h1")).to_have_text("There are warnings")
+    assert await page.evaluate("document.documentElement.scrollWidth") <= 375
+    await scene.pause()
+    await expect(page.locator("h1")).to_have_text("Some work is switched off")
+
+
+@pytest.mark.parametrize("width", [375, 900])
+async def test_values_precede_each_approve_button(scene, browser, server, token, width):
+    async def check(place):
+        facts = await page.locator(f"{place} .approval-facts").bounding_box()
+        button = await page.locator(place).get_by_role("button", name="Approve").bounding_box()
+        assert facts["y"] + facts["height"] <= button["y"] or (width > 375 and facts["x"] + 300 < button["x"]), place
+
+    await scene.define(approval={})
+    await trigger(scene.stubs, "mail", payload=json.dumps({"usd": 240, "items": list(range(60))}).encode())
+    page = await open_dashboard(browser, server, token, width)
+    home = f"http://127.0.0.1:{server.port}"
+    await check(".approval")
+    await page.get_by_role("button", name="Approve…").click()
+    await check("dialog")
+    await expect(page.locator("dialog").get_by_text("Payload (")).to_be_in_viewport()
+    await page.keyboard.press("Escape")
+    for link, heading in (("Budgets", "udget"), ("default/mail", "mail")):
+        await page.get_by_role("link", name=link).first.click()
+        await expect(page.locator("h1")).to_contain_text(heading)
+        await check(".approval")
+    await page.locator(".approval").get_by_role("link", name="expires").click()
+    await check(".occurrence")
+    [approval] = (await paste("tenure approval ls --json")).json()
+    await page.goto((await do(f"approval link {approval['approval_id']} --at {home} --reason test")).split()[0])
+    await check("main")
