@@ -445,6 +445,8 @@ class Machine(Reads):
             recheck_ready_jobs(context)
         if before < Feature.ZONE_UPDATES <= context.level:
             recompute_zoned_jobs(context)
+        if before < Feature.BACKOFF_EVIDENCE <= context.level:
+            recheck_ready_jobs(context)  # Work that waits for a failing replica may now belong in another side queue.
         if before < Feature.EXPIRED_TERMS <= context.level:
             recheck_failed_terms(context)
         return self._done_result()

@@ -15,6 +15,7 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import EndCause, Why
 from sidecar.text import display, sentences
 from sidecar.text.reasons import describe
+from sidecar.text.replicas import name_replica
 
 # A wait in the queue that has ended within this time is not worth a row.
 SHORT_WAIT_MS = 1_000
@@ -81,6 +82,7 @@ class _Timeline:
         self.periods: list[Period] = []
         self.current: Period | None = None  # the attempt or wait that has not ended
         self._attempts = 0
+        self._sessions: dict[tuple[str, int], str] = {}  # the first of each host and process id
         self._answered_ms: int | None = None
 
     def add(self, step: job_pb2.OccurrenceStep, *, more_decisions: bool) -> None:
@@ -143,9 +145,9 @@ class _Timeline:
             self.current = attempt = self._append(PERIOD_KIND_ATTEMPT, step, "Running")
             attempt.attempt = step.attempt
             attempt.run_id = step.run_id
-            attempt.replica = step.agent or "an agent"
-            if step.host:
-                attempt.replica += f" on {step.host}"
+            # Containers on one host's network can all have the same process id.
+            is_unique = self._sessions.setdefault((step.host, step.pid), step.session_id) == step.session_id
+            attempt.replica = name_replica(step.agent, step.host, step.pid if is_unique else 0, step.session_id)
 
     def _end_attempt(self, attempt: Period, step: job_pb2.OccurrenceStep) -> None:
         """Close the attempt. Its text is the occurrence's outcome if that ends too, or else why the run ended."""

@@ -56,6 +56,12 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     # An operator opened the session, so agents cannot use it.
     of_operator: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
 
+    @property
+    def pid(self) -> str:
+        """The process id that the client has stated, or "" if it is missing or no number."""
+        pid = dict(self.labels).get("pid", "")
+        return pid if pid.isascii() and pid.isdecimal() and len(pid) < 10 else ""
+
 
 SESSIONS = Table(0, list[Session])
 NODES_AWAY = Value[tuple[str, ...]](9, tuple[str, ...], (), since=Feature.LOST_WORKERS)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from enum import IntEnum, unique
 from hashlib import blake2b
+from itertools import takewhile
 from typing import TYPE_CHECKING, Annotated, Protocol
 
 import msgspec
@@ -87,6 +88,7 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, 
     actor: str = ""
     reason: str = ""
     identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``actor``
+    pid: Annotated[str, Since(Feature.TIMELINE_PIDS)] = ""
 
 
 # The order in which snapshots store the fields of ``Occurrence``. A new field goes last, and none is moved or removed.
@@ -294,6 +296,13 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
         return self.disturbed - self.disturbed_before_progress
 
     @property
+    def lost_in_a_row(self) -> int:
+        """Like ``disturbed_in_a_row``, but any other end of an attempt starts the count again."""
+        ends = (entry.cause for entry in reversed(self.steps) if entry.what == "run_ended")
+        lost = takewhile(lambda cause: cause == reasons.EndCause.LOST, ends)
+        return min(self.disturbed_in_a_row, sum(1 for _ in lost))
+
+    @property
     def question(self) -> ApprovalRequest | None:
         return None if self.wait is None else self.wait.question
 
@@ -369,7 +378,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     def is_undone_trigger(self) -> bool:
         """True if a trigger with its own payload has ended with work left, and no operator has given it up."""
         is_payload_trigger = self.origin is Origin.TRIGGER and self.payload is not None
-        return is_payload_trigger and self.resumable and not self.is_resolved
+        has_lost_too_many = self.reason == reasons.LOST_TOO_MANY
+        return is_payload_trigger and (self.resumable or has_lost_too_many) and not self.is_resolved
 
     @property
     def is_resolved(self) -> bool:

@@ -70,6 +70,8 @@ from sidecar.core.kernel.snapshot import Saved, Table
 EVICTIONS_MAX = 100
 # When the byte limit is reached, results of at least this size are dropped first, before whole rows are evicted.
 LARGE_BYTES = 4_096
+# An occurrence needs attention once it has lost this many replicas in a row.
+LOSSES_SHOWN = 5
 
 # ---- the index of one job ------------------------------------------------------------------------------------------
 
@@ -83,7 +85,7 @@ class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "backlog", "counted", "held", "held_since", "history", "key", "notable", "order", "ready", "running",
+        "backlog", "counted", "held", "held_since", "history", "key", "losing", "notable", "order", "ready", "running",
         "scheduled", "special", "undone",
     )  # fmt: skip
 
@@ -98,6 +100,7 @@ class JobIndex:
         self.undone: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the triggers that keep their payload
         self.counted: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the rows that ``history_count`` limits
         self.special: dict[tuple[int, int], None] = {}  # without the rows that a sweep is to end
+        self.losing: list[tuple[int, int, int]] = []  # see ``_losing_entry``; sorted
         self.backlog = Backlog(sweeps)
         self.running = 0
         self.ready: dict[Lane, list[Position]] = {}
@@ -492,6 +495,8 @@ class OccurrenceTable(Part, ABC):
         self.open[index.key] = None
         if _is_special(row) and not self.is_ending(row):
             index.special[position] = None
+        if row.disturbed and (losing := _losing_entry(row)):
+            insort(index.losing, losing)
 
         index.backlog.add(row)
         if row.state is OccurrenceState.PENDING:
@@ -545,6 +550,8 @@ class OccurrenceTable(Part, ABC):
         """Undo ``_add_unfinished``."""
         position = (row.due_ms, row.sequence)
         index.special.pop(position, None)
+        if row.disturbed and (losing := _losing_entry(row)):
+            del index.losing[bisect_left(index.losing, losing)]
         index.backlog.remove(row)
         if not (index.backlog.groups or index.backlog.sweeps):
             del self.open[index.key]
@@ -840,6 +847,12 @@ def _need_of(row: Occurrence) -> Need:
     if not row.can_continue:
         return Need.NONE
     return Need.REVIEW if row.held else Need.RETRY
+
+
+def _losing_entry(row: Occurrence) -> tuple[int, int, int] | None:
+    """Return (negated losses, due_ms, sequence) of an unfinished row that keeps losing its replica."""
+    lost = row.lost_in_a_row
+    return (-lost, row.due_ms, row.sequence) if lost >= LOSSES_SHOWN else None
 
 
 def _is_special(row: Occurrence) -> bool:

@@ -117,6 +117,7 @@ def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
 
 # The reasons of held occurrences whose detail decides what happens next.
 IN_DOUBT_CANCELLED = write(Why.IN_DOUBT, "cancelled")
+LOST_TOO_MANY = write(Why.HOLDER_LOST, Why.WORKERS_LOST)
 SETTLED_AT_MOST_ONCE = write(Why.SETTLED, Why.AT_MOST_ONCE)
 SETTLED_KILLED = write(Why.SETTLED, Why.KILLED)
 DEFERRED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred")

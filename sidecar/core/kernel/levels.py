@@ -127,6 +127,8 @@ class Feature(IntEnum):
     ZONE_UPDATES = 6
     STALLS = 6
     # Release 0.7.0
+    BACKOFF_EVIDENCE = 7
+    DEATHS = 7
     DEFINITIONS_EVICT = 7
     DOUBTFUL_SUCCESSES = 7
     EXPIRED_TERMS = 7
@@ -135,6 +137,7 @@ class Feature(IntEnum):
     LONG_HISTORIES = 7
     OWNED_ELECTIONS = 7
     RECOVERED_TARGETS = 7
+    TIMELINE_PIDS = 7
     TRIGGER_ENDS = 7
     VOTER_ALERTS = 7
 

@@ -388,6 +388,7 @@ def _step(row: TimelineEntry) -> job_pb2.OccurrenceStep:
         session_id=row.session,
         agent=row.agent,
         host=row.host,
+        pid=int(row.pid or 0),
         cause=row.cause,
         actor=row.actor,
         identity=row.identity,

@@ -109,6 +109,11 @@ class Groups:
             if not lengths:
                 del self._lengths[tenant]
 
+    def with_handler(self, tenant: str, handler: str) -> list[Group]:
+        """Return the groups that serve exactly this name or pattern."""
+        index = self._prefix if handler.endswith("*") else self._exact
+        return list(index.get((tenant, handler.removesuffix("*")), {}).values())
+
     def serving(self, tenant: str, job: str) -> list[Group]:
         """Return the groups that serve a job, by its exact name or by a prefix of it."""
         found: dict[GroupKey, Group] = dict(self._exact.get((tenant, job), ()))

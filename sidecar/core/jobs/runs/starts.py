@@ -243,9 +243,10 @@ class RunStarts(Part):
         row = self._old_keys.mark_start(row, session.session, claimed=claimed)
         row = self._occurrences.without_report_wait(row, job)
         row = self._as_running(row, run)
+        pid = session.pid if context.has(Feature.TIMELINE_PIDS) else ""
         self._occurrences.put(
             self._occurrences.with_timeline_entry(
-                row, "assigned", run=run.run, session=session.session, agent=session.agent, host=session.host
+                row, "assigned", run=run.run, session=session.session, agent=session.agent, host=session.host, pid=pid
             )
         )
         self._runs.start(run)
